@@ -15,7 +15,8 @@
 //! 3. `open` copies the bytes into the inode's buffer, sends them to a data node, and commits the
 //!    new size at the close.
 //! 4. `connection` carries these requests, and has the session and the cluster map.
-//! 5. `known` caches the attributes in the replies, under leases.
+//! 5. `known` caches the attributes in the replies, under leases. Beside it, `local_cache` keeps
+//!    clean file data on this machine's disk. No write touches that cache.
 //! 6. `journal` keeps a copy of all unacknowledged work, in case a mount's server dies.
 //! 7. `base` has the errors, limits and counters that all steps use.
 //! 8. `delegated` and `lease` decide, without I/O, what the client may do without a request. They
@@ -39,13 +40,14 @@ pub mod delegated;
 mod journal;
 mod known;
 pub mod lease;
+mod local_cache;
 mod open;
 mod paths;
 
 pub use base::begin::{poll_inline_then_spawn, run_in_background};
-pub use base::config::ClientConfig;
+pub use base::config::{ClientConfig, LocalCacheConfig};
 pub use base::error::ClientError;
-pub use base::stats::{ClientRequestStats, ClientStats};
+pub use base::stats::{ClientRequestStats, ClientStats, LocalCacheStats};
 pub use calls::advise::{Advice, NoReadaheadReader};
 pub use calls::fs::FileSystem;
 pub use calls::takeover::SessionTakeoverInput;
@@ -66,6 +68,7 @@ pub use journal::file::{InheritedJournal, JOURNAL_FORMAT_MAGIC, Journal, Takeove
 pub use journal::sequence::first_unused_id_since_boot;
 pub use known::leased::{CacheInvalidationCause, InvalidationCallback};
 pub use lease::MetadataCacheStats as LeaseCounts;
+pub use local_cache::clear_local_cache;
 pub use open::append::AppendResult;
 pub use open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
 pub use open::refresh::DataInvalidationCallback;

@@ -78,6 +78,16 @@ async fn a_read_of_many_files_leaves_out_those_that_are_refused_or_not_cached() 
         }
     }
 
+    // A reply is clean only if all its files are (R247).
+    let hole = file_read(&reader, &File::new(9), 100);
+    let some_dirty = [hole.clone(), files[0].clone(), hole];
+    for (files, is_clean) in [(&some_dirty[..1], true), (&some_dirty[..], false)] {
+        assert_eq!(
+            send(&reader, files, 0).await.header.has_flag(header::FLAG_CLEAN_DATA),
+            is_clean
+        );
+    }
+
     let too_many = vec![files[0].clone(); 257];
     for (session, files, missing_bytes) in [(7, &files, 4_096), (8, &too_many, 0)] {
         let client = Client::new(&world, node.port(), session).await;

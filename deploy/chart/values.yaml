@@ -102,6 +102,9 @@ driver:
   kubelet: /var/lib/kubelet
   # Other images for the standard sidecars, which `image` contains, too.
   sidecars: {provisioner: "", resizer: "", registrar: ""}
+  # A cache of clean file data on each machine (docs/use/CACHE.md). A size in Gi or Ti, such as
+  # 100Gi, turns it on. Without a hostPath it is an emptyDir, and ends with the mounter's pod.
+  cache: {size: "", hostPath: ""}
   # For the plugin and the mounter. The resources are the mounter's: up to 256 MiB for each mount.
   # A limit would also count the pages of models that it reads ahead.
   pod:

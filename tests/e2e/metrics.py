@@ -78,7 +78,7 @@ def add_bucket(c, directory, url, *options, endpoint=None):
 def test_each_process_answers_and_the_page_has_every_metric():
     with cluster(nodes=1) as c:
         port, secret = free_port(), "a-secret-name"
-        m = c.mount(secret, "-o", f"metrics=127.0.0.1:{port}")
+        m = c.mount(secret, "-o", f"metrics=127.0.0.1:{port},cache_dir={c.dir}/cache")
         (m / secret).mkdir()
         (m / secret / secret).write_text("data")
         c.ebb("user", "add", secret)

@@ -226,6 +226,11 @@ def test_the_pages_to_look_things_up():
     run("docs/use/PERFORMANCE.md")
 
 
+@slow
+def test_the_page_of_the_local_cache():
+    run("docs/use/CACHE.md", STARTED)
+
+
 def test_each_page_with_commands_is_run():
     source = Path(__file__).read_text()
     left = [p for p in users_pages() if p not in ELSEWHERE and f'run("{p}"' not in source]

@@ -91,6 +91,41 @@ def test_dask_datasets_and_a_later_python():
     return suite("test_engines.py", "test_processes.py", python=LARGE)
 
 
+LOCAL_CACHE = """
+import ebbtide, os, pickle, pytest, subprocess, sys
+from concurrent.futures import ThreadPoolExecutor
+cache, data = sys.argv[1], os.urandom(300_000)
+ebbtide.Client().put("f", data)
+subprocess.run(["ebb", "flush", "--wait"], check=True)
+with ebbtide.Client(cache_dir=cache, cache_size=1e8) as client:
+    assert client.get("f") == data and client.local_cache_stats().hits == 0
+    while client.local_cache_stats().stored_bytes < len(data):
+        assert not client.local_cache_stats().last_problem
+    copy = pickle.loads(pickle.dumps(client))
+    # The parent's threads for the cache are still there, and idle.
+    for _ in range(8):
+        if os.fork() == 0:
+            os._exit(set(ThreadPoolExecutor(8).map(client.get, ["f"] * 32)) != {data})
+    assert [os.wait()[1] for _ in range(8)] == [0] * 8
+if os.fork() == 0:
+    sys.exit(copy.get("f") != data or copy.local_cache_stats().hit_bytes != len(data))
+assert os.wait()[1] == 0
+broken = ebbtide.Client(cache_dir="/dev/null")
+assert broken.get("f") == data and "Not a directory" in broken.local_cache_stats().last_problem
+for wrong in {"cache_size": 1e9}, {"cache_dir": "cache"}, {"cache_dir": cache, "cache_size": 5}:
+    with pytest.raises((ValueError, OSError), match="cache_"):
+        ebbtide.Client(**wrong)
+"""
+
+
+@slow
+def test_workers_share_a_local_cache():
+    need("pytest")
+    with cluster(nodes=1) as c:
+        install(c)
+        run(c, "-c", LOCAL_CACHE, c.dir.parent / "cache")
+
+
 TOKENS = """
 import ebbtide, fsspec, pickle, pytest, subprocess, sys
 ada, bob, file = sys.argv[1:]

@@ -84,6 +84,7 @@ MODULES = [
     "idle_clients",
     "links",
     "locks",
+    "local_cache",
     "xattrs",
     "suites",
     "disaster",

@@ -448,8 +448,18 @@ fn the_folders_are_where_the_architecture_says() {
 
 #[test]
 fn the_clients_folders_import_one_way() {
-    let order =
-        ["lease", "delegated", "base", "journal", "known", "connection", "open", "calls", "paths"];
+    let order = [
+        "lease",
+        "delegated",
+        "base",
+        "journal",
+        "local_cache",
+        "known",
+        "connection",
+        "open",
+        "calls",
+        "paths",
+    ];
     let mut offenders = Vec::new();
     for Source { path, text } in sources() {
         let Some((folder, _)) = path.strip_prefix("client/src/").and_then(|p| p.split_once('/'))

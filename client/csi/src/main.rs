@@ -68,6 +68,9 @@ enum Command {
         /// File with the shared secret that authenticates this mounter to the node plugin
         #[arg(long)]
         secret_file: PathBuf,
+        /// Further options of `ebb mount -o` for each mount, such as cache_dir=DIR
+        #[arg(long)]
+        mount_options: Option<String>,
     },
 }
 
@@ -120,8 +123,9 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
     let runtime =
         || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     match command {
-        Command::Mounter { directory, secret_file } => {
-            Ok(mounter::run_mounter(&directory, &read_secret_file(&secret_file)?, &is_stopping)?)
+        Command::Mounter { directory, secret_file, mount_options } => {
+            let secret = read_secret_file(&secret_file)?;
+            Ok(mounter::run_mounter(&directory, &secret, mount_options.as_deref(), &is_stopping)?)
         }
         Command::Controller(common) => runtime()?.block_on(async {
             let service = grpc::CsiService::Controller(Box::new(

@@ -23,6 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(crate) fn run_mounter(
     directory: &Path,
     secret: &str,
+    mount_options: Option<&str>,
     is_stopping: &AtomicBool,
 ) -> io::Result<()> {
     std::env::set_current_dir(directory)?;
@@ -34,7 +35,7 @@ pub(crate) fn run_mounter(
         if is_stopping && servers.is_empty() {
             return Ok(());
         }
-        let failed = servers.reap_and_restart_servers(true);
+        let failed = servers.reap_and_restart_servers(true, mount_options);
         let Some(link) = &plugin else {
             plugin = listener
                 .poll_readable(MOUNTER_SOCKET_POLL_INTERVAL_MS)

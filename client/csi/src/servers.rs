@@ -150,7 +150,14 @@ impl MountServerTable {
     /// `should_start_servers` is set, starts a server for each mount that has none; after a
     /// failure, no sooner than `FUSE_SERVER_RESTART_DELAY` after the last start. Returns the ids of
     /// the mounts that were aborted after too many failures.
-    pub(crate) fn reap_and_restart_servers(&mut self, should_start_servers: bool) -> Vec<String> {
+    ///
+    /// Each new server also gets `own_options`. They name paths of this container, so they are not
+    /// passed on with a mount.
+    pub(crate) fn reap_and_restart_servers(
+        &mut self,
+        should_start_servers: bool,
+        own_options: Option<&str>,
+    ) -> Vec<String> {
         // Wait for any child, not only for FUSE servers: this process is pid 1 of its container, so
         // it must reap orphans, too.
         while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG))
@@ -187,7 +194,7 @@ impl MountServerTable {
         };
         for served in self.0.values_mut().filter(is_due) {
             served.server_started_at = Instant::now();
-            match served.spawn_fuse_server() {
+            match served.spawn_fuse_server(own_options) {
                 Ok(pid) => served.server_pid = Some(pid),
                 Err(error) => {
                     tracing::error!(%error, "cannot start `ebb mount`");
@@ -208,7 +215,7 @@ impl MountServerTable {
 }
 
 impl ServedMount {
-    fn spawn_fuse_server(&self) -> io::Result<Pid> {
+    fn spawn_fuse_server(&self, own_options: Option<&str>) -> io::Result<Pid> {
         // Duplicate the descriptors without close-on-exec, so that `ebb mount` inherits them. Only
         // one thread starts processes, so no other child gets the duplicates.
         let (device, journal) =
@@ -216,7 +223,8 @@ impl ServedMount {
         let FuseMountSpec { name, cluster, token, options, .. } = &self.spec;
         let mut command = Command::new(std::env::current_exe()?.with_file_name("ebb"));
         let descriptors = format!("--fd={},{}", device.as_raw_fd(), journal.as_raw_fd());
-        command.args(["mount", "--foreground", &descriptors, "-o", options, "--", name]);
+        command.args(["mount", "--foreground", &descriptors, "-o", options]);
+        command.args(own_options.into_iter().flat_map(|own| ["-o", own])).arg("--").arg(name);
         command.env_clear().envs([("EBB_CLUSTER", cluster), ("EBB_TOKEN", token)]);
         let log = std::env::var("EBB_LOG").unwrap_or("warn".into());
         command.envs([("HOME", "/"), ("EBB_LOG", &log), (UNSEEN_SERVER_IS_DEAD_ENV_VAR, "1")]);

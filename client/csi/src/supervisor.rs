@@ -84,7 +84,7 @@ impl FuseMountSupervisor {
         loop {
             let mut state = self.state();
             let link = state.socket_to_csi_mounter_process.clone();
-            state.servers.reap_and_restart_servers(link.is_none());
+            state.servers.reap_and_restart_servers(link.is_none(), None);
             let may_exit = state.servers.is_empty() || link.is_some() && !is_mounter_stopping;
             if is_stopping.load(Ordering::Relaxed) && may_exit {
                 // Exit while holding the `state` lock, so that no gRPC call can add a mount between

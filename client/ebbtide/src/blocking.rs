@@ -165,6 +165,11 @@ impl Client {
         Ok(Job { job, runtime: Arc::clone(&self.runtime) })
     }
 
+    /// The hits and misses of this client in its [local cache](Config::local_cache), if it has one.
+    pub fn local_cache_stats(&self) -> Option<crate::LocalCacheStats> {
+        self.client.local_cache_stats()
+    }
+
     /// Waits until all puts of this client are durable in the cluster. See [`crate::Client::sync`].
     pub fn sync(&self) -> Result<()> {
         self.runtime.block_on(self.client.sync())

@@ -116,6 +116,7 @@ impl Client {
         let client_config = ebb_client::ClientConfig {
             registers_for_shutdown_cleanup: false,
             call_timeout: config.call_timeout,
+            local_cache: config.local_cache,
             ..ebb_client::ClientConfig::default()
         };
         let Config { meta_addresses, credential, session_label, .. } = config;
@@ -486,6 +487,11 @@ impl Client {
     /// cluster has ended the session, after 30 s without contact.
     pub fn session_id(&self) -> u64 {
         self.0.fs.cluster().session_id().0
+    }
+
+    /// The hits and misses of this client in its [local cache](Config::local_cache), if it has one.
+    pub fn local_cache_stats(&self) -> Option<crate::LocalCacheStats> {
+        self.fs().ok()?.cluster().local_cache_stats()
     }
 
     /// Waits until all puts of this client are durable in the cluster, with their names. It does

@@ -1,7 +1,7 @@
 //! The client's configuration: the addresses of the metadata servers, and the key or token.
 
 use crate::{Error, ErrorKind, Result};
-use ebb_client::Credential;
+use ebb_client::{Credential, LocalCacheConfig};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::Token;
 use std::path::{Path, PathBuf};
@@ -17,6 +17,7 @@ pub struct Config {
     pub(crate) credential: Credential,
     pub(crate) session_label: String,
     pub(crate) call_timeout: Duration,
+    pub(crate) local_cache: Option<LocalCacheConfig>,
 }
 
 /// The arguments of [`Config::find`]. Each field that is set overrides an environment variable.
@@ -93,6 +94,7 @@ impl Config {
             credential,
             session_label,
             call_timeout: Duration::from_secs(60),
+            local_cache: None,
         })
     }
 
@@ -176,6 +178,21 @@ impl Config {
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.session_label = label.into();
         self
+    }
+
+    /// Keeps clean file data in the directory `cache_dir` of this machine, up to `cache_size`
+    /// bytes (default: 10 GiB). All clients and mounts of one user may share the directory.
+    ///
+    /// Fails if the path is relative, or the size is below 16 MiB. A directory that can't be used
+    /// fails no call: [`crate::Client::local_cache_stats`] says what is wrong.
+    pub fn local_cache(
+        mut self,
+        cache_dir: impl Into<PathBuf>,
+        cache_size: Option<u64>,
+    ) -> Result<Self> {
+        self.local_cache = LocalCacheConfig::from_options(Some(cache_dir.into()), cache_size)
+            .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+        Ok(self)
     }
 
     /// How long a call waits for servers before it fails. The default is 60 s, which covers a

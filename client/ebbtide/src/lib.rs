@@ -61,7 +61,7 @@ mod take;
 pub use bytes::Bytes;
 pub use client::{Client, WriteOptions};
 pub use config::{Config, ConfigOverrides, Secret};
-pub use ebb_client::JobHints;
+pub use ebb_client::{JobHints, LocalCacheStats};
 pub use error::{Error, ErrorKind};
 pub use file::{Reader, Writer};
 pub use job::Job;

@@ -5,7 +5,7 @@
 //! getattr request first. So reading the stats at the mount point changes no counter, and works
 //! while the cluster doesn't answer.
 
-use ebb_client::{ClientStats, FileSystem};
+use ebb_client::{ClientStats, FileSystem, LocalCacheStats};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -93,6 +93,9 @@ pub struct MountStats {
     /// The client's requests to the cluster, and the sizes of its buffers.
     #[serde(flatten)]
     pub client: ClientStats,
+    /// The hits and misses of the local cache, if the mount has one.
+    #[serde(default)]
+    pub local_cache: Option<LocalCacheStats>,
     /// The resident memory of the mount's server process, in bytes.
     pub resident_bytes: u64,
     /// The peak resident memory of the mount's server process, in bytes.
@@ -121,6 +124,10 @@ impl MountStats {
             elapsed_ms: self.elapsed_ms.saturating_sub(earlier.elapsed_ms),
             calls: calls.filter(|(_, calls)| *calls != FuseRequestStats::default()).collect(),
             client: self.client.delta_since(&earlier.client),
+            local_cache: self
+                .local_cache
+                .as_ref()
+                .map(|cache| cache.delta_since(&earlier.local_cache.clone().unwrap_or_default())),
             ..*self
         }
     }
@@ -191,6 +198,7 @@ impl FuseRequestMeter {
             elapsed_ms: self.mounted_at.elapsed().as_millis() as u64,
             calls: calls.collect(),
             client: fs.stats(),
+            local_cache: fs.cluster().local_cache_stats(),
             resident_bytes,
             resident_bytes_max,
         }

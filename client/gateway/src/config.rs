@@ -49,6 +49,12 @@ pub struct GatewayConfig {
     /// The gateway writes this file when it serves: `{"address": "host:port"}`.
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
+    /// The directory of a cache of clean file data on this machine. Default: none.
+    #[serde(default)]
+    pub cache_dir: Option<PathBuf>,
+    /// The size of that cache in bytes. Default: 10 GiB.
+    #[serde(default)]
+    pub cache_size: Option<u64>,
     /// The OIDC providers whose JWTs are exchanged for tokens.
     #[serde(default)]
     pub issuers: Vec<OidcIssuerConfig>,
@@ -92,6 +98,8 @@ impl GatewayConfig {
             page: None,
             page_hosts: Vec::new(),
             ready_file,
+            cache_dir: None,
+            cache_size: None,
             issuers: Vec::new(),
         }
     }

@@ -1,11 +1,13 @@
 //! The metrics and the readiness probe of a gateway. Neither opens a session with the cluster.
 
+use crate::server::Gateway;
 use ebb_http::metrics::{BoxFuture, MetricSet, MetricsSource};
 use ebb_http::port::ReplyCounters;
 use ebb_rpc::LeaderClient;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 pub(crate) struct GatewayMetrics {
+    pub(crate) gateway: Weak<Gateway>,
     pub(crate) meta_leader_client: LeaderClient,
     pub(crate) reply_counters: Arc<ReplyCounters>,
 }
@@ -13,6 +15,15 @@ pub(crate) struct GatewayMetrics {
 impl MetricsSource for GatewayMetrics {
     fn write(&self, sheet: &mut MetricSet) {
         ebb_http::metrics::write_http_reply_metrics(sheet, &self.reply_counters);
+        if let Some(cache) = self.gateway.upgrade().and_then(|gateway| gateway.local_cache_stats())
+        {
+            sheet
+                .counter("ebb_local_cache_reads", "Reads of a client that has a local cache.")
+                .set_by_label("result", cache.reads_by_result());
+            sheet
+                .counter("ebb_local_cache_bytes", "Bytes read from that cache, or offered to it.")
+                .set_by_label("result", cache.bytes_by_result());
+        }
     }
 
     fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {

@@ -79,6 +79,7 @@ pub(crate) struct Gateway {
     session_label: String,
     /// Timeout of calls to the cluster.
     pub(crate) cluster_call_timeout: Duration,
+    local_cache: Option<ebb_client::LocalCacheConfig>,
     fs: OnceCell<FileSystem>,
     pub(crate) access: AccessControl,
     pub(crate) bucket_mapper: BucketPathMapper,
@@ -109,6 +110,10 @@ impl Gateway {
             meta_addresses: config.meta.clone(),
             session_label: crate::peers::gateway_session_label(address, for_peers),
             cluster_call_timeout: ebb_client::ClientConfig::default().call_timeout,
+            local_cache: ebb_client::LocalCacheConfig::from_options(
+                config.cache_dir.clone(),
+                config.cache_size,
+            )?,
             fs: OnceCell::new(),
             access: AccessControl::new(&cluster_key),
             bucket_mapper: BucketPathMapper::from_backing_bucket_url(&config.bucket)
@@ -129,6 +134,7 @@ impl Gateway {
         let connect = || async {
             let config = ebb_client::ClientConfig {
                 call_timeout: self.cluster_call_timeout,
+                local_cache: self.local_cache.clone(),
                 ..client_config()
             };
             let cluster = Cluster::connect(
@@ -143,6 +149,11 @@ impl Gateway {
             Some(fs) => Ok(fs),
             None => Box::pin(self.fs.get_or_try_init(connect)).await.map_err(from_client_error),
         }
+    }
+
+    /// The hits and misses of the local cache, if the gateway has one and has served a request.
+    pub(crate) fn local_cache_stats(&self) -> Option<ebb_client::LocalCacheStats> {
+        self.fs.get()?.cluster().local_cache_stats()
     }
 
     /// Aborts multipart uploads that are idle, or whose user may no longer write the object.
@@ -266,11 +277,12 @@ impl GatewayServer {
             config.meta.clone(),
             CallerIdentity::new(key.clone(), CallerRole::Client),
         );
+        let gateway = Arc::new(Gateway::new(&config, key, address, peer_address).map_err(bad)?);
         metrics_server.set_metrics_source(GatewayMetrics {
+            gateway: Arc::downgrade(&gateway),
             meta_leader_client,
             reply_counters: Arc::clone(&replies),
         });
-        let gateway = Arc::new(Gateway::new(&config, key, address, peer_address).map_err(bad)?);
         let front = HttpFrontend::new(Arc::clone(&gateway), config.domain);
         let of_cluster = ebb_rpc::tls::server_config(&gateway.cluster_key);
         let answer = replies.instrument_handler(front.request_handler(true));

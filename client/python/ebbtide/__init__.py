@@ -22,7 +22,7 @@ from ._aio import AsyncClient, AsyncJob, AsyncReader, AsyncWriter
 from ._client import Client, Job
 from ._io import Reader, Writer
 from ._native import __version__ as __version__
-from ._types import ChangedError, Meta, Progress, UnknownResultError
+from ._types import ChangedError, LocalCacheStats, Meta, Progress, UnknownResultError
 
 __all__ = [
     "AsyncClient",
@@ -32,6 +32,7 @@ __all__ = [
     "ChangedError",
     "Client",
     "Job",
+    "LocalCacheStats",
     "Meta",
     "Progress",
     "Reader",
@@ -39,6 +40,6 @@ __all__ = [
     "Writer",
 ]
 
-for _type in (ChangedError, Meta, UnknownResultError):
+for _type in (ChangedError, LocalCacheStats, Meta, UnknownResultError):
     _type.__module__ = __name__
 _exit.install()

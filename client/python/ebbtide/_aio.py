@@ -403,6 +403,8 @@ class AsyncClient(ClientBase, AsyncFiles):
         key_file: Path | None = None,
         directory: Path | None = None,
         timeout: float = 60,
+        cache_dir: Path | None = None,
+        cache_size: float | None = None,
     ) -> None:
         settings = Settings.find(
             cluster,
@@ -411,6 +413,8 @@ class AsyncClient(ClientBase, AsyncFiles):
             key_file=key_file,
             directory=directory,
             timeout=timeout,
+            cache_dir=cache_dir,
+            cache_size=cache_size,
         )
         self._session = Session(settings, is_shared=False)
 

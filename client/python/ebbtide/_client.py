@@ -11,7 +11,16 @@ from . import _steps
 from ._io import Reader, ReadState, TextWriter, Writer, WriteState
 from ._session import PathScope, Session, Settings, duration
 from ._steps import Meter, Range, run
-from ._types import Buffer, ChangedError, JobHints, Meta, Path, Progress, PutOptions
+from ._types import (
+    Buffer,
+    ChangedError,
+    JobHints,
+    LocalCacheStats,
+    Meta,
+    Path,
+    Progress,
+    PutOptions,
+)
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
@@ -273,6 +282,10 @@ class ClientBase(PathScope):
         secret."""
         return {"settings": self._session.settings}
 
+    def local_cache_stats(self) -> LocalCacheStats:
+        """What this client has done with the cache in `cache_dir`, in this process."""
+        return LocalCacheStats._make(self._session.connection().local_cache_stats())
+
     def __reduce__(self) -> tuple[Any, ...]:
         return _from_session, (type(self), self._session)
 
@@ -363,6 +376,9 @@ class Client(ClientBase, Files):
         key_file: a file with the cluster's key.
         directory: the directory of a local cluster, as in `ebb up --dir`.
         timeout: seconds for which a call waits for servers, before it raises `TimeoutError`.
+        cache_dir: the absolute path of a directory on this machine, in which clean file data is
+            cached. All clients and mounts of one user may share it.
+        cache_size: the bytes that this cache may take. The default is 10 GiB.
 
     Raises:
         ConnectionError: no cluster was found, or none has replied in 10 s.
@@ -378,6 +394,8 @@ class Client(ClientBase, Files):
         key_file: Path | None = None,
         directory: Path | None = None,
         timeout: float = 60,
+        cache_dir: Path | None = None,
+        cache_size: float | None = None,
     ) -> None:
         settings = Settings.find(
             cluster,
@@ -386,6 +404,8 @@ class Client(ClientBase, Files):
             key_file=key_file,
             directory=directory,
             timeout=timeout,
+            cache_dir=cache_dir,
+            cache_size=cache_size,
         )
         self._session = Session(settings, is_shared=False)
         self._session.connection().connect().wait()

@@ -29,6 +29,8 @@ class Settings:
 
     access: ClusterAccess
     timeout: datetime.timedelta
+    cache_dir: str | None = None
+    cache_size: int | None = None
 
     @classmethod
     def find(
@@ -40,6 +42,8 @@ class Settings:
         key_file: Path | None = None,
         directory: Path | None = None,
         timeout: float = 60,
+        cache_dir: Path | None = None,
+        cache_size: float | None = None,
     ) -> Self:
         if sum(secret is not None for secret in (token, token_file, key_file)) > 1:
             raise ValueError("give only one of token, token_file and key_file")
@@ -50,15 +54,22 @@ class Settings:
             raise ValueError("this is a token, and no path: pass it as token=")
         if not duration(timeout):
             raise ValueError("the timeout must be more than 0 seconds")
+        if cache_size is not None and (cache_dir is None or not 0 <= cache_size < 2**63):
+            raise ValueError("cache_size is a number of bytes, and needs cache_dir")
         paths = [
             p if p is None else os.path.expanduser(p) for p in (directory, token_file, key_file)
         ]
         access = ClusterAccess._make(_native.find(cluster, paths[0], token, paths[1], paths[2]))
-        return cls(access, duration(timeout))
+        return cls(
+            access,
+            duration(timeout),
+            None if cache_dir is None else os.path.expanduser(cache_dir),
+            None if cache_size is None else int(cache_size),
+        )
 
     def __repr__(self) -> str:
         # fsspec and dask tell arguments apart by their text, so each secret needs its own text.
-        digest = hashlib.sha256(repr((self.access, self.timeout)).encode()).hexdigest()[:24]
+        digest = hashlib.sha256(repr(dataclasses.astuple(self)).encode()).hexdigest()[:24]
         return f"<ebbtide settings {digest} for {self.access.servers}>"
 
 
@@ -81,7 +92,9 @@ class Session:
     def __init__(self, settings: Settings, is_shared: bool = True) -> None:
         self.settings, self.is_shared, self.is_closed = settings, is_shared, False
         connection = _shared.get(settings) if is_shared else None
-        self._connection = connection or _native.Connection(settings.access, settings.timeout)
+        self._connection = connection or _native.Connection(
+            settings.access, settings.timeout, settings.cache_dir, settings.cache_size
+        )
         if is_shared:
             self._connection = _shared.setdefault(settings, self._connection)
         else:

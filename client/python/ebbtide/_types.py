@@ -39,6 +39,20 @@ class Meta(NamedTuple):
     """Whether the bucket has all of it. Always false in a job."""
 
 
+class LocalCacheStats(NamedTuple):
+    """The counters of a client's local cache. All are 0 without `cache_dir`."""
+
+    hits: int
+    misses: int
+    """Reads that went to a data node, also those of files that S3 doesn't have yet."""
+    hit_bytes: int
+    stored_bytes: int
+    skipped_bytes: int
+    """Bytes that were not stored, because the cache was full, too slow or unusable."""
+    last_problem: str | None
+    """The last problem with the cache's directory, as one line."""
+
+
 class ClusterAccess(NamedTuple):
     """Where a cluster is, and the secret for it. Its `repr` shows the secret."""
 

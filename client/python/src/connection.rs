@@ -234,7 +234,12 @@ async fn get_ranges(
 #[pymethods]
 impl Connection {
     #[new]
-    fn new(access: ClusterAddressesAndSecret, call_timeout: Duration) -> PyResult<Self> {
+    fn new(
+        access: ClusterAddressesAndSecret,
+        call_timeout: Duration,
+        cache_dir: Option<PathBuf>,
+        cache_size: Option<u64>,
+    ) -> PyResult<Self> {
         let ClusterAddressesAndSecret { servers, is_token, secret, token_file } = access;
         let config = if is_token {
             // Prefer the token file, but fall back to the token's text: a worker process on another
@@ -245,7 +250,10 @@ impl Connection {
         } else {
             Config::with_key(&servers, &secret)
         };
-        let config = config.map_err(CallError::from)?.timeout(call_timeout);
+        let mut config = config.map_err(CallError::from)?.timeout(call_timeout);
+        if let Some(dir) = cache_dir {
+            config = config.local_cache(dir, cache_size).map_err(CallError::from)?;
+        }
         Ok(Self { config, call_timeout, session: Mutex::default() })
     }
 
@@ -259,6 +267,14 @@ impl Connection {
         let session = lock(&self.session).as_ref().and_then(ProcessLocal::get).cloned();
         let Some(session) = session else { return Ok(None) };
         Ok(Some(Call::new(ProcessRuntime::get(py)?, async move { session.close().await })))
+    }
+
+    /// Returns the fields of Python's `LocalCacheStats`. They are 0 until this process connects.
+    fn local_cache_stats(&self) -> (u64, u64, u64, u64, u64, Option<String>) {
+        let session = lock(&self.session).as_ref().and_then(ProcessLocal::get).cloned();
+        let stats = session.and_then(|session| session.client.get()?.local_cache_stats());
+        let s = stats.unwrap_or_default();
+        (s.hits, s.misses, s.hit_bytes, s.stored_bytes, s.skipped_bytes, s.last_problem)
     }
 
     fn sync(&self, py: Python<'_>) -> PyResult<Call> {

@@ -1,6 +1,7 @@
 //! The limits and timeouts of a client. Every buffer and cache has a limit, so that memory use
 //! stays bounded (invariant I9).
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The default of [`ClientConfig::write_buffer_bytes`].
@@ -22,6 +23,39 @@ pub(crate) const READAHEAD_DATA_AGE_MAX: Duration = Duration::from_secs(2);
 /// Number of connections for writes and large reads to each data node core (a thread with its own
 /// port). Small reads use one additional connection.
 pub(crate) const BULK_CONNECTIONS_PER_CORE: u32 = 2;
+
+/// The default of [`LocalCacheConfig::size_bytes`].
+const LOCAL_CACHE_BYTES_DEFAULT: u64 = 10 << 30;
+/// The smallest size of a local cache. A smaller number probably lacks its unit.
+const LOCAL_CACHE_BYTES_MIN: u64 = 16 << 20;
+
+/// The place and size of a cache of clean file data on the client's machine (docs/use/CACHE.md).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalCacheConfig {
+    /// A directory on a local disk or in memory. Each user gets a directory below it.
+    pub dir: PathBuf,
+    /// Maximum space that all clients of this user take there together.
+    pub size_bytes: u64,
+}
+
+impl LocalCacheConfig {
+    /// Checks the options `cache_dir` and `cache_size`. Returns `None` if neither is given. The
+    /// error says what is wrong.
+    pub fn from_options(
+        dir: Option<PathBuf>,
+        size_bytes: Option<u64>,
+    ) -> Result<Option<Self>, &'static str> {
+        match (dir, size_bytes) {
+            (None, None) => Ok(None),
+            (None, Some(_)) => Err("cache_size needs cache_dir"),
+            (Some(dir), _) if !dir.is_absolute() => Err("cache_dir must be an absolute path"),
+            (_, Some(..LOCAL_CACHE_BYTES_MIN)) => Err("cache_size must be at least 16 MiB"),
+            (Some(dir), size_bytes) => {
+                Ok(Some(Self { dir, size_bytes: size_bytes.unwrap_or(LOCAL_CACHE_BYTES_DEFAULT) }))
+            }
+        }
+    }
+}
 
 /// Limits of one [`crate::FileSystem`]. The defaults keep a mount well under 512 MiB.
 #[derive(Clone, Debug)]
@@ -65,6 +99,8 @@ pub struct ClientConfig {
     /// [`crate::Cluster::close_all_sessions_in_process`] closes its session. A program that forks
     /// should set this to `false`: a child could inherit the list's mutex in the locked state.
     pub registers_for_shutdown_cleanup: bool,
+    /// The cache of clean file data on this machine. By default there is none.
+    pub local_cache: Option<LocalCacheConfig>,
 }
 
 impl Default for ClientConfig {
@@ -82,6 +118,7 @@ impl Default for ClientConfig {
             s3_revalidation_interval: Duration::from_secs(1),
             caches_closed_small_files: true,
             registers_for_shutdown_cleanup: true,
+            local_cache: None,
         }
     }
 }

@@ -103,6 +103,51 @@ impl ClientStats {
     }
 }
 
+/// What one client has done with its local cache since it connected.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalCacheStats {
+    /// Reads that the cache answered.
+    pub hits: u64,
+    /// Reads that went to a data node, also those of dirty files.
+    pub misses: u64,
+    /// Bytes that the cache returned.
+    pub hit_bytes: u64,
+    /// Bytes that were added to the cache.
+    pub stored_bytes: u64,
+    /// Bytes that were not added, because the cache was full, too slow or unusable.
+    pub skipped_bytes: u64,
+    /// Memory of the blocks that are on their way into the cache now.
+    pub queued_bytes: u64,
+    /// The last problem with the cache's directory, as one line.
+    pub last_problem: Option<String>,
+}
+
+impl LocalCacheStats {
+    /// The difference between these stats and an `earlier` sample. The queue and the problem are
+    /// those of `self`.
+    #[must_use]
+    pub fn delta_since(&self, earlier: &Self) -> Self {
+        Self {
+            hits: self.hits.saturating_sub(earlier.hits),
+            misses: self.misses.saturating_sub(earlier.misses),
+            hit_bytes: self.hit_bytes.saturating_sub(earlier.hit_bytes),
+            stored_bytes: self.stored_bytes.saturating_sub(earlier.stored_bytes),
+            skipped_bytes: self.skipped_bytes.saturating_sub(earlier.skipped_bytes),
+            ..self.clone()
+        }
+    }
+
+    /// The counters of reads, each with its label for metrics.
+    pub fn reads_by_result(&self) -> [(&'static str, u64); 2] {
+        [("hit", self.hits), ("miss", self.misses)]
+    }
+
+    /// The counters of bytes, each with its label for metrics.
+    pub fn bytes_by_result(&self) -> [(&'static str, u64); 3] {
+        [("hit", self.hit_bytes), ("stored", self.stored_bytes), ("skipped", self.skipped_bytes)]
+    }
+}
+
 /// The atomic counters for one kind of request. [`ClientRequestStats`] is a snapshot of them.
 #[derive(Debug, Default)]
 pub(crate) struct ClientRequestCounters {

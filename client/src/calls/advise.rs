@@ -151,11 +151,13 @@ async fn prefetch_range_on_data_nodes(inode: Weak<OpenInode>, range: Range<u64>)
 }
 
 /// Makes the data node fetch the byte range `part` into its cache. Does nothing if the file was
-/// closed meanwhile.
+/// closed meanwhile, or if the local cache has the range.
 async fn prefetch_chunk_part(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
     match inode.upgrade() {
-        Some(inode) => transfer::prefetch_chunk_range(&inode, part.start, part.end).await,
-        None => Ok(()),
+        Some(inode) if !inode.skips_prefetch_on_nodes(part.clone()).await => {
+            transfer::prefetch_chunk_range(&inode, part.start, part.end).await
+        }
+        _ => Ok(()),
     }
 }
 

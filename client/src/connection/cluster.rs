@@ -4,7 +4,7 @@
 use crate::Result;
 use crate::base::config::ClientConfig;
 use crate::base::error::{ClientError, unexpected_reply_error};
-use crate::base::stats::ClientStatsCounters;
+use crate::base::stats::{ClientStatsCounters, LocalCacheStats};
 use crate::connection::map::ClusterMapCache;
 use crate::connection::pool::DataNodeConnectionPool;
 use crate::connection::queue::MetadataChangeQueue;
@@ -17,6 +17,7 @@ use crate::journal::saved::SessionRecord;
 use crate::journal::sequence::{RequestSequenceAllocator, first_unused_id_since_boot};
 use crate::known::leased::MetadataCache;
 use crate::lease::MetadataCacheStats as LeaseCounts;
+use crate::local_cache::LocalCache;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
@@ -59,6 +60,7 @@ pub(crate) struct ClusterClientState {
     pub(crate) change_queue: MetadataChangeQueue,
     /// Attributes and names that are cached under leases.
     pub(crate) metadata_cache: Arc<MetadataCache>,
+    pub(crate) local_cache: Option<Arc<LocalCache>>,
     pub(crate) request_counters: ClientStatsCounters,
     lease_renewal_task: OnceLock<JoinHandle<()>>,
 }
@@ -151,6 +153,7 @@ impl Cluster {
         let shared = Arc::new_cyclic(|me| ClusterClientState {
             weak_self: Weak::clone(me),
             runtime: Handle::current(),
+            local_cache: config.local_cache.clone().map(LocalCache::new),
             config,
             change_queue: MetadataChangeQueue::new(
                 synthetic_dir_table.is_some(),
@@ -206,7 +209,12 @@ impl Cluster {
     pub async fn close(&self) -> Result<()> {
         self.state.stop_lease_renewal_task();
         self.state.metadata_cache.reset();
-        self.state.session.close(&self.state.meta_client, Duration::from_secs(5)).await
+        let closed =
+            self.state.session.close(&self.state.meta_client, Duration::from_secs(5)).await;
+        if let Some(cache) = &self.state.local_cache {
+            cache.drain_fills().await;
+        }
+        closed
     }
 
     /// The session's number in `ebb status`. It changes if the session expires.
@@ -243,6 +251,11 @@ impl Cluster {
             Response::Admin(reply) => Ok(reply?),
             other => Err(unexpected_reply_error(&other)),
         }
+    }
+
+    /// Hits and misses of the local cache, if the client has one.
+    pub fn local_cache_stats(&self) -> Option<LocalCacheStats> {
+        self.state.local_cache.as_ref().map(|cache| cache.stats())
     }
 
     /// Hits and misses of the metadata cache.

@@ -79,7 +79,7 @@ async fn renew_leases_and_handle_recalls(
     }
     // This future must exist before the call is built, so that it misses no notification.
     let lease_needed = activity.lease_needed.notified();
-    let (session, epoch, sent, watch) = loop {
+    let (session, epoch, sent, mut watch) = loop {
         let (session, epoch) = shared.session.id_and_epoch();
         // Count the renewed cache lease from before the request is sent. The leader counts from a
         // later moment, so the client never trusts the lease for longer than the leader honours it.
@@ -89,6 +89,10 @@ async fn renew_leases_and_handle_recalls(
             Err(later) => tokio::time::sleep_until(later.into()).await,
         }
     };
+    // The first metadata shard has the cluster's totals.
+    if let Some(cache) = shared.local_cache.as_ref().filter(|_| shard == 0) {
+        watch.local_cache_hits = cache.take_unreported_hits();
+    }
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
     // Choose the timeout of this long poll. Normally it is the duration of the cache lease, because
     // a later reply would carry an expired lease. But on a slow network at least the session must

@@ -457,10 +457,12 @@ impl MetadataCache {
     /// Returns whether `content` holds the file's current bytes, judging by the cached attributes.
     /// Returns `false` if the lease on those attributes has expired.
     pub(crate) fn is_content_current(&self, content: &CachedFileContent) -> bool {
-        let cache = self.cache_for_use();
-        cache
-            .unexpired_attr(content.file_attr.inode, Instant::now())
-            .is_some_and(|a| content.matches_version(a))
+        self.is_leased_attr(content.file_attr.inode, |attr| content.matches_version(attr))
+    }
+
+    /// Whether the cache has attributes of `inode` under a lease, and `matches` accepts them.
+    pub(crate) fn is_leased_attr(&self, inode: InodeId, matches: impl Fn(&Attr) -> bool) -> bool {
+        self.cache_for_use().unexpired_attr(inode, Instant::now()).is_some_and(matches)
     }
 
     /// Drops a file's cached bytes, and the cached lease that allows opening the file. The file's

@@ -13,6 +13,7 @@ use crate::journal::saved::{ClientJournalRecord, OpenInodeRecord};
 use crate::known::contents::CachedFileContent;
 use crate::open::append::AppendLock;
 use crate::open::buffer::WriteBuffer;
+use crate::open::cached_read::VersionCheck;
 use crate::open::grant::CachedAccessGrant;
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::readahead::ReadaheadBlockCache;
@@ -71,6 +72,8 @@ pub(crate) struct OpenInode {
     /// Held while the file's new size and attributes are reported to the metadata plane, so that
     /// only one such request runs at a time.
     pub(crate) commit_lock: tokio::sync::Mutex<()>,
+    /// Held while a read asks the leader whether the local cache has the file's current bytes.
+    pub(crate) last_version_check: tokio::sync::Mutex<Option<Box<VersionCheck>>>,
     /// The per-user limit on buffered writes that this file's writes also count against, if any.
     /// Set before the first write.
     pub(crate) user_write_budget: OnceLock<Arc<UserWriteBudget>>,
@@ -221,6 +224,7 @@ impl OpenInode {
             write_or_truncate_finished: Notify::new(),
             access_grant_renewal_lock: tokio::sync::Mutex::default(),
             commit_lock: tokio::sync::Mutex::default(),
+            last_version_check: tokio::sync::Mutex::default(),
             user_write_budget: OnceLock::new(),
         }
     }
@@ -420,6 +424,12 @@ impl InodeState {
         a.gid = gid.unwrap_or(a.gid);
         a.atime = atime.map_or(a.atime, at);
         a.mtime = mtime.map_or(a.mtime, at);
+    }
+
+    /// Whether this client has neither changed nor locked the file since it opened it. Only then
+    /// may a read use bytes that were cached for the file's version (R170, R248).
+    pub(crate) fn may_use_cached_content(&self) -> bool {
+        !self.is_stale && self.local_change_count == 0 && self.session_epoch_of_file_locks.is_none()
     }
 
     /// Permission bits, with uncommitted changes.

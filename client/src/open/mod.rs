@@ -14,11 +14,13 @@
 //! A small new file skips steps 2 to 4: `inline_data.rs` queues its bytes with its metadata.
 //!
 //! A read goes through `reader.rs`, which asks `readahead.rs` how much more to fetch.
+//! `cached_read.rs` takes each range from the local cache, or else has `transfer.rs` fetch it.
 //! `open_lease.rs` and `prefetch.rs` save requests for files that are only read. `refresh.rs` drops
 //! cached bytes that another client has changed. `owners.rs` tracks who may have locks.
 
 pub(crate) mod append;
 pub(crate) mod buffer;
+pub(crate) mod cached_read;
 pub(crate) mod commit;
 pub(crate) mod file;
 pub(crate) mod grant;

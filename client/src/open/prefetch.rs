@@ -6,11 +6,12 @@
 //! Each thread (core) of a data node gets one request for up to 1 MiB of files (R223). The files
 //! that it leaves out, such as those that only S3 has, then get single reads, all at once. Nothing
 //! is retried. If a prefetch fails, the file's first read sends its own request, and reports any
-//! error.
+//! error. Files that the local cache has need no request.
 
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::pool::{DataNodeConnection, DataNodeCoreAddress};
 use crate::known::contents::ContentFetchGuard;
+use crate::local_cache::{CacheKey, LocalCache};
 use crate::open::grant::CachedAccessGrant;
 use crate::open::request::{
     SMALL_READ_CONNECTION_INDEX, build_data_request_context, send_request_with_access_grant,
@@ -18,7 +19,7 @@ use crate::open::request::{
 };
 use bytes::Bytes;
 use ebb_dataplane_protocol::data::DataRequestContext;
-use ebb_dataplane_protocol::header::FLAG_CACHE_MISS;
+use ebb_dataplane_protocol::header::{FLAG_CACHE_MISS, FLAG_CLEAN_DATA};
 use ebb_dataplane_protocol::read_many::{
     FileRead, ReadManyReply, ReadManyRequest, count_for_one_request,
 };
@@ -41,9 +42,21 @@ struct SmallFilePrefetch {
     header: Header,
     context: DataRequestContext,
     cache_entry_guard: ContentFetchGuard,
+    /// `None`: the client has no local cache, or the file is dirty.
+    local_cache_key: Option<CacheKey>,
 }
 
 impl SmallFilePrefetch {
+    /// Stores the bytes from a data node's reply, which has the header `reply`.
+    fn finish(mut self, cluster: &ClusterClientState, bytes: Bytes, reply: &Header) {
+        if let Some((cache, key)) = cluster.local_cache.as_ref().zip(self.local_cache_key)
+            && reply.has_flag(FLAG_CLEAN_DATA)
+        {
+            cache.fill(key, 0, &bytes, None);
+        }
+        *self.cache_entry_guard = Some(bytes);
+    }
+
     fn to_file_read(&self) -> FileRead {
         FileRead {
             grant: self.access_grant.signed_grant.clone(),
@@ -103,15 +116,39 @@ fn plan_prefetch(
     let length_in_chunk = file.attr.size as u32;
     let header = Header { pg, inode, chunk, length_in_chunk, ..Header::request(Opcode::Read, 0) };
     let context = build_data_request_context(&grant, map, entry);
-    let prefetch = SmallFilePrefetch { access_grant: grant, header, context, cache_entry_guard };
+    let local_cache_key =
+        cluster.local_cache.as_ref().and_then(|_| CacheKey::of(&file.attr, &grant.decoded_grant));
+    let prefetch = SmallFilePrefetch {
+        access_grant: grant,
+        header,
+        context,
+        cache_entry_guard,
+        local_cache_key,
+    };
     Some((entry.primary()?, prefetch))
 }
 
-/// Sends one request for many files. Returns the bytes of each file that the core has served.
+/// Takes files from the local cache, and removes them from `prefetches`. Their bytes belong to the
+/// attributes that came with the grant, so R170 and R223 decide whether they are current.
+async fn take_from_local_cache(cache: &Arc<LocalCache>, prefetches: &mut Vec<SmallFilePrefetch>) {
+    let keys = prefetches.iter().map(|prefetch| prefetch.local_cache_key).collect();
+    let mut contents = cache.read_files(keys).await.into_iter();
+    prefetches.retain_mut(|prefetch| {
+        *prefetch.cache_entry_guard = contents.next().flatten();
+        match &*prefetch.cache_entry_guard {
+            Some(bytes) => cache.record_hit(bytes),
+            None => cache.record_miss(),
+        }
+        prefetch.cache_entry_guard.is_none()
+    });
+}
+
+/// Sends one request for many files. Returns the header of the reply, and the bytes of each file
+/// that the core has served.
 async fn read_many(
     link: &DataNodeConnection,
     request: &ReadManyRequest,
-) -> Option<Vec<Option<Bytes>>> {
+) -> Option<(Header, Vec<Option<Bytes>>)> {
     let length_in_chunk = request.padded_bytes() as u32;
     let header = Header { length_in_chunk, ..Header::request(Opcode::ReadMany, 0) };
     let frame = Frame::new(header, codec::encode(request).into(), Bytes::new());
@@ -122,11 +159,16 @@ async fn read_many(
     let reply = codec::decode::<ReadManyReply>(&frame.body).ok()?;
     let contents = reply.verify_and_split(&request.files, &frame.payload)?;
     // The bytes are copied, so that one cached file doesn't pin the whole reply.
-    Some(contents.into_iter().map(|content| content.map(Bytes::copy_from_slice)).collect())
+    let contents = contents.into_iter().map(|content| content.map(Bytes::copy_from_slice));
+    Some((frame.header, contents.collect()))
 }
 
 /// Reads one file into its cache entry. Returns the header of the reply.
-async fn read_one(link: &DataNodeConnection, mut prefetch: SmallFilePrefetch) -> Option<Header> {
+async fn read_one(
+    cluster: &ClusterClientState,
+    link: &DataNodeConnection,
+    prefetch: SmallFilePrefetch,
+) -> Option<Header> {
     let body = Bytes::copy_from_slice(&prefetch.context.encode());
     let request = Frame::new(prefetch.header, body, Bytes::new());
     let (status, reply, _) =
@@ -135,7 +177,7 @@ async fn read_one(link: &DataNodeConnection, mut prefetch: SmallFilePrefetch) ->
     let bytes = verify_read_reply(&reply, 0, length).ok().filter(|_| status == ReplyStatus::Ok)?;
     // The bytes are copied, so that the cache doesn't pin the reply's larger buffer: the reply has
     // whole blocks, and may share its buffer with other replies.
-    *prefetch.cache_entry_guard = Some(Bytes::copy_from_slice(&bytes));
+    prefetch.finish(cluster, Bytes::copy_from_slice(&bytes), &reply.header);
     Some(reply.header)
 }
 
@@ -144,8 +186,14 @@ async fn prefetch_from_core(
     map: Arc<ClusterMap>,
     core: CoreRef,
     session_epoch: u64,
-    prefetches: Vec<SmallFilePrefetch>,
+    mut prefetches: Vec<SmallFilePrefetch>,
 ) -> Option<()> {
+    if let Some(cache) = &cluster.local_cache {
+        take_from_local_cache(cache, &mut prefetches).await;
+    }
+    if prefetches.is_empty() {
+        return Some(());
+    }
     let (session, _) =
         Some(cluster.session.id_and_epoch()).filter(|(_, now)| *now == session_epoch)?;
     let identity =
@@ -165,19 +213,20 @@ async fn prefetch_from_core(
         let count = count_for_one_request(&unsent);
         let files = unsent.drain(..count).collect();
         let request = ReadManyRequest { map_version: map.version, files };
-        let mut contents = read_many(&link, &request).await.unwrap_or_default().into_iter();
-        for mut prefetch in prefetches.by_ref().take(count) {
-            match contents.next().flatten() {
-                Some(bytes) => {
+        let (reply, contents) = read_many(&link, &request).await.unzip();
+        let mut contents = contents.unwrap_or_default().into_iter();
+        for prefetch in prefetches.by_ref().take(count) {
+            match contents.next().flatten().zip(reply) {
+                Some((bytes, reply)) => {
                     all += bytes.len() as u64;
-                    *prefetch.cache_entry_guard = Some(bytes);
+                    prefetch.finish(&cluster, bytes, &reply);
                 }
                 None => left_out.push(prefetch),
             }
         }
     }
     let mut replies: FuturesUnordered<_> =
-        left_out.into_iter().map(|prefetch| read_one(&link, prefetch)).collect();
+        left_out.into_iter().map(|prefetch| read_one(&cluster, &link, prefetch)).collect();
     while let Some(reply) = replies.next().await {
         let Some(reply) = reply else { continue };
         all += u64::from(reply.payload_bytes);

@@ -15,6 +15,7 @@ use crate::open::readahead::{ReadPatternDetector, apply_buffered_writes};
 use crate::open::transfer;
 use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
+use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
 use futures::FutureExt;
 use futures::future::try_join_all;
@@ -30,7 +31,7 @@ enum ReadSegmentSource {
         skip: usize,
         len: usize,
     },
-    /// A byte range that must be read from a data node. `hint_flags` are the header flags that
+    /// A byte range that no readahead block has. `hint_flags` are the header flags that
     /// announce the access pattern.
     Request {
         start: u64,
@@ -60,7 +61,7 @@ impl OpenInode {
             let size = content.file_attr.size;
             let (start, end) = (offset.min(size), offset.saturating_add(len).min(size));
             return match start < end {
-                true => Ok(self
+                true => Ok(Arc::clone(self)
                     .get_or_fetch_content(&content)
                     .await?
                     .slice(start as usize..end as usize)),
@@ -122,6 +123,7 @@ impl OpenInode {
         let weak = Arc::downgrade(self);
         self.fs_state.runtime.spawn(async move {
             if let Some(inode) = weak.upgrade()
+                && !inode.skips_prefetch_on_nodes(offset..offset + SEQUENTIAL_GET_BYTES).await
                 && let Err(e) = transfer::send_readahead_hint(&inode, offset).await
             {
                 tracing::debug!(error = %e, "a readahead hint failed");
@@ -135,9 +137,7 @@ impl OpenInode {
     fn current_cached_content(&self) -> Option<CachedFileContent> {
         let content = {
             let state = self.state();
-            let is_plain = !state.is_stale
-                && state.local_change_count == 0
-                && state.session_epoch_of_file_locks.is_none();
+            let is_plain = state.may_use_cached_content();
             state
                 .cached_content
                 .as_ref()
@@ -149,21 +149,21 @@ impl OpenInode {
 
     /// The bytes of a cached small file. Fetches them if no other task has.
     #[boxed]
-    async fn get_or_fetch_content(&self, content: &CachedFileContent) -> Result<Bytes> {
+    async fn get_or_fetch_content(self: Arc<Self>, content: &CachedFileContent) -> Result<Bytes> {
         let mut bytes = content.bytes.lock().await;
         if let Some(bytes) = &*bytes {
             return Ok(bytes.clone());
         }
-        let read = transfer::read_chunk_range(self, 0, content.file_attr.size, 0).await?;
+        let read = self.read_chunk_range(0, content.file_attr.size, 0).await?;
         // The bytes are copied, so that the cache doesn't pin the reply's larger buffer: the reply
         // has whole blocks, and may share its buffer with other replies.
         Ok(bytes.insert(Bytes::copy_from_slice(&read)).clone())
     }
 
-    async fn fetch_read_segment(&self, part: ReadSegmentSource) -> Result<Bytes> {
+    async fn fetch_read_segment(self: &Arc<Self>, part: ReadSegmentSource) -> Result<Bytes> {
         match part {
             ReadSegmentSource::Request { start, end, hint_flags } => {
-                transfer::read_chunk_range(self, start, end, hint_flags).await
+                self.read_chunk_range(start, end, hint_flags).await
             }
             ReadSegmentSource::Block { fetch, skip, len } => {
                 Ok(fetch.await?.slice(skip..skip + len))
@@ -250,7 +250,7 @@ impl OpenInode {
         let weak = Arc::downgrade(self);
         let task = self.fs_state.runtime.spawn(async move {
             let inode = weak.upgrade().ok_or(ClientError::BadHandle)?;
-            transfer::read_chunk_range(&inode, first, end, hint_flags).await
+            inode.read_chunk_range(first, end, hint_flags).await
         });
         let mut task = AbortOnDrop(task);
         let fetch: ReadaheadFuture = async move {

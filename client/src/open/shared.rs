@@ -258,6 +258,7 @@ async fn run_maintenance(shared: Weak<FileSystemState>) {
         shared.send_handle_releases();
         shared.refresh_open_files();
         shared.cluster.journal.as_ref().inspect(|journal| journal.free_idle_pages());
+        shared.cluster.local_cache.as_ref().inspect(|cache| cache.close_files());
         let open: Vec<_> = shared.open_inodes().values().cloned().collect();
         let cache = &shared.cluster.metadata_cache;
         if open.is_empty()

@@ -24,7 +24,7 @@ use bytes::{Bytes, BytesMut};
 use ebb_dataplane_protocol::checksum::per_block_checksums;
 use ebb_dataplane_protocol::data::{WriteReply, encode_checksums};
 use ebb_dataplane_protocol::header::{
-    FLAG_JOB_TEMP_FILE_WRITE, FLAG_PREFETCH, FLAG_SEQUENTIAL_READ,
+    FLAG_CLEAN_DATA, FLAG_JOB_TEMP_FILE_WRITE, FLAG_PREFETCH, FLAG_SEQUENTIAL_READ,
 };
 use ebb_dataplane_protocol::{
     CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Generation, Header, Opcode, PgEntry, PgEpoch,
@@ -57,22 +57,43 @@ const FLUSH_PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a write tries again to connect to a core that has no room for it.
 const FULL_CORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// A data node's verified reply to a read.
+pub(crate) struct ReadReply {
+    /// Exactly the range that was asked for.
+    pub(crate) bytes: Bytes,
+    /// The whole blocks around that range, and their offset in the file.
+    pub(crate) blocks: Bytes,
+    pub(crate) blocks_offset: u64,
+    /// The grant under which the node has served the read.
+    pub(crate) grant: Arc<CachedAccessGrant>,
+    /// Whether the blocks are those of the object that `grant` names (R247).
+    pub(crate) is_clean: bool,
+}
+
 /// Reads the file range `start..end`, which must lie in one 4 MiB chunk, from a data node. Verifies
-/// the checksums, and returns exactly that range. `hint_flags` tell the node whether the reader is
-/// sequential or random.
+/// the checksums. `hint_flags` tell the node whether the reader is sequential or random.
 pub(crate) async fn read_chunk_range(
     inode: &OpenInode,
     start: u64,
     end: u64,
     hint_flags: u16,
-) -> Result<Bytes> {
+) -> Result<ReadReply> {
     let mut t = ChunkTransfer::new(inode, start, end, None);
     t.header_flags = hint_flags;
     loop {
         tracing::debug!(target: RequestId::LOG_TARGET, request = %t.id(), inode = inode.id.0, start, end, "reading");
-        let (frame, _) = t.send_with_retries().await?;
+        let (frame, grant) = t.send_with_retries().await?;
         match verify_read_reply(&frame, start, end) {
-            Ok(bytes) => return Ok(bytes),
+            Ok(bytes) => {
+                let chunk_offset = ChunkIndex::of_offset(start).start_offset();
+                return Ok(ReadReply {
+                    bytes,
+                    blocks: frame.payload,
+                    blocks_offset: chunk_offset + u64::from(frame.header.offset_in_chunk),
+                    grant,
+                    is_clean: frame.header.has_flag(FLAG_CLEAN_DATA),
+                });
+            }
             Err(why) => {
                 tracing::warn!(inode = inode.id.0, start, end, why, "damaged read reply");
                 t.back_off_with_retry_limit(why.to_owned()).await?;

@@ -52,6 +52,9 @@ pub const SEQUENTIAL_GET_BYTES: u64 = crate::ids::STRIPE_BYTES / 2;
 pub const FLAG_JOB_TEMP_FILE_WRITE: u16 = 16;
 /// Flag of a read's reply: the node's cache lacked some of the data. Only for statistics.
 pub const FLAG_CACHE_MISS: u16 = 32;
+/// Flag of a read's reply: all blocks of the payload are clean, and belong to the content that the
+/// request has named. Only such blocks may enter a client's local cache (R247).
+pub const FLAG_CLEAN_DATA: u16 = 64;
 /// The kind of request. A reply carries the opcode of its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]

@@ -590,6 +590,8 @@ pub struct RequestTotals {
     pub hits: u64,
     /// Reads that had to wait for S3, or for another node.
     pub misses: u64,
+    /// Reads that clients answered from their local caches, as the clients report them.
+    pub local_cache_hits: u64,
     /// Requests of data nodes and metadata servers to S3.
     pub s3: S3Requests,
 }
@@ -606,6 +608,7 @@ impl RequestTotals {
             write_bytes: sum(|c| c.write_bytes),
             hits: sum(|c| c.hits),
             misses: sum(|c| c.misses),
+            local_cache_hits: 0,
             s3,
         }
     }
@@ -620,6 +623,7 @@ impl RequestTotals {
             write_bytes: with(self.write_bytes, other.write_bytes),
             hits: with(self.hits, other.hits),
             misses: with(self.misses, other.misses),
+            local_cache_hits: with(self.local_cache_hits, other.local_cache_hits),
             s3: self.s3.zip(other.s3, with),
         }
     }

@@ -171,6 +171,7 @@ fn requests() -> Vec<Vec<u8>> {
                 returned_open_leases: vec![(InodeId(4), 5)],
                 open_leases_granted_in_epoch: 6,
                 is_idle: true,
+                local_cache_hits: 8,
             },
         )),
         Request::Admin(AdminCall::Repair(vec![

@@ -117,6 +117,9 @@ pub struct RecallWatchRequest {
     /// Whether the client is idle, and wants no lease. The call then renews only the session, and
     /// waits much longer for recalls.
     pub is_idle: bool,
+    /// Reads that the client's local cache has answered since the previous call. Only for
+    /// statistics: a lost or repeated call makes the sum inexact.
+    pub local_cache_hits: u32,
 }
 
 /// The leader's reply to a client's long poll ([`RecallWatchRequest`]). Renews the lease of the

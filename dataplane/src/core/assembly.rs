@@ -84,6 +84,8 @@ pub(crate) struct BlockRangeData<B> {
     pub(crate) block_crcs: Vec<u32>,
     /// Whether some of the blocks were not on the device and had to be fetched.
     pub(crate) had_cache_miss: bool,
+    /// Whether all blocks are clean, and so belong to the content that the request has named.
+    pub(crate) is_clean: bool,
 }
 
 impl<B> BlockRangeData<B> {
@@ -122,6 +124,7 @@ pub(crate) struct BlockRangeRead<B> {
     scratch_buffer_count: usize,
     pending_cache_fill_count: usize,
     had_cache_miss: bool,
+    is_clean: bool,
     failure: Option<RequestRefusal>,
     /// `Some` if a block did not match its checksum, or its device read failed. The value says
     /// whether any such block was dirty.
@@ -161,6 +164,7 @@ impl<B: Buffer> Core<B> {
             scratch_buffer_count: 0,
             pending_cache_fill_count: 0,
             had_cache_miss: false,
+            is_clean: true,
             failure: None,
             crc_mismatch_is_in_dirty_data: None,
             read_attempt_count: 1,
@@ -223,6 +227,11 @@ impl<B: Buffer> Core<B> {
             }
             self.fail_block_range_read(id, busy);
             return true;
+        }
+        if let Some(a) = self.block_range_reads.get_mut(&id) {
+            let mut sources = plan.segments.iter().map(|segment| &segment.data_source);
+            a.is_clean &=
+                !sources.any(|s| matches!(s, BlockDataSource::Device { dirty: true, .. }));
         }
         let all_zero = plan.segments.iter().all(|p| p.data_source == BlockDataSource::Zero);
         if !all_zero
@@ -601,6 +610,7 @@ impl<B: Buffer> Core<B> {
                     dram_cache_blocks: cached_blocks,
                     block_crcs,
                     had_cache_miss: missed,
+                    is_clean,
                     ..
                 } = a;
                 Ok(BlockRangeData {
@@ -608,6 +618,7 @@ impl<B: Buffer> Core<B> {
                     dram_cache_blocks: cached_blocks,
                     block_crcs,
                     had_cache_miss: missed,
+                    is_clean,
                 })
             }
         };

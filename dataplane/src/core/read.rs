@@ -9,7 +9,7 @@ use super::readahead::ReadPattern;
 use super::{Buffer, BufferPurpose, Core, PeerInfo, Reply};
 use ebb_dataplane_protocol::data::{DataRequestContext, encode_checksums};
 use ebb_dataplane_protocol::header::{
-    FLAG_CACHE_MISS, FLAG_PREFETCH, FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ,
+    FLAG_CACHE_MISS, FLAG_CLEAN_DATA, FLAG_PREFETCH, FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ,
 };
 use ebb_dataplane_protocol::{ByteRange, ReplyStatus, RequestId};
 use ebb_store::BLOCK_SIZE;
@@ -154,6 +154,7 @@ impl<B: Buffer> Core<B> {
         }
         let body = encode_checksums(&done.block_crcs);
         let missed = if done.had_cache_miss { FLAG_CACHE_MISS } else { 0 };
+        let clean = if done.is_clean { FLAG_CLEAN_DATA } else { 0 };
         let payload = done.into_payload_segments(bytes);
         let mut header = task
             .reply_to
@@ -161,7 +162,7 @@ impl<B: Buffer> Core<B> {
             .reply(ReplyStatus::Ok)
             .with_body(&body)
             .with_payload_len(bytes as u32);
-        header.flags |= missed;
+        header.flags |= missed | clean;
         header.offset_in_chunk = task.blocks_in_chunk.start * BLOCK_SIZE as u32;
         header.length_in_chunk = bytes as u32;
         self.io.send_reply(Reply { conn: task.reply_to.conn, header, body, payload });

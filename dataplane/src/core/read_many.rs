@@ -14,6 +14,7 @@ use super::placement::{RequestRefusal, RequestRouting};
 use super::readahead::ReadPattern;
 use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferPurpose, Core, PayloadSegment, PeerInfo, Reply};
 use ebb_dataplane_protocol::data::DataRequestContext;
+use ebb_dataplane_protocol::header::FLAG_CLEAN_DATA;
 use ebb_dataplane_protocol::read_many::{
     FileRead, READ_MANY_BYTES_MAX, ReadManyReply, ReadManyRequest,
 };
@@ -36,6 +37,8 @@ pub(crate) struct ReadManyTask<B> {
     /// it, and must not start the next one then, or the stack would grow with each file.
     is_advancing: bool,
     reply: ReadManyReply,
+    /// Whether all blocks in `payload_buf` are clean.
+    is_clean: bool,
     /// Has one block for each checksum in `reply`. Its other bytes are old, and are never sent.
     payload_buf: B,
 }
@@ -64,6 +67,7 @@ impl<B: Buffer> Core<B> {
             reads_in_progress: Vec::new(),
             is_advancing: false,
             reply: ReadManyReply::default(),
+            is_clean: true,
             payload_buf,
         };
         self.read_many_tasks.insert(id, task);
@@ -151,6 +155,7 @@ impl<B: Buffer> Core<B> {
         {
             let mut end = task.reply.block_crcs.len() * BLOCK_SIZE;
             let bytes = done.block_crcs.len() * BLOCK_SIZE;
+            task.is_clean &= done.is_clean;
             task.reply.positions.push(position);
             task.reply.block_crcs.extend_from_slice(&done.block_crcs);
             for segment in done.into_payload_segments(bytes) {
@@ -178,7 +183,8 @@ impl<B: Buffer> Core<B> {
         let Some(task) = self.read_many_tasks.remove(&id) else { return };
         let (body, bytes) = (codec::encode(&task.reply), task.reply.block_crcs.len() * BLOCK_SIZE);
         let header = task.reply_to.header.reply(ReplyStatus::Ok);
-        let header = header.with_body(&body).with_payload_len(bytes as u32);
+        let mut header = header.with_body(&body).with_payload_len(bytes as u32);
+        header.flags |= if task.is_clean { FLAG_CLEAN_DATA } else { 0 };
         let mut payload = Vec::new();
         if bytes > 0 {
             payload.push(PayloadSegment::Buf(task.payload_buf, 0..bytes));

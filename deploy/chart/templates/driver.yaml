@@ -111,14 +111,34 @@ spec:
       terminationGracePeriodSeconds: 3600
       volumes:
       - {name: ebb-mounter, emptyDir: {}}
+      {{- if $driver.cache.size }}
+      - name: cache
+        {{- if $driver.cache.hostPath }}
+        hostPath: {path: {{ quote $driver.cache.hostPath }}, type: Directory}
+        {{- else }}
+        emptyDir: {}
+        {{- end }}
+      {{- end }}
       - name: secret
         secret: {secretName: {{ include "ebbtide.secret" . }}, defaultMode: 0440, items: [{key: mounter, path: mounter}]}
       containers:
       - name: mounter
         {{- include "ebbtide.container" .Values.image | nindent 8 }}
-        command: [ebb-csi, mounter, --directory=/link, --secret-file=/secret/mounter]
+        command:
+        - ebb-csi
+        - mounter
+        - --directory=/link
+        - --secret-file=/secret/mounter
+        {{- with $driver.cache.size }}
+        - --mount-options=cache_dir=/cache,cache_size={{ . }}B
+        {{- end }}
         resources: {{ toJson $driver.pod.resources }}
-        volumeMounts: [{name: secret, mountPath: /secret}, {name: ebb-mounter, mountPath: /link}]
+        volumeMounts:
+        - {name: secret, mountPath: /secret}
+        - {name: ebb-mounter, mountPath: /link}
+        {{- if $driver.cache.size }}
+        - {name: cache, mountPath: /cache}
+        {{- end }}
 ---
 apiVersion: v1
 kind: ConfigMap

@@ -78,6 +78,14 @@ impl ClusterCounters {
         add_counter_deltas(cluster_totals, counted, current_totals);
     }
 
+    /// Adds the hits in its local cache that a client has reported.
+    pub(crate) fn add_local_cache_hits(&self, hits: u32) {
+        if hits > 0 {
+            let sum = &mut self.state().cluster_totals.local_cache_hits;
+            *sum = sum.saturating_add(hits.into());
+        }
+    }
+
     /// Returns the cluster-wide sum of counters. `own_totals` has this process's current counters:
     /// their increase since the last call is added to the sum first.
     pub(crate) fn update_cluster_totals(&self, own_totals: RequestTotals) -> RequestTotals {

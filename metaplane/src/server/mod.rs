@@ -521,6 +521,7 @@ impl MetadataShardService {
                 Ok(SessionReply::Done)
             }
             SessionCall::Watch(session, watch) => {
+                self.nodes.cluster_counters.add_local_cache_hits(watch.local_cache_hits);
                 self.answer_watch_call(session, &watch).await.map(SessionReply::Watch)
             }
         }

@@ -41,7 +41,7 @@ pub(crate) struct MountArgs {
     #[arg(long, value_name = "DEVICE[,JOURNAL]", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(3..))]
     pub fd: Vec<i32>,
     /// Mount options, separated by commas: ro, allow_other, local_locks, metrics=IP:PORT,
-    /// token_file=FILE, …
+    /// cache_dir=DIR, cache_size=SIZE, token_file=FILE, …
     #[arg(short = 'o', value_name = "OPTIONS", value_delimiter = ',')]
     pub options: Vec<String>,
     /// The optional first argument of `ebb mount [SOURCE] DIR`: the metadata servers' addresses, or

@@ -47,6 +47,14 @@ impl MetricsSource for MountMetrics {
         sheet
             .gauge("ebb_mount_buffer_bytes", "Bytes that were read ahead, or wait to be written.")
             .set_by_label("op", [("read", c.read_buffer_bytes), ("write", c.write_buffer_bytes)]);
+        if let Some(cache) = &stats.local_cache {
+            sheet
+                .counter("ebb_local_cache_reads", "Reads of a client that has a local cache.")
+                .set_by_label("result", cache.reads_by_result());
+            sheet
+                .counter("ebb_local_cache_bytes", "Bytes read from that cache, or offered to it.")
+                .set_by_label("result", cache.bytes_by_result());
+        }
     }
 
     fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {

@@ -1,10 +1,12 @@
 //! The options of `ebb mount -o`, which mount(8) and fstab also use.
 
 use ebb_cli::exit::CliError;
+use ebb_cli::target::parse_bytes;
+use ebb_client::LocalCacheConfig;
 use std::net::SocketAddr;
 
 /// Options of a mount.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MountOptions {
     /// Refuse all changes.
     pub read_only: bool,
@@ -14,13 +16,15 @@ pub(crate) struct MountOptions {
     pub local_locks: bool,
     /// The address for `/metrics`, `/livez` and `/readyz`.
     pub metrics_address: Option<SocketAddr>,
+    /// The cache of clean file data on this machine.
+    pub local_cache: Option<LocalCacheConfig>,
 }
 
 /// A mount option's name, and the function that applies the option.
 type OptionNameAndSetter = (&'static str, fn(&mut MountOptions));
 
 /// All options that `ebb mount -o` accepts.
-const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 15] = [
+const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 17] = [
     ("ro", |o| o.read_only = true),
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
@@ -29,7 +33,9 @@ const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 15] = [
     // options. They are listed only so that the error for an unknown option names them.
     ("token_file=FILE", |_| {}),
     ("key_file=FILE", |_| {}),
-    // `MountOptions::parse` handles this option, because it has a value.
+    // `MountOptions::parse` handles these options, because they have values.
+    ("cache_dir=DIR", |_| {}),
+    ("cache_size=SIZE", |_| {}),
     ("metrics=IP:PORT", |_| {}),
     // Accepted without effect: every mount is `nosuid` and `nodev` anyway, and a mount by root is
     // also `noatime`.
@@ -48,7 +54,17 @@ impl MountOptions {
     /// Parses options. If two contradict each other, the later one counts.
     pub(crate) fn parse(options: &[String]) -> Result<Self, CliError> {
         let mut all = Self::default();
+        let (mut cache_dir, mut cache_size) = (None, None);
         for option in options {
+            if let Some(dir) = option.strip_prefix("cache_dir=") {
+                cache_dir = Some(dir.into());
+                continue;
+            }
+            if let Some(size) = option.strip_prefix("cache_size=") {
+                let wrong = |why| CliError::usage(format!("{option}: {why}"));
+                cache_size = Some(parse_bytes(size).map_err(wrong)?);
+                continue;
+            }
             if let Some(address) = option.strip_prefix("metrics=") {
                 let address = address.parse().ok().filter(|a: &SocketAddr| a.port() != 0);
                 let wrong = || format!("{option}: give IP:PORT, such as metrics=127.0.0.1:9567");
@@ -75,6 +91,8 @@ impl MountOptions {
             };
             set(&mut all);
         }
+        all.local_cache =
+            LocalCacheConfig::from_options(cache_dir, cache_size).map_err(CliError::usage)?;
         Ok(all)
     }
 }

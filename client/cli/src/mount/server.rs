@@ -125,7 +125,11 @@ pub(crate) async fn run_fuse_server(
         None => crate::mount::commands::prepare_mount_point(dir)?,
     };
     let (addresses, credential) = addresses_and_credential(cli, saved.as_ref())?;
-    let MountOptions { read_only, allow_other, local_locks, metrics_address } = options;
+    let MountOptions { read_only, allow_other, local_locks, metrics_address, local_cache } =
+        options;
+    if local_cache.as_ref().is_some_and(|cache| cache.dir.starts_with(&dir)) {
+        return Err(CliError::usage("cache_dir must be outside of the mount"));
+    }
     let mut config = MountConfig::new(&dir);
     // Put SOURCE into the mount table exactly as the user wrote it, because mount(8) compares that
     // text to recognise a file system that is already mounted.
@@ -159,6 +163,7 @@ pub(crate) async fn run_fuse_server(
             queues_metadata_changes: true,
             caches_closed_small_files: false,
             readahead_window_bytes: READAHEAD_BYTES_PER_FILE,
+            local_cache,
             ..ClientConfig::default()
         };
         let fs = FileSystem::connect_and_take_over_session(

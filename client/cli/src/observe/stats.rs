@@ -290,5 +290,18 @@ fn format_stats_table(
         output::format_bytes(c.write_buffer_bytes),
         output::format_bytes(c.read_buffer_bytes),
     );
+    if let Some(cache) = &stats.local_cache {
+        let _ = write!(
+            text,
+            "\nlocal cache     {}: {} read, {} stored, {} skipped",
+            format_cache_hit_rate(cache.hits, cache.hits + cache.misses, "reads"),
+            output::format_bytes(cache.hit_bytes),
+            output::format_bytes(cache.stored_bytes),
+            output::format_bytes(cache.skipped_bytes),
+        );
+        if let Some(problem) = &cache.last_problem {
+            let _ = write!(text, "\nlast problem    {problem}");
+        }
+    }
     text
 }

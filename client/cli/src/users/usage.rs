@@ -11,6 +11,7 @@ use ebb_cli::{find, output};
 use ebb_client::{JobInfo, UnixNanos};
 use ebb_metaplane_protocol::bill::{BillLine, StorageByteMillis};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Timeout for clearing the cache of one directory tree. The timeout is long, because the tree's
@@ -69,7 +70,21 @@ pub(crate) enum CacheCommand {
         /// User whose cached data to drop; default: the user of your token
         #[arg(long, value_name = "USER")]
         user: Option<String>,
+        /// Instead, empty your local cache in DIR, the `cache_dir` of mounts on this machine
+        #[arg(long, value_name = "DIR", conflicts_with = "user")]
+        local: Option<PathBuf>,
     },
+}
+
+/// Runs `ebb cache clear --local`, which needs no cluster.
+fn clear_local_cache(cli: &GlobalOptions, dir: &Path) -> Result<(), CliError> {
+    let name = dir.display();
+    let freed = ebb_client::clear_local_cache(dir)
+        .map_err(|e| CliError::new(format!("cannot clear the local cache in {name}: {e}")))?;
+    if cli.json {
+        return output::print_json(&serde_json::json!({ "freed_bytes": freed }));
+    }
+    output::print_line(&format!("freed {} in {name}", output::format_bytes(freed)))
 }
 
 /// Converts a usage to byte-seconds, in the order: stored, cached on devices, cached in memory.
@@ -177,7 +192,10 @@ pub(crate) async fn clear_cache_command(
     cli: &GlobalOptions,
     args: &CacheCommand,
 ) -> Result<(), CliError> {
-    let CacheCommand::Clear { user } = args;
+    let CacheCommand::Clear { user, local } = args;
+    if let Some(dir) = local {
+        return clear_local_cache(cli, dir);
+    }
     let token_user =
         find::read_user_token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
     let user = user.clone().or(token_user).ok_or_else(|| {

@@ -12,3 +12,13 @@ pub(crate) async fn connect(cluster: &SimCluster) -> FileSystem {
     let session = Cluster::connect(cluster.meta_addresses(), cluster.key(), "test", config).await;
     FileSystem::new(&session.expect("a session"))
 }
+
+/// The settings of a client with a local cache in `dir`.
+pub(crate) fn with_local_cache(dir: &tempfile::TempDir) -> ClientConfig {
+    let cache = ebb_client::LocalCacheConfig { dir: dir.path().to_owned(), size_bytes: 64 << 20 };
+    ClientConfig {
+        local_cache: Some(cache),
+        registers_for_shutdown_cleanup: false,
+        ..Default::default()
+    }
+}

@@ -114,6 +114,8 @@ pub(crate) struct TrafficSummary {
     pub(crate) span_ms: u64,
     pub(crate) hits: u64,
     pub(crate) misses: u64,
+    /// Reads that clients answered from their local caches, and that so reached no data node.
+    pub(crate) local_cache_hits: u64,
     pub(crate) s3: Vec<S3RequestCost>,
     pub(crate) s3_errors: u64,
     pub(crate) usd: f64,
@@ -143,6 +145,8 @@ impl TrafficSummary {
             span_ms,
             hits: history.counter_increase_over_history(|totals| totals.hits),
             misses: history.counter_increase_over_history(|totals| totals.misses),
+            local_cache_hits: history
+                .counter_increase_over_history(|totals| totals.local_cache_hits),
             s3,
             s3_errors: history.counter_increase_over_history(|totals| totals.s3.errors),
             usd,

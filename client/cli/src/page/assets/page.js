@@ -155,7 +155,8 @@ function showTraffic({ traffic: t }) {
     stat(
       "Hit rate",
       reads ? `${Math.floor((100 * t.hits) / reads)}\u00a0%` : "–",
-      count(reads, "read"),
+      count(reads, "read") +
+        (t.local_cache_hits ? `, and ${number(t.local_cache_hits)} from local caches` : ""),
     ),
     stat(
       "Bucket requests",

@@ -13,6 +13,7 @@ mod inline_data;
 mod jobs;
 mod leases;
 mod library;
+mod local_cache;
 mod locks;
 mod lost_node;
 mod lost_replies;

@@ -13,6 +13,7 @@ mod costs;
 mod evictions;
 mod flushes;
 mod guest;
+mod local_cache;
 mod nodes;
 mod other_servers;
 mod outside;

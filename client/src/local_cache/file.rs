@@ -1,0 +1,185 @@
+//! One file of the local cache, which has blocks of one version of one S3 object (R249).
+//!
+//! ```text
+//! 0                                  size, rounded up to 8
+//! | the object's bytes, with holes   | a checksum for each 4 KiB block, with holes |
+//! ```
+//!
+//! A checksum is a little-endian `u64`: the block's CRC-32C, XOR a *tag* that follows from the
+//! file's key and the block's number. So its upper half says whether the block was stored, and its
+//! lower half whether the block is intact (I10). Nothing is synced, and readers take no lock.
+
+use bytes::Bytes;
+use ebb_dataplane_protocol::{BLOCK_BYTES, FileAccessGrant, crc32c};
+use ebb_metaplane_protocol::attr::Attr;
+use sha2::{Digest, Sha256};
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
+const CHECKSUM_BYTES: usize = 8;
+/// Transfers of at least this size bypass the page cache. Otherwise a large file that is read
+/// through a mount would be in memory twice.
+const DIRECT_IO_BYTES_MIN: u64 = 256 << 10;
+
+/// Names bytes that never change: one version of one S3 object (R247).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct CacheKey {
+    pub(super) hash: u128,
+    /// The object's size in bytes.
+    pub(crate) size: u64,
+}
+
+impl CacheKey {
+    /// Returns the key of the object that `grant` names, if `attr` shows that the file has exactly
+    /// that object's bytes.
+    pub(crate) fn of(attr: &Attr, grant: &FileAccessGrant) -> Option<Self> {
+        let object = grant.layout.backing_object.as_ref()?;
+        Self::is_clean_content(attr, grant).then(|| {
+            // An inode's number includes the cluster's incarnation. Two clusters may derive the
+            // same id from one cluster key. Then only the etag tells their objects apart.
+            let digest = Sha256::new()
+                .chain_update(grant.cluster.0.to_le_bytes())
+                .chain_update(grant.inode.0.to_le_bytes())
+                .chain_update(grant.layout.content_id.0.to_le_bytes())
+                .chain_update(attr.size.to_le_bytes())
+                .chain_update(&object.etag)
+                .finalize();
+            Self { hash: u128::from_le_bytes(std::array::from_fn(|n| digest[n])), size: attr.size }
+        })
+    }
+
+    /// Whether `attr` shows that the file has exactly the bytes of the object that `grant` names.
+    pub(crate) fn is_clean_content(attr: &Attr, grant: &FileAccessGrant) -> bool {
+        let layout = &grant.layout;
+        // An unlinked file is never flushed, so its writes don't set `is_dirty`. A job's file
+        // always has that flag.
+        !attr.is_dirty
+            && attr.nlink > 0
+            && attr.content_id == layout.content_id
+            && attr.object_lineage == layout.object_lineage
+            && layout.backing_object.as_ref().is_some_and(|object| {
+                object.length == attr.size && object.valid_bytes() == attr.size
+            })
+    }
+
+    /// The length of the cache's file.
+    pub(super) fn file_bytes(self) -> u64 {
+        self.checksum_offset(self.size.div_ceil(BLOCK))
+    }
+
+    /// An upper bound of the disk space that the blocks of `range` and their checksums take.
+    pub(super) fn space_for(self, range: &Range<u64>) -> u64 {
+        let blocks = blocks_of(range);
+        let checksums = self.checksum_offset(blocks.start)..self.checksum_offset(blocks.end);
+        let further = blocks_of(&checksums);
+        (blocks.end - blocks.start + further.end - further.start.max(blocks.end)) * BLOCK
+    }
+
+    fn checksum_offset(self, block: u64) -> u64 {
+        self.size.next_multiple_of(CHECKSUM_BYTES as u64) + block * CHECKSUM_BYTES as u64
+    }
+
+    /// The highest bit is set, so a hole matches no tag. The factor is that of Fibonacci hashing.
+    fn tag(self, block: u64) -> u64 {
+        (self.hash as u64).wrapping_add(block).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1 << 63
+    }
+}
+
+/// The numbers of the blocks that a byte range touches.
+fn blocks_of(range: &Range<u64>) -> Range<u64> {
+    range.start / BLOCK..range.end.div_ceil(BLOCK)
+}
+
+/// Copies `bytes` to an address that O_DIRECT accepts.
+pub(super) fn aligned_copy(bytes: &[u8]) -> Bytes {
+    let mut buffer = Vec::<u8>::with_capacity(bytes.len() + BLOCK as usize);
+    let padding = buffer.as_ptr().align_offset(BLOCK as usize);
+    buffer.resize(padding, 0);
+    buffer.extend_from_slice(bytes);
+    Bytes::from(buffer).slice(padding..)
+}
+
+/// An open file of the cache.
+pub(super) struct CacheFile {
+    pub(super) key: CacheKey,
+    pub(super) buffered: File,
+    /// The same file with O_DIRECT, if it is large and its file system allows that.
+    pub(super) direct: Option<File>,
+}
+
+impl CacheFile {
+    /// Whether a file is large enough for direct I/O.
+    pub(super) fn wants_direct_io(key: CacheKey) -> bool {
+        key.size >= DIRECT_IO_BYTES_MIN
+    }
+
+    /// Runs a read or write of `length` bytes with the descriptor that suits it.
+    fn transfer(
+        &self,
+        length: usize,
+        mut io: impl FnMut(&File) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let is_direct =
+            length as u64 >= DIRECT_IO_BYTES_MIN && (length as u64).is_multiple_of(BLOCK);
+        match self.direct.as_ref().filter(|_| is_direct).map(&mut io) {
+            // A file system may need a larger alignment.
+            Some(Err(e)) if e.kind() == io::ErrorKind::InvalidInput => io(&self.buffered),
+            Some(result) => result,
+            None => io(&self.buffered),
+        }
+    }
+
+    /// The CRC-32C of each block of `range`. Fails with `NotFound` if a block was never stored.
+    fn read_crcs(&self, range: &Range<u64>) -> io::Result<Vec<u32>> {
+        let blocks = blocks_of(range);
+        let mut bytes = vec![0; (blocks.end - blocks.start) as usize * CHECKSUM_BYTES];
+        self.buffered.read_exact_at(&mut bytes, self.key.checksum_offset(blocks.start))?;
+        let crc =
+            |(checksum, block): (&[u8; CHECKSUM_BYTES], u64)| match u64::from_le_bytes(*checksum) {
+                0 => Err(io::ErrorKind::NotFound.into()),
+                checksum => u32::try_from(checksum ^ self.key.tag(block))
+                    .map_err(|_| io::ErrorKind::InvalidData.into()),
+            };
+        bytes.as_chunks().0.iter().zip(blocks).map(crc).collect()
+    }
+
+    /// Whether all blocks of `range` were stored. Doesn't verify them.
+    pub(super) fn contains(&self, range: &Range<u64>) -> bool {
+        self.read_crcs(range).is_ok()
+    }
+
+    /// Reads and verifies `range`, which must lie in the object. Fails with `NotFound` if a block
+    /// was never stored, with `UnexpectedEof` after an eviction, and with `InvalidData` at damage.
+    pub(super) fn read(&self, range: &Range<u64>) -> io::Result<Bytes> {
+        // The checksums are read first and written last, so a block that is being stored doesn't
+        // look damaged.
+        let crcs = self.read_crcs(range)?;
+        let first = range.start / BLOCK * BLOCK;
+        let length = (range.end.next_multiple_of(BLOCK).min(self.key.size) - first) as usize;
+        let alignment = if length as u64 >= DIRECT_IO_BYTES_MIN { BLOCK as usize } else { 1 };
+        let mut buffer = vec![0u8; length + alignment - 1];
+        let padding = buffer.as_ptr().align_offset(alignment);
+        let blocks = &mut buffer[padding..padding + length];
+        self.transfer(length, |file| file.read_exact_at(blocks, first))?;
+        if !blocks.chunks(BLOCK as usize).map(crc32c).eq(crcs) {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let position = |offset: u64| padding + (offset - first) as usize;
+        Ok(Bytes::from(buffer).slice(position(range.start)..position(range.end)))
+    }
+
+    /// Stores whole blocks. Only the object's last block may be short.
+    pub(super) fn write(&self, offset: u64, blocks: &[u8]) -> io::Result<()> {
+        let end = offset + blocks.len() as u64;
+        assert!(offset.is_multiple_of(BLOCK) && end <= self.key.size);
+        assert!(end.is_multiple_of(BLOCK) || end == self.key.size);
+        let checksum = |(bytes, block)| u64::from(crc32c(bytes)) ^ self.key.tag(block);
+        let checksums = blocks.chunks(BLOCK as usize).zip(offset / BLOCK..).map(checksum);
+        let checksums = Vec::from_iter(checksums.flat_map(u64::to_le_bytes));
+        self.transfer(blocks.len(), |file| file.write_all_at(blocks, offset))?;
+        self.buffered.write_all_at(&checksums, self.key.checksum_offset(offset / BLOCK))
+    }
+}

@@ -1,0 +1,237 @@
+//! The *local cache*: clean file data in a directory of the client's machine
+//! (docs/change/PROTOCOL-CLIENTS.md, R247 to R250).
+//!
+//! A read names an object's bytes by a [`CacheKey`]. [`LocalCache::read`] has `directory.rs` open
+//! that key's file, and `file.rs` reads and verifies the blocks (I10). After a miss, the caller
+//! gives the data node's reply to [`LocalCache::fill`]. `fill.rs` queues it, and a thread stores it
+//! when `directory.rs` has made room (I9).
+//!
+//! No failure of the cache fails a read: it is a miss, and is logged once. This folder doesn't know
+//! whether a key is still a file's content. `open/cached_read.rs` decides that.
+
+mod directory;
+mod file;
+mod fill;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use file::CacheKey;
+pub(crate) use fill::PieceFetch;
+
+use crate::base::config::LocalCacheConfig;
+use crate::base::stats::LocalCacheStats;
+use bytes::Bytes;
+use directory::CacheDirectory;
+use ebb_rpc::host::run_blocking;
+use file::CacheFile;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Maximum number of the cache's files that stay open between reads, with two descriptors each.
+const OPEN_CACHE_FILES_MAX: usize = 64;
+/// A thread that runs no tokio task, such as a FUSE thread, reads up to this many bytes by itself.
+/// Another thread would take longer to wake than the read takes.
+const INLINE_READ_BYTES_MAX: u64 = 128 << 10;
+/// Maximum number of threads that read the cache for tokio tasks.
+const CACHE_READ_THREADS_MAX: usize = 16;
+/// After a failure to open the directory or to store blocks, neither is tried for this time.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(10);
+
+/// One client's access to a cache directory.
+pub(crate) struct LocalCache {
+    config: LocalCacheConfig,
+    /// Never held during I/O.
+    state: Mutex<CacheState>,
+    read_permits: Arc<tokio::sync::Semaphore>,
+}
+
+#[derive(Default)]
+struct CacheState {
+    directory: Option<Arc<CacheDirectory>>,
+    open_files: BTreeMap<CacheKey, Arc<CacheFile>>,
+    fills: fill::FillQueue,
+    failed_at: Option<Instant>,
+    logged_problems: BTreeSet<ErrorKind>,
+    stats: LocalCacheStats,
+    hits_reported_to_leader: u64,
+}
+
+impl CacheState {
+    fn is_paused(&self) -> bool {
+        self.failed_at.is_some_and(|at| at.elapsed() < PAUSE_AFTER_FAILURE)
+    }
+}
+
+/// Removes this user's data from the local cache in `dir`, and returns the bytes that this has
+/// freed. Clients may use the cache meanwhile.
+pub fn clear_local_cache(dir: &Path) -> io::Result<u64> {
+    if !directory::user_directory(dir).try_exists()? {
+        return Err(io::Error::new(ErrorKind::NotFound, "this user has no cache there"));
+    }
+    CacheDirectory::open(dir)?.lock()?.clear()
+}
+
+impl LocalCache {
+    /// Does no I/O. The first read opens the directory.
+    pub(crate) fn new(config: LocalCacheConfig) -> Arc<Self> {
+        let read_permits = Arc::new(tokio::sync::Semaphore::new(CACHE_READ_THREADS_MAX));
+        Arc::new(Self { config, state: Mutex::default(), read_permits })
+    }
+
+    fn state(&self) -> MutexGuard<'_, CacheState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the bytes of `range`, if the cache has all of them intact.
+    pub(crate) async fn read(self: &Arc<Self>, key: CacheKey, range: Range<u64>) -> Option<Bytes> {
+        // A FUSE thread must not open the directory, whose path may lead through the mount.
+        if range.end - range.start <= INLINE_READ_BYTES_MAX
+            && tokio::task::try_id().is_none()
+            && let Some(directory) = self.directory_if_open()
+        {
+            return self.read_blocking(&directory, key, &range);
+        }
+        self.on_thread(move |cache, directory| cache.read_blocking(directory, key, &range)).await?
+    }
+
+    /// Like [`Self::read`] for whole small files. The result is empty if the cache is unusable.
+    pub(crate) async fn read_files(
+        self: &Arc<Self>,
+        keys: Vec<Option<CacheKey>>,
+    ) -> Vec<Option<Bytes>> {
+        let read_all = move |cache: &Self, directory: &CacheDirectory| {
+            let read = |key: CacheKey| cache.read_blocking(directory, key, &(0..key.size));
+            keys.into_iter().map(|key| read(key?)).collect()
+        };
+        self.on_thread(read_all).await.unwrap_or_default()
+    }
+
+    /// Whether all of `range` was stored, as far as it lies in the object.
+    pub(crate) async fn contains(self: &Arc<Self>, key: CacheKey, range: Range<u64>) -> bool {
+        let range = range.start.min(key.size)..range.end.min(key.size);
+        let contains = move |cache: &Self, directory: &CacheDirectory| {
+            cache.open_file(directory, key).is_ok_and(|file| file.contains(&range))
+        };
+        self.on_thread(contains).await == Some(true)
+    }
+
+    /// Runs `work` on a thread that may block. Returns `None` if the cache is unusable.
+    async fn on_thread<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self, &CacheDirectory) -> T + Send + 'static,
+    ) -> Option<T> {
+        if self.directory_if_open().is_none() && self.state().is_paused() {
+            return None;
+        }
+        let (permit, cache) =
+            (Arc::clone(&self.read_permits).acquire_owned().await, Arc::clone(self));
+        let work = move || {
+            let _permit = permit;
+            let directory = cache.open_directory().inspect_err(|e| cache.pause(e)).ok()?;
+            Some(work(&cache, &directory))
+        };
+        run_blocking(work).await.ok()?
+    }
+
+    fn read_blocking(
+        &self,
+        directory: &CacheDirectory,
+        key: CacheKey,
+        range: &Range<u64>,
+    ) -> Option<Bytes> {
+        if range.is_empty() || range.end > key.size {
+            return None;
+        }
+        let error = match self.open_file(directory, key).and_then(|file| file.read(range)) {
+            Ok(bytes) => return Some(bytes),
+            Err(error) => error,
+        };
+        match error.kind() {
+            ErrorKind::NotFound | ErrorKind::UnexpectedEof => {}
+            kind @ ErrorKind::InvalidData => self.report(kind, "damaged blocks are fetched again"),
+            kind => self.report(kind, &format!("a read has failed: {error}")),
+        }
+        // The file may have been removed, and then the fill makes a new one.
+        let _closed_without_lock = self.state().open_files.remove(&key);
+        None
+    }
+
+    fn directory_if_open(&self) -> Option<Arc<CacheDirectory>> {
+        self.state().directory.clone()
+    }
+
+    fn open_directory(&self) -> io::Result<Arc<CacheDirectory>> {
+        if let Some(directory) = self.directory_if_open() {
+            return Ok(directory);
+        }
+        let directory = Arc::new(CacheDirectory::open(&self.config.dir)?);
+        self.state().directory = Some(Arc::clone(&directory));
+        Ok(directory)
+    }
+
+    fn open_file(&self, directory: &CacheDirectory, key: CacheKey) -> io::Result<Arc<CacheFile>> {
+        if let Some(file) = self.state().open_files.get(&key) {
+            return Ok(Arc::clone(file));
+        }
+        let file = Arc::new(directory.open_to_read(key)?);
+        let mut state = self.state();
+        if state.open_files.len() < OPEN_CACHE_FILES_MAX {
+            state.open_files.entry(key).or_insert_with(|| Arc::clone(&file));
+        }
+        Ok(file)
+    }
+
+    /// Closes the cache's files. Must be called regularly, because only an open records that a file
+    /// is in use.
+    pub(crate) fn close_files(&self) {
+        let files = std::mem::take(&mut self.state().open_files);
+        if !files.is_empty() {
+            // The last close of a removed file frees its blocks, which takes time.
+            drop(run_blocking(move || drop(files)));
+        }
+    }
+
+    fn pause(&self, error: &io::Error) {
+        self.state().failed_at = Some(Instant::now());
+        self.report(error.kind(), &format!("nothing is added: {error}"));
+    }
+
+    /// Shows a problem in the stats, and logs the first one of each kind.
+    fn report(&self, kind: ErrorKind, what: &str) {
+        let problem = format!("local cache in {}: {what}", self.config.dir.display());
+        let is_first = self.state().logged_problems.insert(kind);
+        if is_first {
+            // A mount in the foreground logs only errors.
+            tracing::error!("{problem}");
+        }
+        self.state().stats.last_problem = Some(problem);
+    }
+
+    /// Counts a read that the cache has answered.
+    pub(crate) fn record_hit(&self, bytes: &Bytes) {
+        let stats = &mut self.state().stats;
+        stats.hits += 1;
+        stats.hit_bytes += bytes.len() as u64;
+    }
+
+    /// Counts a read that goes to a data node.
+    pub(crate) fn record_miss(&self) {
+        self.state().stats.misses += 1;
+    }
+
+    /// Returns the number of hits since the last call.
+    pub(crate) fn take_unreported_hits(&self) -> u32 {
+        let CacheState { stats, hits_reported_to_leader, .. } = &mut *self.state();
+        let hits = stats.hits - std::mem::replace(hits_reported_to_leader, stats.hits);
+        hits.try_into().unwrap_or(u32::MAX)
+    }
+
+    pub(crate) fn stats(&self) -> LocalCacheStats {
+        let state = self.state();
+        LocalCacheStats { queued_bytes: state.fills.pending_bytes(), ..state.stats.clone() }
+    }
+}

@@ -1,0 +1,216 @@
+//! Tests of the cache's files and directory, on a real file system.
+
+use super::directory::{file_name, user_directory};
+use super::*;
+use rand::rngs::StdRng;
+use rand::{Rng, RngCore, SeedableRng};
+use std::fs::{File, Permissions};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+const MIB: u64 = 1 << 20;
+
+fn cache_in(dir: &Path, size_bytes: u64) -> Arc<LocalCache> {
+    LocalCache::new(LocalCacheConfig { dir: dir.to_owned(), size_bytes })
+}
+
+fn object(seed: u64, size: u64) -> (CacheKey, Vec<u8>) {
+    let (mut rng, mut period) = (StdRng::seed_from_u64(seed), vec![0; 10_007]);
+    rng.fill_bytes(&mut period);
+    let mut bytes = period.repeat(size as usize / period.len() + 1);
+    bytes.truncate(size as usize);
+    (CacheKey { hash: rng.random(), size }, bytes)
+}
+
+fn path_of(dir: &Path, key: CacheKey) -> PathBuf {
+    user_directory(dir).join(file_name(key.hash))
+}
+
+async fn wait_for_fills(cache: &LocalCache) {
+    while cache.stats().queued_bytes > 0 {
+        cache.drain_fills().await;
+    }
+}
+
+async fn store(cache: &Arc<LocalCache>, (key, bytes): &(CacheKey, Vec<u8>)) {
+    cache.fill(*key, 0, bytes, None);
+    wait_for_fills(cache).await;
+}
+
+/// Whether the whole object is a hit. A hit must be right.
+async fn has(cache: &Arc<LocalCache>, (key, bytes): &(CacheKey, Vec<u8>)) -> bool {
+    cache
+        .read(*key, 0..key.size)
+        .await
+        .inspect(|hit| assert!(hit == bytes, "wrong bytes"))
+        .is_some()
+}
+
+fn has_problem(cache: &LocalCache, words: &str) -> bool {
+    cache.stats().last_problem.is_some_and(|problem| problem.contains(words))
+}
+
+#[tokio::test]
+async fn a_range_is_a_hit_exactly_if_all_its_blocks_were_stored() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (writer, reader) = (cache_in(dir.path(), 64 * MIB), cache_in(dir.path(), 64 * MIB));
+    for (seed, size) in (0..).zip([1, 4_095, 4_096, 4_097, 100_000, MIB, 2 * MIB + 5]) {
+        let ((key, bytes), mut rng) = (object(seed, size), StdRng::seed_from_u64(seed));
+        let mut is_stored = vec![false; size.div_ceil(4_096) as usize];
+        for round in 0..60 {
+            let start = rng.random_range(0..bytes.len());
+            let end = rng.random_range(start + 1..=bytes.len());
+            let blocks = &mut is_stored[start / 4_096..end.div_ceil(4_096)];
+            if round % 10 == 9 {
+                let (first, last) = (start / 4_096 * 4_096, end.next_multiple_of(4_096));
+                writer.fill(key, first as u64, &bytes[first..last.min(bytes.len())], None);
+                wait_for_fills(&writer).await;
+                blocks.fill(true);
+            }
+            let (range, is_hit) = (start as u64..end as u64, !blocks.contains(&false));
+            assert_eq!(reader.contains(key, range.clone()).await, is_hit, "seed {seed}");
+            let read = reader.read(key, range).await;
+            assert!(read.as_deref() == is_hit.then(|| &bytes[start..end]), "seed {seed}");
+        }
+    }
+    assert_eq!(reader.stats().last_problem, None);
+}
+
+#[tokio::test]
+async fn a_damaged_cache_file_is_a_miss_until_the_next_fill() {
+    for seed in 0..60 {
+        let (dir, mut rng) = (tempfile::tempdir().expect("made"), StdRng::seed_from_u64(seed));
+        let size = rng.random_range(3..100) * 4_096;
+        let (cache, ours, other) =
+            (cache_in(dir.path(), 4 * MIB), object(seed, size), object(99, size));
+        store(&cache, &ours).await;
+        store(&cache, &other).await;
+        let path = path_of(dir.path(), ours.0);
+        let (mut bytes, size) = (std::fs::read(&path).expect("stored"), size as usize);
+        let length = bytes.len();
+        match seed % 6 {
+            0 => bytes[rng.random_range(0..size)] ^= 1 << rng.random_range(0..8),
+            1 => bytes[rng.random_range(size..length)] ^= 1 << rng.random_range(0..8),
+            // Power was lost when only the checksums were on the disk.
+            2 => bytes[4_096..8_192].fill(0),
+            3 => bytes = std::fs::read(path_of(dir.path(), other.0)).expect("stored"),
+            // A block and its checksum are in the place of another block.
+            4 => {
+                bytes.copy_within(..4_096, 4_096);
+                bytes.copy_within(size..size + 8, size + 8);
+            }
+            _ => bytes.truncate(rng.random_range(0..length)),
+        }
+        std::fs::write(&path, bytes).expect("damaged");
+        assert!(!has(&cache, &ours).await, "seed {seed}");
+        assert!(seed % 6 == 5 || has_problem(&cache, "damaged"), "seed {seed}");
+        store(&cache, &ours).await;
+        assert!(has(&cache, &ours).await, "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn clients_that_share_a_cache_directory_stay_within_its_size() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let caches = [(); 4].map(|()| cache_in(dir.path(), 4 * MIB));
+    let first = object(1_000, MIB);
+    store(&caches[0], &first).await;
+    let usage = File::options().write(true).open(user_directory(dir.path()).join("usage"));
+    usage.and_then(|file| file.write_all_at(&[0; 8], 0)).expect("the count is damaged");
+    for (seed, cache) in (0..200).zip(caches.iter().cycle()) {
+        let (key, bytes) = object(seed, 1 + seed * 500);
+        cache.fill(key, 0, &bytes, None);
+    }
+    for cache in &caches {
+        wait_for_fills(cache).await;
+    }
+    let files = std::fs::read_dir(user_directory(dir.path())).expect("a listing").flatten();
+    let used: u64 = files.map(|file| file.metadata().expect("a file").size()).sum();
+    assert!((3 * MIB..=4 * MIB).contains(&used), "{used} bytes");
+    assert!(caches.iter().any(|cache| has_problem(cache, "raise cache_size")));
+    assert!(has(&caches[1], &first).await, "a file in use was evicted");
+}
+
+#[tokio::test]
+async fn the_cache_files_that_were_unused_longest_are_evicted() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (cache, objects) =
+        (cache_in(dir.path(), 9 * MIB / 2), [0, 1, 2, 3, 4].map(|n| object(n, MIB)));
+    for (object, hours) in objects.iter().zip([4, 2, 3, 1]) {
+        store(&cache, object).await;
+        let file = File::open(path_of(dir.path(), object.0)).expect("stored");
+        file.set_modified(SystemTime::now() - Duration::from_secs(hours * 3_600)).expect("aged");
+    }
+    assert!(has(&cache, &objects[0]).await);
+    store(&cache, &objects[4]).await;
+    let kept = objects.map(|(key, _)| path_of(dir.path(), key).exists());
+    assert_eq!(kept, [true, true, false, true, true]);
+}
+
+#[tokio::test]
+async fn a_cleared_or_removed_cache_fills_again() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (cache, object) = (cache_in(dir.path(), 3 * MIB / 2), object(1, MIB));
+    store(&cache, &object).await;
+    assert!(has(&cache, &object).await);
+    let foreign = user_directory(dir.path()).join("abc");
+    std::fs::write(&foreign, "x").expect("a file");
+    assert!(clear_local_cache(dir.path()).expect("cleared") > 0 && foreign.exists());
+    assert!(!has(&cache, &object).await, "an open file has kept its bytes");
+    store(&cache, &object).await;
+    assert!(has(&cache, &object).await);
+    std::fs::remove_dir_all(dir.path()).expect("removed");
+    cache.close_files();
+    assert!(!has(&cache, &object).await);
+    store(&cache, &object).await;
+    assert!(has(&cache, &object).await && has_problem(&cache, "removed"));
+}
+
+#[tokio::test]
+async fn a_cache_directory_that_others_can_change_is_not_used() {
+    let (dir, object) = (tempfile::tempdir().expect("a directory"), object(1, 100));
+    store(&cache_in(dir.path(), MIB), &object).await;
+    let (own, linked) = (user_directory(dir.path()), tempfile::tempdir().expect("a directory"));
+    std::os::unix::fs::symlink(&own, user_directory(linked.path())).expect("a link");
+    assert!(!has(&cache_in(linked.path(), MIB), &object).await);
+    std::fs::set_permissions(&own, Permissions::from_mode(0o770)).expect("shared");
+    let cache = cache_in(dir.path(), MIB);
+    assert!(!has(&cache, &object).await && has_problem(&cache, "another user"));
+}
+
+#[tokio::test]
+async fn a_stuck_cache_directory_takes_bounded_memory_and_delays_no_hit() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (cache, object) = (cache_in(dir.path(), 64 * MIB), object(1, 4 * MIB));
+    store(&cache, &object).await;
+    let directory = CacheDirectory::open(dir.path()).expect("opened");
+    let _lock = directory.lock().expect("locked");
+    (0..20).for_each(|_| cache.fill(object.0, 0, &object.1, None));
+    assert!(cache.stats().queued_bytes <= 64 * MIB && cache.stats().skipped_bytes > 0);
+    assert!(has(&cache, &object).await);
+}
+
+#[test]
+fn objects_with_the_same_numbers_in_two_clusters_have_different_cache_keys() {
+    use ebb_dataplane_protocol::*;
+    use ebb_metaplane_protocol::attr::{Attr, FileKind};
+    let attr = Attr { size: 9, nlink: 1, ..Attr::blank(InodeId(7), FileKind::File) };
+    let key = |cluster, etag: &str, truncated_to_bytes| {
+        let object =
+            BackingObject { key: "f".into(), etag: etag.into(), length: 9, truncated_to_bytes };
+        let grant = FileAccessGrant {
+            cluster: ClusterId(cluster),
+            inode: attr.inode,
+            mode: AccessGrantMode::Read,
+            write_generation: Generation(0),
+            session: SessionId(1),
+            layout: FileLayout { backing_object: Some(object), ..FileLayout::default() },
+            min_map_version: MapVersion(1),
+            write_offset_limit: 0,
+        };
+        CacheKey::of(&attr, &grant)
+    };
+    assert_eq!(BTreeSet::from([key(1, "a", 9), key(2, "a", 9), key(1, "b", 9), None]).len(), 4);
+    assert_eq!(key(1, "a", 8), None, "a truncated object has no key");
+}

@@ -1,0 +1,158 @@
+//! Reads through the local cache: decides whether its bytes are a file's current bytes (R248), and
+//! which replies of the data nodes enter it (R247).
+
+use crate::Result;
+use crate::local_cache::{CacheKey, LocalCache, PieceFetch};
+use crate::open::grant::CachedAccessGrant;
+use crate::open::inode::OpenInode;
+use crate::open::transfer;
+use async_recursion::async_recursion as boxed;
+use bytes::Bytes;
+use ebb_dataplane_protocol::header::FLAG_RANDOM_READ;
+use ebb_metaplane_protocol::attr::Attr;
+use ebb_metaplane_protocol::{Query, QueryReply};
+use ebb_rpc::awake::timeout_excluding_stalls;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a read without a lease waits for the leader. Then it goes to a data node.
+const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// After the leader has failed to answer, reads of the file don't ask again for this time.
+const VERSION_CHECK_PAUSE: Duration = Duration::from_secs(30);
+
+/// The last request for a file's version that a read has sent.
+pub(crate) struct VersionCheck {
+    sent_at: Instant,
+    /// `None`: the request has failed.
+    reply: Option<Attr>,
+}
+
+impl OpenInode {
+    /// Reads the file range `start..end`, which must lie in one chunk, from the local cache or else
+    /// from a data node. `hint_flags` tell the node whether the reader is sequential or random.
+    pub(crate) async fn read_chunk_range(
+        self: &Arc<Self>,
+        start: u64,
+        end: u64,
+        hint_flags: u16,
+    ) -> Result<Bytes> {
+        match &self.fs_state.cluster.local_cache {
+            Some(cache) => Box::pin(self.read_through_cache(cache, start..end, hint_flags)).await,
+            None => Ok(transfer::read_chunk_range(self, start, end, hint_flags).await?.bytes),
+        }
+    }
+
+    /// Whether the data nodes needn't fetch `range` in advance, because the local cache has it. A
+    /// client with such a cache also starts no nodes for data that it may never read.
+    pub(crate) async fn skips_prefetch_on_nodes(&self, range: Range<u64>) -> bool {
+        let cluster = &self.fs_state.cluster;
+        let Some(cache) = &cluster.local_cache else { return false };
+        if cluster.cluster_map_cache.get().nodes.is_empty() {
+            return true;
+        }
+        let Some((key, _)) = self.cache_key_and_grant() else { return false };
+        cache.contains(key, range).await
+    }
+
+    async fn read_through_cache(
+        self: &Arc<Self>,
+        cache: &Arc<LocalCache>,
+        range: Range<u64>,
+        hint_flags: u16,
+    ) -> Result<Bytes> {
+        // After a takeover, or a new session, only a node would otherwise bring the first grant.
+        if self.state().may_use_cached_content() {
+            let deadline = self.fs_state.cluster.new_call_deadline();
+            self.get_or_request_grant(None, None, deadline).await?;
+        }
+        let mut lacks_range = false;
+        if let Some((key, grant)) = self.cache_key_and_grant() {
+            // The version is checked last, so that a miss never costs a request to the leader.
+            match cache.read(key, range.clone()).await {
+                Some(bytes) if self.has_content_of(&grant).await => {
+                    cache.record_hit(&bytes);
+                    return Ok(bytes);
+                }
+                found => lacks_range = found.is_none(),
+            }
+        }
+        cache.record_miss();
+        let (bytes, key) = self.read_from_node_and_fill(cache, &range, hint_flags, None).await?;
+        // A reader that has announced random reads wants only the bytes that it asks for. One that
+        // may not use the cache, as under a lock, would fetch a piece with each read.
+        if lacks_range
+            && hint_flags != FLAG_RANDOM_READ
+            && let Some(piece) = key.and_then(|key| cache.begin_piece_fetch(key, &range))
+        {
+            let (inode, cache, range) = (Arc::clone(self), Arc::clone(cache), piece.range.clone());
+            self.fs_state.runtime.spawn(async move {
+                let read =
+                    inode.read_from_node_and_fill(&cache, &range, FLAG_RANDOM_READ, Some(piece));
+                if let Err(e) = read.await {
+                    tracing::debug!(error = %e, "could not fetch a piece for the local cache");
+                }
+            });
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the bytes, and their key if they may be cached.
+    async fn read_from_node_and_fill(
+        &self,
+        cache: &Arc<LocalCache>,
+        range: &Range<u64>,
+        hint_flags: u16,
+        piece: Option<PieceFetch>,
+    ) -> Result<(Bytes, Option<CacheKey>)> {
+        let reply = transfer::read_chunk_range(self, range.start, range.end, hint_flags).await?;
+        // The key comes from the grant of the last attempt, because a retry may get a newer one.
+        let key = CacheKey::of(self.state().last_known_attr(), &reply.grant.decoded_grant);
+        let key = key.filter(|_| reply.is_clean);
+        if let Some(key) = key {
+            cache.fill(key, reply.blocks_offset, &reply.blocks, piece);
+        }
+        Ok((reply.bytes, key))
+    }
+
+    /// The key of the file's bytes as this client last knew them, and the grant that names them.
+    /// `None` if the file is dirty, or if this client has changed or locked it.
+    fn cache_key_and_grant(&self) -> Option<(CacheKey, Arc<CachedAccessGrant>)> {
+        let state = self.state();
+        let grant = state.access_grant.as_ref().filter(|_| state.may_use_cached_content())?;
+        Some((CacheKey::of(state.last_known_attr(), &grant.decoded_grant)?, Arc::clone(grant)))
+    }
+
+    /// Whether the file is clean now, and has the content that `grant` names.
+    async fn has_content_of(&self, grant: &CachedAccessGrant) -> bool {
+        let is_same = |attr: &Attr| CacheKey::is_clean_content(attr, &grant.decoded_grant);
+        let cluster = &self.fs_state.cluster;
+        // A flush recalls no lease, so the leased attributes may be older than the grant.
+        let is_confirmed = cluster.metadata_cache.is_leased_attr(self.id, is_same)
+            || self.ask_leader_for_version().await.is_some_and(|attr| is_same(&attr));
+        // A new session may be one of a new cluster, whose content ids mean other bytes.
+        is_confirmed && grant.session_epoch == cluster.session.id_and_epoch().1
+    }
+
+    /// Returns attributes that the file has had during this call. Concurrent reads share a request.
+    #[boxed]
+    async fn ask_leader_for_version(&self) -> Option<Attr> {
+        let began = Instant::now();
+        let mut last = self.last_version_check.lock().await;
+        if let Some(VersionCheck { sent_at, reply }) = last.as_deref()
+            && (*sent_at > began || reply.is_none() && sent_at.elapsed() < VERSION_CHECK_PAUSE)
+        {
+            return reply.clone();
+        }
+        let (sent_at, query) =
+            (Instant::now(), self.fs_state.cluster.query(Query::Version(self.id)));
+        let reply = match timeout_excluding_stalls(VERSION_CHECK_TIMEOUT, query).await {
+            Ok(Ok(QueryReply::Attr(attr))) => Some(attr),
+            _ => None,
+        };
+        if let Some(attr) = &reply {
+            self.state().update_attr(attr);
+        }
+        last.insert(Box::new(VersionCheck { sent_at, reply })).reply.clone()
+    }
+}
