@@ -5,10 +5,10 @@
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
+use crate::connection::transfer;
 use crate::open::file::FileHandle;
 use crate::open::inode::OpenInode;
 use crate::open::readahead::{ReadPattern, ReadPatternDetector};
-use crate::open::transfer;
 use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -155,7 +155,7 @@ async fn prefetch_range_on_data_nodes(inode: Weak<OpenInode>, range: Range<u64>)
 async fn prefetch_chunk_part(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
     match inode.upgrade() {
         Some(inode) if !inode.skips_prefetch_on_nodes(part.clone()).await => {
-            transfer::prefetch_chunk_range(&inode, part.start, part.end).await
+            transfer::prefetch_chunk_range(&*inode, part.start, part.end).await
         }
         _ => Ok(()),
     }

@@ -6,11 +6,11 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
+use crate::connection::grant::CachedAccessGrant;
 use crate::known::contents::CachedFileContent;
 use crate::known::leased::{OpenFileLease, OpenForReadPlan};
 use crate::lease::FileOpenedUnderLease;
 use crate::open::file::OpenResult;
-use crate::open::grant::CachedAccessGrant;
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::prefetch::prefetch_small_files;
 use bytes::Bytes;

@@ -13,18 +13,23 @@
 //!
 //! - `watch.rs` renews the session and the leases, and receives recalls.
 //! - `map.rs` finds the data node for a read or write, and `pool.rs` has the connection to that
-//!   node.
+//!   node. `transfer.rs` reads or writes a range under a grant (`grant.rs`). `request.rs` sends
+//!   each attempt, and `status.rs` decides about retries.
 //! - `synthetic_dirs.rs` makes up the read-only ancestors of the directories that a user's token
 //!   may access.
 //! - `job.rs` begins and ends jobs, which are directories of temporary files.
 
 pub(crate) mod change;
 pub(crate) mod cluster;
+pub(crate) mod grant;
 pub(crate) mod job;
 pub(crate) mod map;
 pub(crate) mod pool;
 pub(crate) mod queue;
+pub(crate) mod request;
 pub(crate) mod sender;
 pub(crate) mod session;
+pub(crate) mod status;
 pub(crate) mod synthetic_dirs;
+pub(crate) mod transfer;
 pub(crate) mod watch;

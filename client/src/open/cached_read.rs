@@ -2,10 +2,10 @@
 //! which replies of the data nodes enter it (R247).
 
 use crate::Result;
+use crate::connection::grant::CachedAccessGrant;
+use crate::connection::transfer;
 use crate::local_cache::{CacheKey, LocalCache, PieceFetch};
-use crate::open::grant::CachedAccessGrant;
 use crate::open::inode::OpenInode;
-use crate::open::transfer;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use ebb_dataplane_protocol::header::FLAG_RANDOM_READ;
@@ -39,7 +39,7 @@ impl OpenInode {
     ) -> Result<Bytes> {
         match &self.fs_state.cluster.local_cache {
             Some(cache) => Box::pin(self.read_through_cache(cache, start..end, hint_flags)).await,
-            None => Ok(transfer::read_chunk_range(self, start, end, hint_flags).await?.bytes),
+            None => Ok(transfer::read_chunk_range(&**self, start, end, hint_flags).await?.bytes),
         }
     }
 

@@ -4,50 +4,48 @@
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
+use crate::connection::cluster::ClusterClientState;
+use crate::connection::grant::{CachedAccessGrant, TransferredFile};
 use crate::open::inode::{OpenInode, ServerSideFileHandle};
 use crate::open::phase::OpenFileStateAtLeader;
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::{AccessGrantMode, FileAccessGrant, HandleId, SignedGrant};
+use ebb_dataplane_protocol::{HandleId, InodeId};
 use ebb_metaplane_protocol::op::{OpenFileReply, OpenMode};
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 
-/// A grant (the leader's signed permission to read or write a file on the data nodes), in its
-/// signed and its decoded form.
-pub(crate) struct CachedAccessGrant {
-    pub(crate) signed_grant: SignedGrant,
-    pub(crate) decoded_grant: FileAccessGrant,
-    /// The session epoch at the time when the access grant was issued. The session epoch is a
-    /// counter that rises each time the client replaces an expired session. A grant from an earlier
-    /// session is not used.
-    pub(crate) session_epoch: u64,
-}
-
-impl CachedAccessGrant {
-    pub(crate) fn new(signed_grant: SignedGrant, session_epoch: u64) -> Result<Self> {
-        let decoded_grant =
-            signed_grant.decode_unverified().map_err(|e| ClientError::Metadata(e.to_string()))?;
-        Ok(Self { signed_grant, decoded_grant, session_epoch })
+impl TransferredFile for OpenInode {
+    fn cluster(&self) -> &ClusterClientState {
+        &self.fs_state.cluster
     }
 
-    /// Whether the grant allows a write up to the end offset `write_end`. For `None`, whether it
-    /// allows a read, which every grant does.
-    pub(crate) fn allows_read_or_write_up_to(&self, write_end: Option<u64>) -> bool {
-        match write_end {
-            None => true,
-            Some(end) => {
-                self.decoded_grant.mode == AccessGrantMode::Write
-                    && end <= self.decoded_grant.write_offset_limit
-            }
-        }
+    fn inode_id(&self) -> InodeId {
+        self.id
     }
 
-    /// Returns whether this signed access grant is at least as new as `other`. Compares the session
-    /// epochs first, then the grants' versions.
-    pub(crate) fn is_at_least_as_new_as(&self, other: &Self) -> bool {
-        (self.session_epoch, self.decoded_grant.version())
-            >= (other.session_epoch, other.decoded_grant.version())
+    fn is_in_job_dir(&self) -> bool {
+        self.state().last_known_attr().is_in_job_dir
+    }
+
+    fn last_no_space_at(&self) -> Option<std::time::Instant> {
+        self.state().last_no_space_at
+    }
+
+    fn grant(
+        &self,
+        write_end: Option<u64>,
+        refused: Option<&Arc<CachedAccessGrant>>,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Arc<CachedAccessGrant>>> + Send {
+        self.get_or_request_grant(write_end, refused, deadline)
+    }
+
+    async fn current_read_grant(&self, deadline: Instant) -> Result<Arc<CachedAccessGrant>> {
+        let _guard = lock_with_deadline(&self.access_grant_renewal_lock, deadline).await?;
+        let regrant = |handle| Op::Regrant { handle, write: false, write_end: 0 };
+        let (opened, epoch) = self.send_op_on_open_file_to_leader(false, deadline, regrant).await?;
+        self.apply_open_reply(&opened, epoch)
     }
 }
 
@@ -99,17 +97,6 @@ impl OpenInode {
             ));
         }
         Ok(grant)
-    }
-
-    /// Returns a grant for reading that the leader has issued after this call began.
-    pub(crate) async fn request_current_read_grant(
-        &self,
-        deadline: Instant,
-    ) -> Result<Arc<CachedAccessGrant>> {
-        let _guard = lock_with_deadline(&self.access_grant_renewal_lock, deadline).await?;
-        let regrant = |handle| Op::Regrant { handle, write: false, write_end: 0 };
-        let (opened, epoch) = self.send_op_on_open_file_to_leader(false, deadline, regrant).await?;
-        self.apply_open_reply(&opened, epoch)
     }
 
     /// Sends a metadata operation that needs an open handle of this file, and whose reply has a

@@ -7,6 +7,7 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::connection::grant::CachedAccessGrant;
 use crate::journal::call::Syscall;
 use crate::journal::file::{Journal, JournalRecordGuard};
 use crate::journal::saved::{ClientJournalRecord, OpenInodeRecord};
@@ -14,7 +15,6 @@ use crate::known::contents::CachedFileContent;
 use crate::open::append::AppendLock;
 use crate::open::buffer::WriteBuffer;
 use crate::open::cached_read::VersionCheck;
-use crate::open::grant::CachedAccessGrant;
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::readahead::ReadaheadBlockCache;
 use crate::open::refresh::OpenFileRefreshState;

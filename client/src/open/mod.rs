@@ -1,4 +1,4 @@
-//! Open files and their bytes: buffers, signed access grants, transfers and commits.
+//! Open files and their bytes: buffers, signed access grants and commits.
 //!
 //! A write comes through an open file (`file.rs`) to its inode (`inode.rs`). `shared.rs` has the
 //! tables of all open files and open inodes. `phase.rs` says what keeps a file open at the metadata
@@ -7,14 +7,13 @@
 //! 1. `writer.rs` copies the bytes into the inode's write buffer (`buffer.rs`). For O_APPEND,
 //!    `append.rs` first takes the file's append lock.
 //! 2. `grant.rs` gets the leader's signed permission for the write.
-//! 3. `transfer.rs` sends each buffered range to its primary, and `status.rs` decides about
-//!    retries. `request.rs` sends each attempt.
+//! 3. `connection/transfer.rs` sends each buffered range to its primary.
 //! 4. At close or fsync, `commit.rs` reports the new size and times to the metadata plane.
 //!
 //! A small new file skips steps 2 to 4: `inline_data.rs` queues its bytes with its metadata.
 //!
 //! A read goes through `reader.rs`, which asks `readahead.rs` how much more to fetch.
-//! `cached_read.rs` takes each range from the local cache, or else has `transfer.rs` fetch it.
+//! `cached_read.rs` takes each range from the local cache, or else from a data node.
 //! `open_lease.rs` and `prefetch.rs` save requests for files that are only read. `refresh.rs` drops
 //! cached bytes that another client has changed. `owners.rs` tracks who may have locks.
 
@@ -33,8 +32,5 @@ pub(crate) mod prefetch;
 pub(crate) mod readahead;
 pub(crate) mod reader;
 pub(crate) mod refresh;
-pub(crate) mod request;
 pub(crate) mod shared;
-pub(crate) mod status;
-pub(crate) mod transfer;
 pub(crate) mod writer;

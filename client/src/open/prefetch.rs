@@ -9,14 +9,14 @@
 //! error. Files that the local cache has need no request.
 
 use crate::connection::cluster::ClusterClientState;
+use crate::connection::grant::CachedAccessGrant;
 use crate::connection::pool::{DataNodeConnection, DataNodeCoreAddress};
-use crate::known::contents::ContentFetchGuard;
-use crate::local_cache::{CacheKey, LocalCache};
-use crate::open::grant::CachedAccessGrant;
-use crate::open::request::{
+use crate::connection::request::{
     SMALL_READ_CONNECTION_INDEX, build_data_request_context, send_request_with_access_grant,
     verify_read_reply,
 };
+use crate::known::contents::ContentFetchGuard;
+use crate::local_cache::{CacheKey, LocalCache};
 use bytes::Bytes;
 use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::header::{FLAG_CACHE_MISS, FLAG_CLEAN_DATA};

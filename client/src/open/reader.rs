@@ -9,10 +9,10 @@
 use crate::Result;
 use crate::base::config::READAHEAD_DATA_AGE_MAX;
 use crate::base::error::ClientError;
+use crate::connection::transfer;
 use crate::known::contents::CachedFileContent;
 use crate::open::inode::{InodeState, OpenInode, ReadaheadFuture};
 use crate::open::readahead::{ReadPatternDetector, apply_buffered_writes};
-use crate::open::transfer;
 use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
 use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
@@ -124,7 +124,7 @@ impl OpenInode {
         self.fs_state.runtime.spawn(async move {
             if let Some(inode) = weak.upgrade()
                 && !inode.skips_prefetch_on_nodes(offset..offset + SEQUENTIAL_GET_BYTES).await
-                && let Err(e) = transfer::send_readahead_hint(&inode, offset).await
+                && let Err(e) = transfer::send_readahead_hint(&*inode, offset).await
             {
                 tracing::debug!(error = %e, "a readahead hint failed");
             }

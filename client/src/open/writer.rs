@@ -6,12 +6,12 @@ use crate::base::begin::poll_inline_then_spawn;
 use crate::base::budget::MemoryBudget;
 use crate::base::config::ClientConfig;
 use crate::base::error::ClientError;
+use crate::connection::transfer;
 use crate::journal::call::{
     check_interrupt_before_modifying_fs, resent_syscall_write_offset, run_cancel_safe_interruptible,
 };
 use crate::open::buffer::SegmentId;
 use crate::open::inode::{InodeState, OpenInode};
-use crate::open::transfer;
 use bytes::Bytes;
 use ebb_dataplane_protocol::ids::FILE_BYTES_MAX;
 use futures::FutureExt;
@@ -228,7 +228,7 @@ impl OpenInode {
                 .buffer
                 .assign_request_sequence(start, &self.fs_state.cluster.data_request_sequences);
             (
-                transfer::write_chunk_range(&self, start, data, sequence_guard.request_sequence())
+                transfer::write_chunk_range(&*self, start, data, sequence_guard.request_sequence())
                     .await,
                 sequence_guard,
             )

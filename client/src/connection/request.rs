@@ -4,8 +4,8 @@
 //! Nothing here retries. `transfer.rs` does that, and `prefetch.rs` needs no retries.
 
 use crate::base::config::BULK_CONNECTIONS_PER_CORE;
+use crate::connection::grant::CachedAccessGrant;
 use crate::connection::pool::DataNodeConnection;
-use crate::open::grant::CachedAccessGrant;
 use bytes::Bytes;
 use ebb_dataplane_protocol::checksum::per_block_checksums;
 use ebb_dataplane_protocol::data::{DataRequestContext, decode_checksums, encode_checksums};

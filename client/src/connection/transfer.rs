@@ -11,14 +11,13 @@ use crate::Result;
 use crate::base::config::{DATA_NODE_REQUEST_TIMEOUT, NO_SPACE_TIMEOUT};
 use crate::base::error::ClientError;
 use crate::connection::cluster::ClusterClientState;
+use crate::connection::grant::{CachedAccessGrant, TransferredFile};
 use crate::connection::pool::{DataNodeConnection, DataNodeCoreAddress};
-use crate::open::grant::CachedAccessGrant;
-use crate::open::inode::OpenInode;
-use crate::open::request::{
+use crate::connection::request::{
     build_data_request_context, build_read_reply, choose_connection_index,
     send_request_with_access_grant, verify_read_reply,
 };
-use crate::open::status::{RetryAction, retry_action_for_status};
+use crate::connection::status::{RetryAction, retry_action_for_status};
 use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
 use ebb_dataplane_protocol::checksum::per_block_checksums;
@@ -73,15 +72,15 @@ pub(crate) struct ReadReply {
 /// Reads the file range `start..end`, which must lie in one 4 MiB chunk, from a data node. Verifies
 /// the checksums. `hint_flags` tell the node whether the reader is sequential or random.
 pub(crate) async fn read_chunk_range(
-    inode: &OpenInode,
+    file: &impl TransferredFile,
     start: u64,
     end: u64,
     hint_flags: u16,
 ) -> Result<ReadReply> {
-    let mut t = ChunkTransfer::new(inode, start, end, None);
+    let mut t = ChunkTransfer::new(file, start, end, None);
     t.header_flags = hint_flags;
     loop {
-        tracing::debug!(target: RequestId::LOG_TARGET, request = %t.id(), inode = inode.id.0, start, end, "reading");
+        tracing::debug!(target: RequestId::LOG_TARGET, request = %t.id(), inode = file.inode_id().0, start, end, "reading");
         let (frame, grant) = t.send_with_retries().await?;
         match verify_read_reply(&frame, start, end) {
             Ok(bytes) => {
@@ -95,7 +94,7 @@ pub(crate) async fn read_chunk_range(
                 });
             }
             Err(why) => {
-                tracing::warn!(inode = inode.id.0, start, end, why, "damaged read reply");
+                tracing::warn!(inode = file.inode_id().0, start, end, why, "damaged read reply");
                 t.back_off_with_retry_limit(why.to_owned()).await?;
             }
         }
@@ -103,15 +102,19 @@ pub(crate) async fn read_chunk_range(
 }
 
 /// Makes the node fetch the missing parts of `start..end`, which lies in one chunk, into its cache.
-pub(crate) async fn prefetch_chunk_range(inode: &OpenInode, start: u64, end: u64) -> Result<()> {
-    let mut t = ChunkTransfer::new(inode, start, end, None);
+pub(crate) async fn prefetch_chunk_range(
+    file: &impl TransferredFile,
+    start: u64,
+    end: u64,
+) -> Result<()> {
+    let mut t = ChunkTransfer::new(file, start, end, None);
     t.header_flags = FLAG_PREFETCH;
     t.send_with_retries().await.map(drop)
 }
 
 /// Tells the node that a sequential reader will soon reach `offset`. Doesn't wait for the fetch.
-pub(crate) async fn send_readahead_hint(inode: &OpenInode, offset: u64) -> Result<()> {
-    let mut t = ChunkTransfer::new(inode, offset, offset + 1, None);
+pub(crate) async fn send_readahead_hint(file: &impl TransferredFile, offset: u64) -> Result<()> {
+    let mut t = ChunkTransfer::new(file, offset, offset + 1, None);
     t.header_flags = FLAG_PREFETCH | FLAG_SEQUENTIAL_READ;
     t.send_with_retries().await.map(drop)
 }
@@ -119,7 +122,7 @@ pub(crate) async fn send_readahead_hint(inode: &OpenInode, offset: u64) -> Resul
 /// Writes `data` at the file offset `start`; the range must lie in one chunk. Returns the file's
 /// write generation under which the data node has stored the data.
 pub(crate) async fn write_chunk_range(
-    inode: &OpenInode,
+    file: &impl TransferredFile,
     start: u64,
     data: Bytes,
     request_sequence: Sequence,
@@ -128,17 +131,17 @@ pub(crate) async fn write_chunk_range(
     let encoded_block_crcs =
         encode_checksums(&per_block_checksums(start % u64::from(CHUNK_BYTES), &data));
     let mut t = ChunkTransfer::new(
-        inode,
+        file,
         start,
         end,
         Some(WritePayload { data, encoded_block_crcs, request_sequence }),
     );
-    if inode.state().last_known_attr().is_in_job_dir {
+    if file.is_in_job_dir() {
         t.header_flags = FLAG_JOB_TEMP_FILE_WRITE;
     }
     loop {
         let span = tracing::debug_span!(target: RequestId::LOG_TARGET, "write", request = %t.id());
-        tracing::debug!(target: RequestId::LOG_TARGET, parent: &span, inode = inode.id.0, start, end, "sent");
+        tracing::debug!(target: RequestId::LOG_TARGET, parent: &span, inode = file.inode_id().0, start, end, "sent");
         let (frame, grant) = t.send_with_retries().instrument(span).await?;
         // Return the write generation from the node's reply, not from the access grant. The
         // generation says which flush to S3 includes the write. A retried write keeps the
@@ -164,8 +167,8 @@ struct WritePayload {
 }
 
 /// One read or write, with the state of its retries.
-struct ChunkTransfer<'a> {
-    inode: &'a OpenInode,
+struct ChunkTransfer<'a, F> {
+    file: &'a F,
     cluster: &'a ClusterClientState,
     start_offset: u64,
     end_offset: u64,
@@ -206,16 +209,16 @@ struct EnospcRetryState {
     last_flush_progress_sample: Option<(u64, u64)>,
 }
 
-impl<'a> ChunkTransfer<'a> {
+impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
     fn new(
-        inode: &'a OpenInode,
+        file: &'a F,
         start_offset: u64,
         end_offset: u64,
         write_payload: Option<WritePayload>,
     ) -> Self {
-        let cluster = &inode.fs_state.cluster;
+        let cluster = file.cluster();
         Self {
-            inode,
+            file,
             cluster,
             start_offset,
             end_offset,
@@ -255,13 +258,13 @@ impl<'a> ChunkTransfer<'a> {
     }
 
     fn lost_write_error(&self) -> ClientError {
-        ClientError::WriteLost { inode: self.inode.id.0, request: self.id() }
+        ClientError::WriteLost { inode: self.file.inode_id().0, request: self.id() }
     }
 
     fn transfer_error(&self, why: String) -> ClientError {
         ClientError::Data {
             what: if self.write_payload.is_some() { "write" } else { "read" },
-            inode: self.inode.id.0,
+            inode: self.file.inode_id().0,
             start: self.start_offset,
             end: self.end_offset,
             why: format!("{why} (request {})", self.id()),
@@ -331,12 +334,8 @@ impl<'a> ChunkTransfer<'a> {
                 Some(_) => return Err(self.lost_write_error()),
                 None => {
                     let write_end = self.write_payload.as_ref().map(|_| self.end_offset);
-                    self.inode
-                        .get_or_request_grant(
-                            write_end,
-                            self.last_refused_grant.as_ref(),
-                            self.deadline,
-                        )
+                    self.file
+                        .grant(write_end, self.last_refused_grant.as_ref(), self.deadline)
                         .await?
                 }
             };
@@ -350,7 +349,7 @@ impl<'a> ChunkTransfer<'a> {
                 }
             }
             let chunk = ChunkIndex::of_offset(self.start_offset);
-            let Some((pg, entry)) = map.pg_of(self.inode.id, chunk) else {
+            let Some((pg, entry)) = map.pg_of(self.file.inode_id(), chunk) else {
                 self.wait_with_backoff("the cluster is not formatted yet".into()).await?;
                 self.fetch_newer_cluster_map(&map, false).await?;
                 continue;
@@ -460,7 +459,7 @@ impl<'a> ChunkTransfer<'a> {
         if self.write_payload.is_some() || known.is_none() {
             return Ok(None);
         }
-        let new = self.inode.request_current_read_grant(self.deadline).await?;
+        let new = self.file.current_read_grant(self.deadline).await?;
         Ok(new.decoded_grant.unmodified_inline_data().filter(covers_range).map(build_read_reply))
     }
 
@@ -541,7 +540,7 @@ impl<'a> ChunkTransfer<'a> {
         let opcode = if self.write_payload.is_some() { Opcode::Write } else { Opcode::Read };
         let header = Header {
             pg,
-            inode: self.inode.id,
+            inode: self.file.inode_id(),
             chunk,
             offset_in_chunk: (self.start_offset - chunk.start_offset()) as u32,
             length_in_chunk: (self.end_offset - self.start_offset) as u32,
@@ -583,7 +582,7 @@ impl<'a> ChunkTransfer<'a> {
         tracing::debug!(target: RequestId::LOG_TARGET, request = %self.id(), start = self.start_offset, ?status, ?action, "refused");
         match action {
             RetryAction::Present => {
-                link.record_access_grant_sent_to_node(self.inode.id, None);
+                link.record_access_grant_sent_to_node(self.file.inode_id(), None);
                 // The data node has asked for the file's signed access grant. A second refusal
                 // means that the node keeps a different grant for this file, and won't replace it
                 // with ours. The node accepts only a newer grant, so get one from the leader.
@@ -621,7 +620,7 @@ impl<'a> ChunkTransfer<'a> {
                 }
                 if self.failed_attempt_count > 0
                     && let Err(error) =
-                        self.cluster.query(Query::CompareWithS3(self.inode.id)).await
+                        self.cluster.query(Query::CompareWithS3(self.file.inode_id())).await
                     && error.is_outage()
                 {
                     return Err(error);
@@ -672,7 +671,7 @@ impl<'a> ChunkTransfer<'a> {
         });
         // If another write to this file has just failed for lack of space, this write fails at
         // once: it was queued behind that write, and so has waited long enough.
-        let lacked = self.inode.state().last_no_space_at;
+        let lacked = self.file.last_no_space_at();
         if now >= space_wait.deadline
             || lacked.is_some_and(|at| at.elapsed() < FLUSH_PROGRESS_POLL_INTERVAL)
         {
