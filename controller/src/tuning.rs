@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 /// so that each core has this much.
 const MEMORY_NODE_CORE_CAPACITY_BYTES_MIN: u64 = 64 << 20;
 /// The memory that a data node needs besides its configured buffers, indexes and cache: mostly for
-/// the request bodies of uploads.
-const NODE_MEMORY_OVERHEAD_BYTES: u64 = 64 << 20;
+/// the request bodies of uploads. The second part is the default of its `extra_upload_bytes`.
+const NODE_MEMORY_OVERHEAD_BYTES: u64 = (64 + 54) << 20;
 
 /// The settings that `ebb up --config` reads from a TOML file. A key that the file leaves out has
 /// its default.

@@ -177,11 +177,11 @@ def test_the_first_call_of_another_client_waits_briefly_and_sees_each_closed_fil
 
 @slow
 @also_delegated
-def test_closed_files_become_durable_by_themselves_and_before_a_rename():
+def test_closed_files_become_durable_by_themselves_and_before_a_hard_link():
     """Both processes of each mount die. Its directory opens to others with its session's end."""
     with cluster(nodes=1) as c:
         other, times = c.mount("other"), []
-        idle, renames = c.mount("idle"), c.mount("renames")
+        idle, links = c.mount("idle"), c.mount("links")
         d = directory(idle / "idle")
         for _ in range(5):
             fill(d)
@@ -199,11 +199,11 @@ def test_closed_files_become_durable_by_themselves_and_before_a_rename():
         stop_holders(d)
         wait_for("an empty queue", lambda: not mount_stats(idle)["queued_batches"], pause=0.001)
         kill_mount(idle)
-        (renames / "temporary").touch()
-        fill(directory(renames / "renames"))
-        (renames / "temporary").rename(renames / "_SUCCESS")
-        kill_mount(renames)
-        took = seconds_of(lambda: (check_filled(other / "idle"), check_filled(other / "renames")))
+        (links / "temporary").touch()
+        fill(directory(links / "links"))
+        (links / "_SUCCESS").hardlink_to(links / "temporary")
+        kill_mount(links)
+        took = seconds_of(lambda: (check_filled(other / "idle"), check_filled(other / "links")))
         check(took < 30 + 5, f"the directories of dead mounts were closed for {took:.0f} s")
         return check_times("a batch", times, 0.2)
 

@@ -57,6 +57,7 @@ MODULES = [
     "costs",
     "evictions",
     "small_files",
+    "queued_files",
     "guest",
     "other_servers",
     "clouds",

@@ -437,7 +437,7 @@ def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():
             command = [*before, program, "mount", "--upgrade", m]
             return subprocess.run(command, env=c.env(), text=True, capture_output=True)
 
-        other = copy_of_ebb(c, "other", b"ebb-journal-5", b"ebb-journal-6")
+        other = copy_of_ebb(c, "other", b"ebb-journal-6", b"ebb-journal-7")
         refused(upgrade(other), 1, "ebb-journal-6", "the old program goes on")
         other.unlink()
         new = copy_of_ebb(c, "new")

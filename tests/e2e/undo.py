@@ -138,6 +138,11 @@ def test_directories_have_a_past_on_minio():
         wait_for("the directory", (m / "left/file").exists)
         check(os.listdir(m / "left") == ["file"], os.listdir(m / "left"))
 
+        c.s3.put(f"t/busy/{history}", b"theirs")
+        (m / "t/busy").chmod(0o555)
+        c.ebb("flush", "--wait")
+        check(f"t/busy/{history}" in c.s3.keys(), "another writer's object is deleted")
+
 
 @slow
 def test_a_slow_copy_of_a_marker_leaves_no_gap_in_its_past_and_no_expired_delete():

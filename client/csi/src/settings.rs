@@ -58,6 +58,7 @@ pub(crate) fn short_sha256_hex(text: &str) -> String {
 pub(crate) struct MountOptions {
     pub(crate) read_only: bool,
     pub(crate) local_locks: bool,
+    pub(crate) wsync: bool,
 }
 
 impl MountOptions {
@@ -68,16 +69,17 @@ impl MountOptions {
             ));
         };
         let mut options =
-            Self { read_only: READ_ONLY_ACCESS_MODES.contains(&mode.number), local_locks: false };
+            Self { read_only: READ_ONLY_ACCESS_MODES.contains(&mode.number), ..Self::default() };
         for flag in mount.mount_flags.iter().flat_map(|flags| flags.split(',')) {
             match flag {
                 "ro" => options.read_only = true,
                 "local_locks" => options.local_locks = true,
+                "wsync" => options.wsync = true,
                 "rw" | "nosuid" | "nodev" | "noatime" => {}
                 _ => {
                     return Err(Status::invalid_argument(format!(
                         "unknown mount option {flag:?}; the known ones are ro, rw, local_locks, \
-                         nosuid, nodev, noatime"
+                         wsync, nosuid, nodev, noatime"
                     )));
                 }
             }
@@ -88,7 +90,8 @@ impl MountOptions {
     /// The options in the format of `ebb mount -o`.
     pub(crate) fn to_option_string(self) -> String {
         let mode = if self.read_only { "ro" } else { "rw" };
-        format!("{mode}{}", if self.local_locks { ",local_locks" } else { "" })
+        let flag = |is_set, text| if is_set { text } else { "" };
+        [mode, flag(self.local_locks, ",local_locks"), flag(self.wsync, ",wsync")].concat()
     }
 }
 

@@ -12,6 +12,7 @@ use ebb_client::{
 };
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
+use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use nix::libc::{ENOENT, ENOTDIR, EPERM, ESTALE};
 use std::ops::Range;
@@ -28,10 +29,6 @@ const CONCURRENT_RANGE_READS_MAX: usize = 16;
 /// Maximum number of attempts of a put, if the client's session expires during each attempt. A put
 /// with `if_version` is not repeated.
 const PUT_ATTEMPTS_MAX: usize = 3;
-/// Maximum size in bytes of a file that a put tries to send to the metadata servers as inline data,
-/// in the same request as the file's name. Larger files go to the data nodes, because the cluster
-/// can add data nodes when the load grows.
-const INLINE_PUT_BYTES_MAX: usize = 32 << 10;
 /// The first pause between the polls of [`Client::wait_for`]. It doubles up to the maximum below.
 /// Polling is cheap, because this client's cache answers most look-ups.
 const EXISTENCE_POLL_INTERVAL_MIN: Duration = Duration::from_micros(200);
@@ -67,7 +64,7 @@ pub struct WriteOptions {
     /// [`ErrorKind::Changed`], or with [`ErrorKind::NotFound`] if there is no file. Overrides
     /// `if_absent`.
     pub if_version: Option<Version>,
-    /// Wait until the file is durable in the cluster. Without this option, a put of at most 32 KiB
+    /// Wait until the file is durable in the cluster. Without this option, a put of at most 1 MiB
     /// may be lost if this process dies within 0.2 s; a larger put always waits. The option doesn't
     /// wait for S3. Only a put in a directory with `user.ebb.durability=through` waits for S3, with
     /// or without this option.
@@ -185,7 +182,7 @@ impl Client {
         let (mut attempt, size) = (1, parts.iter().map(|part| part.len()).sum::<usize>());
         loop {
             let put = async {
-                if size <= INLINE_PUT_BYTES_MAX {
+                if size <= STAGED_FILE_BYTES_MAX {
                     let (dir, name) = self.ensure_parent_dir_and_split_name(path).await?;
                     let new = PublishFileOptions {
                         mode: NEW_FILE_MODE,

@@ -28,7 +28,7 @@
 //! - **The bytes are on a data node** when [`Client::put`] or [`Writer::finish`] returns, and in S3
 //!   some seconds later ([`Meta::in_s3`]). Until then they have one copy by default: they survive a
 //!   restart of that node, but not the loss of its disk. A put of at most 32 KiB normally goes to
-//!   the metadata servers instead, and may get there up to 0.2 s after it returns.
+//!   the metadata servers instead. A put of at most 1 MiB may arrive 0.2 s after it returns.
 //! - **Call [`Client::close`] before the process exits**, or the last puts may be lost. To make
 //!   them durable earlier, use [`WriteOptions::sync`] or [`Client::sync`].
 //! - **Temporary data** belongs in a [`Job`]: a directory that is removed when the work is done.

@@ -12,6 +12,7 @@ use crate::open::append::AppendLock;
 use crate::open::file::{FileHandle, FileOwner, OpenFile, OpenFlags, OpenResult};
 use crate::open::inode::{OpenInode, ServerSideFileHandle};
 use crate::open::phase::OpenFileStateAtLeader;
+use crate::open::queued_content::ContentQueuedAt;
 use crate::open::writer::UnsentWriteSegments;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
@@ -109,6 +110,7 @@ impl FileSystem {
                 object_lineage: opened.attr.object_lineage,
                 open_syscall_id: Syscall::current().map(|call| call.id()),
                 is_created_by_open: opened.created,
+                is_under_delegation: file.inode.state().delegated_dir_of_local_create.is_some(),
                 write_failure_count_at_open: file
                     .reported_write_failure_count
                     .load(Ordering::Acquire),
@@ -183,6 +185,9 @@ impl FileSystem {
             Some(_) => Op::Append { inode, handle: None },
             None => Op::Open { inode, open: OpenMode { write, truncate } },
         };
+        if reads && let Some(file) = self.try_reopen_new_file(inode) {
+            return Ok(file);
+        }
         if reads && let Some(file) = self.open_read_only_under_lease(inode).await? {
             return Ok(file);
         }
@@ -340,6 +345,9 @@ impl FileSystem {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file.
     pub async fn read(&self, handle: FileHandle, offset: u64, len: u64) -> Result<Bytes> {
         let file = self.file(handle)?;
+        if !file.is_open_for_write && file.inode.state().is_new_and_has_no_grant() {
+            Box::pin(self.fetch_grant_of_reopened_file(file.inode.id)).await?;
+        }
         run_cancel_safe_interruptible(file.inode.read(&file.read_pattern_detector, offset, len))
             .await
     }
@@ -395,12 +403,11 @@ impl FileSystem {
     ///
     /// Waits until the data nodes have acknowledged all writes, and the metadata plane has the
     /// file's new size and times. In a write-through directory, also waits for the flush to S3. For
-    /// a small new file, the bytes may instead just be queued for the metadata plane, as inline
-    /// data.
+    /// a small new file, the bytes may instead just be queued.
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         if !file.is_open_for_write
-            || file.inode.try_queue_small_file_for_leader(false).await.unwrap_or(false)
+            || file.inode.try_queue_content(ContentQueuedAt::Close).await.unwrap_or(false)
         {
             return Ok(());
         }
@@ -413,14 +420,14 @@ impl FileSystem {
     /// plane has recorded the file's new size and times.
     pub async fn fsync(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
-        file.inode.try_queue_small_file_for_leader(false).await?;
-        file.inode.sync_inline_data().await?;
+        file.inode.try_queue_content(ContentQueuedAt::Fsync).await?;
+        file.inode.sync_queued_content().await?;
         let mut committed = Self::sync_file(&file).await;
         if committed.is_ok() && file.inode.state().batch_number_carrying_content.is_some() {
             // A concurrent close of another descriptor may have put this small file's bytes into
             // the client's queue of metadata changes, as inline data. The fsync must wait until
             // these bytes are durable, too.
-            committed = file.inode.sync_inline_data().await;
+            committed = file.inode.sync_queued_content().await;
         }
         // A failed write is reported only once per handle. If a signal interrupted this fsync after
         // the error was taken, the program would get EINTR and never see the error. So first make
@@ -480,8 +487,8 @@ impl FileSystem {
         let file =
             self.state.open_files_by_handle().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
-        if !inode.try_queue_small_file_for_leader(true).await.unwrap_or(false)
-            && inode.state().can_inline()
+        if !inode.try_queue_content(ContentQueuedAt::LastClose).await.unwrap_or(false)
+            && inode.state().can_queue_content()
         {
             // The metadata plane delays the S3 flush of a small new file, because it expects the
             // content to arrive as inline data. That won't happen for this file. So open the file
@@ -513,21 +520,7 @@ impl FileSystem {
         };
         self.state.unregister_open_file(&file);
         self.release_open_inode_ref(inode);
-        let created_in_delegated_dir = {
-            let mut state = inode.state();
-            let is_done = !state
-                .registrations_by_file_handle
-                .values()
-                .any(OpenFileStateAtLeader::is_unknown_to_leader);
-            state.delegated_dir_of_local_create.take_if(|_| is_done)
-        };
-        if let Some(dir) = created_in_delegated_dir {
-            self.state
-                .cluster
-                .lock_change_queue()
-                .delegations
-                .untrack_open_unknown_to_leader(dir, inode.id);
-        }
+        self.untrack_closed_file(inode);
         file.take_write_failure()?;
         result.and(flushed)
     }

@@ -5,7 +5,7 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::base::stats::ClientStats;
 use crate::connection::cluster::Cluster;
-use crate::delegated::NewInodeSpec;
+use crate::delegated::{NewInodeSpec, QueuedContentKind};
 use crate::open::file::{FileHandle, FileOwner};
 use crate::open::inode::OpenInode;
 use crate::open::shared::{FileSystemState, missing_attr_error};
@@ -13,6 +13,7 @@ use ebb_dataplane_protocol::{InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, format_device_number};
 use ebb_metaplane_protocol::query::{DirEntry, StatFs};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
+use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -116,7 +117,7 @@ impl FileSystem {
             Some(crate::connection::synthetic_dirs::TOKEN_RIGHTS_CACHE_TTL)
         } else if self.state.find_open_inode(inode).is_some() {
             cluster.kernel_cache_ttl_if_delegated(inode, |delegations, _| {
-                delegations.awaits_inline_data(inode)
+                delegations.awaits_content(inode)
             })
         } else {
             let held = || {
@@ -271,7 +272,7 @@ impl FileSystem {
         owner: FileOwner,
     ) -> Result<Attr> {
         let (uid, gid) = (owner.uid, owner.gid);
-        let new = NewInodeSpec { kind: FileKind::Directory, mode, uid, gid, inline_data: None };
+        let new = NewInodeSpec { kind: FileKind::Directory, mode, uid, gid, content: None };
         if let Some(made) = self.try_mkdir_or_symlink_locally(parent, name, new).await? {
             return Ok(made);
         }
@@ -299,7 +300,7 @@ impl FileSystem {
             mode: 0o777,
             uid,
             gid,
-            inline_data: Some(target),
+            content: Some((QueuedContentKind::Inline, target)),
         };
         if let Some(made) = self.try_mkdir_or_symlink_locally(parent, name, new).await? {
             return Ok(made);
@@ -384,6 +385,10 @@ impl FileSystem {
         new_name: &[u8],
         flags: u32,
     ) -> Result<()> {
+        let to = NameInDir { dir: new_parent, name: new_name };
+        if self.try_rename_locally(NameInDir { dir: parent, name }, to, flags).await? {
+            return Ok(());
+        }
         let (name, new_name) = (name.to_vec(), new_name.to_vec());
         let op = Op::Rename { parent, name, new_parent, new_name, flags };
         let renamed = self.state.mutate_discarding_reply(op).await;

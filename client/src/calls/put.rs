@@ -1,21 +1,23 @@
-//! Creates a small file with all its content in one step, like an S3 PUT. The bytes go to the
-//! metadata plane together with the name, as inline data, instead of to the data nodes (R142).
+//! Creates a small file with all its content in one step, like an S3 PUT. The smallest files go to
+//! the metadata plane together with their names, as inline data (R142), and others to the nodes.
 //!
 //! If the directory is delegated to this client, the client can queue the new file locally, and
 //! send it later together with other queued changes (R143). The rules are in
 //! docs/change/PROTOCOL-CLIENTS.md.
 
 use crate::Result;
+use crate::base::begin::poll_inline_then_spawn;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::calls::tmpfile::PublishFileOptions;
-use crate::delegated::NewInodeSpec;
-use crate::open::file::FileOwner;
+use crate::delegated::{NewInodeSpec, QueuedContentKind};
+use crate::open::file::{FileHandle, FileOwner};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::InlineData;
 use ebb_metaplane_protocol::op::{
     AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource,
 };
+use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op};
 use std::time::{Duration, Instant};
 
@@ -23,8 +25,20 @@ use std::time::{Duration, Instant};
 /// congested, files go to the data nodes for this time.
 const INLINE_DATA_NO_SPACE_BACKOFF: Duration = Duration::from_secs(1);
 
+/// Closes the tmpfile of a put, also if the put is cancelled.
+struct TmpfileGuard(FileSystem, FileHandle);
+
+impl Drop for TmpfileGuard {
+    fn drop(&mut self) {
+        let (fs, handle) = (self.0.clone(), self.1);
+        // An error can be ignored. Either the file was published with all its data, or the caller
+        // has got the error of the write or the publish.
+        poll_inline_then_spawn(&self.0.state.runtime, async move { _ = fs.release(handle).await });
+    }
+}
+
 impl FileSystem {
-    /// Atomically creates a file with the content `data`, of at most [`InlineData::BYTES_MAX`]
+    /// Atomically creates a file with the content `data`, of at most [`STAGED_FILE_BYTES_MAX`]
     /// bytes. Replaces an existing file if `new_file.replace_condition` allows it. Returns the
     /// file's attributes.
     ///
@@ -48,17 +62,19 @@ impl FileSystem {
     ) -> Result<Attr> {
         let PublishFileOptions { mode, owner: FileOwner { uid, gid }, replace_condition } =
             new_file;
-        if data.len() > InlineData::BYTES_MAX {
+        if data.len() > STAGED_FILE_BYTES_MAX {
             return Err(FsError::TooLarge.into());
         }
-        let bypasses_log = self.state.cluster.should_bypass_congested_log(data.len() as u64);
+        let content_kind = self.state.cluster.choose_content_kind(dir.inode, data.len() as u64);
         // The client can queue a put locally, instead of asking the metadata leader, only if the
         // name is new. A put with the condition `Version` replaces an existing file, so it always
         // goes to the leader.
-        if !wait && !bypasses_log && !matches!(replace_condition, FileReplaceCondition::Version(..))
+        if let Some(kind) = content_kind
+            && !wait
+            && !matches!(replace_condition, FileReplaceCondition::Version(..))
         {
             let new =
-                NewInodeSpec { kind: FileKind::File, mode, uid, gid, inline_data: Some(&data) };
+                NewInodeSpec { kind: FileKind::File, mode, uid, gid, content: Some((kind, &data)) };
             let queued = self.queue_change_in_dir(dir.inode, |delegations, now| {
                 delegations.try_queue_create(dir.inode, name, new, now)
             });
@@ -69,7 +85,9 @@ impl FileSystem {
         let mode = mode & 0o7777;
         let (cluster, kind) = (&self.state.cluster, usize::from(dir.is_in_job_dir));
         let inline_table_full_until = cluster.lock_change_queue().inline_data_disabled_until[kind];
-        if !bypasses_log && inline_table_full_until.is_none_or(|until| until <= Instant::now()) {
+        if content_kind == Some(QueuedContentKind::Inline)
+            && inline_table_full_until.is_none_or(|until| until <= Instant::now())
+        {
             let (parent_dir, name, content_source) = (
                 dir.inode,
                 name.to_vec(),
@@ -93,6 +111,7 @@ impl FileSystem {
             }
         }
         let handle = Box::pin(self.create_tmpfile_to_publish(dir, name)).await?.handle;
+        let _guard = TmpfileGuard(self.clone(), handle);
         let named = async {
             self.write(handle, 0, &data).await?;
             self.link_tmpfile_under_name(
@@ -103,10 +122,6 @@ impl FileSystem {
             )
             .await
         };
-        let named = Box::pin(named).await;
-        // An error from closing the temporary file can be ignored. Either the file was published
-        // with all its data, or the caller gets the error of the write or the publish.
-        let _ = self.release(handle).await;
-        named
+        Box::pin(named).await
     }
 }

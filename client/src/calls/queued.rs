@@ -11,9 +11,13 @@ use crate::connection::queue::ClientDelegationTable;
 use crate::delegated::{MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome};
 use crate::journal::call::{check_interrupt_before_modifying_fs, inode_changed_by_resent_syscall};
 use crate::open::file::{FileOwner, OpenFlags, OpenResult};
+use crate::open::inode::OpenInode;
 use crate::open::phase::OpenFileStateAtLeader;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
+use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
+use ebb_metaplane_protocol::touches::NameInDir;
+use std::time::Instant;
 
 impl FileSystem {
     /// Tries to make a change to the entries of `dir` locally, and to queue it for the metadata
@@ -85,7 +89,7 @@ impl FileSystem {
         }
         let FileOwner { uid, gid } = owner;
         let (new, mut file) =
-            (NewInodeSpec { kind: FileKind::File, mode, uid, gid, inline_data: None }, None);
+            (NewInodeSpec { kind: FileKind::File, mode, uid, gid, content: None }, None);
         let made = self.queue_change_in_dir(parent, |delegations, now| {
             let decided = delegations.try_queue_create(parent, name, new, now);
             // Register the open file while the change queue is still locked, so that a concurrent
@@ -100,7 +104,7 @@ impl FileSystem {
                         (Some(parent), true);
                     state.buffer.disable_early_send_of_first_write();
                 }
-                let phase = OpenFileStateAtLeader::Queued { awaits_inline_data: true };
+                let phase = OpenFileStateAtLeader::Queued { awaits_content: true };
                 let (handle, attr) = self.add_to_open_file_table(
                     self.state.allocate_file_handle(true),
                     inode,
@@ -112,6 +116,53 @@ impl FileSystem {
         });
         made.await?;
         Ok(file.map(|file| self.record_open_file_in_journal(file)))
+    }
+
+    /// Opens a file for reading without a request, if this client has just created it in a
+    /// delegated directory. rsync opens each new file again, only to change its mode.
+    pub(crate) fn try_reopen_new_file(&self, file: InodeId) -> Option<OpenResult> {
+        self.can_queue_metadata_changes().then_some(())?;
+        self.state.cluster.with_delegation_of(file, |delegations| {
+            let (dir, attr) = delegations.try_reopen_new_file(file, Instant::now())?;
+            let inode = self.acquire_open_inode_ref(&attr, attr.object_lineage);
+            inode.state().delegated_dir_of_local_create = Some(dir);
+            let (handle, attr) = self.add_to_open_file_table(
+                self.state.allocate_file_handle(false),
+                inode,
+                OpenFileStateAtLeader::Queued { awaits_content: false },
+            );
+            Some(OpenResult { handle, attr, created: false })
+        })
+    }
+
+    /// Gets the grant and the inline data for the first read of a file that
+    /// [`Self::try_reopen_new_file`] has opened. A short open under a lease brings them without a
+    /// log entry, and the inode keeps them.
+    pub(crate) async fn fetch_grant_of_reopened_file(&self, file: InodeId) -> Result<()> {
+        let opened = self.open_read_only_under_lease(file).await?;
+        let opened = opened.and_then(|o| self.state.open_files_by_handle().remove(&o.handle.0));
+        if let Some(opened) = opened {
+            self.state.unregister_open_file(&opened);
+            self.release_open_inode_ref(&opened.inode);
+        }
+        Ok(())
+    }
+
+    /// Lets the delegation of a closed file's directory end, unless the file is still open without
+    /// the leader's knowledge, or is so again.
+    pub(crate) fn untrack_closed_file(&self, inode: &OpenInode) {
+        if inode.state().delegated_dir_of_local_create.is_none() {
+            return;
+        }
+        let mut queue = self.state.cluster.lock_change_queue();
+        let is_open = self.state.find_open_inode(inode.id).is_some_and(|open| {
+            let state = open.state();
+            let mut all = state.registrations_by_file_handle.values();
+            all.any(OpenFileStateAtLeader::is_unknown_to_leader)
+        });
+        if let Some(dir) = inode.state().delegated_dir_of_local_create.take_if(|_| !is_open) {
+            queue.delegations.untrack_open_unknown_to_leader(dir, inode.id);
+        }
     }
 
     /// Removes an entry of a delegated directory locally, and queues the removal for the metadata
@@ -132,6 +183,53 @@ impl FileSystem {
                 && self.queue_change_in_dir(parent, remove).await?.is_some())
     }
 
+    /// Renames a closed file within or between delegated directories locally, and queues the change
+    /// (R251). Returns `false` if the caller must send the rename to the leader directly.
+    pub(crate) async fn try_rename_locally(
+        &self,
+        from: NameInDir<'_>,
+        to: NameInDir<'_>,
+        flags: u32,
+    ) -> Result<bool> {
+        if inode_changed_by_resent_syscall().is_some() {
+            return Ok(true);
+        } else if !self.can_queue_metadata_changes() || flags & !RENAME_NOREPLACE != 0 {
+            return Ok(false);
+        }
+        let cluster = &self.state.cluster;
+        if to.dir != from.dir {
+            cluster.lock_change_queue().activate_write_back_error_for_dir(to.dir);
+            let request = |delegations: &mut ClientDelegationTable, now| {
+                delegations.holds_file(from, now).then_some(())?;
+                delegations.request_delegation_if_busy_dir(to.dir, now)
+            };
+            cluster.request_delegation(request).await?;
+        }
+        let decide = |delegations: &mut ClientDelegationTable, now| {
+            let [source, target] = [from, to]
+                .map(|place| self.state.find_open_inode(delegations.last_known_inode(place)?));
+            let mut state = source.as_ref().map(|open| open.state());
+            if state.as_ref().is_some_and(|state| !state.is_all_queued())
+                || check_interrupt_before_modifying_fs().is_err()
+            {
+                return QueueChangeOutcome::SendToLeader;
+            }
+            let may_replace = |_| flags == 0 && target.is_none();
+            let decided = delegations.try_queue_rename(from, to, may_replace, now);
+            if let QueueChangeOutcome::Queued(attr) = &decided {
+                state.iter_mut().for_each(|state| state.set_attr_and_clear_pending_changes(attr));
+                match state.as_mut().and_then(|state| state.delegated_dir_of_local_create.as_mut())
+                {
+                    Some(dir) => *dir = to.dir,
+                    // A release that is under way would look for the open in the old directory.
+                    None => delegations.untrack_open_unknown_to_leader(to.dir, attr.inode),
+                }
+            }
+            decided
+        };
+        Ok(cluster.try_queue_change(from.dir, decide).await?.is_some())
+    }
+
     /// Changes the mode, owner or times of an inode in a delegated directory locally, and queues
     /// the change for the metadata leader. Returns `None` if the change can't be queued, so that
     /// the caller must send it to the leader directly.
@@ -144,18 +242,9 @@ impl FileSystem {
             return Ok(None);
         }
         let decide = |delegations: &mut ClientDelegationTable, now: MonotonicAndWallTime| {
-            // In general, an attribute change of an open file is not queued. But a new file may
-            // only seem open: the kernel reports the last close after close(2) has returned. So the
-            // change is queued for an open file if both of these hold:
-            //
-            // - No open of the file is registered at the metadata leader.
-            // - No update of the file's size and times is waiting to be sent.
             let open = self.state.find_open_inode(inode);
             let state = open.as_ref().map(|open| open.state());
-            let is_busy = state
-                .as_ref()
-                .is_some_and(|s| !s.is_open_only_locally() || s.can_defer_setattr_to_commit());
-            if is_busy
+            if state.as_ref().is_some_and(|state| !state.is_all_queued())
                 || delegations.attr(inode, now.monotonic).is_none()
                 || check_interrupt_before_modifying_fs().is_err()
             {

@@ -16,7 +16,7 @@ use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::connection::cluster::{Cluster, MountRecoveryContext};
 use crate::connection::sender::check_leader_applied_all_changes;
-use crate::journal::batches::JournaledBatch;
+use crate::journal::batches::{JournaledBatch, JournaledStagedFile};
 use crate::journal::call::Syscall;
 use crate::journal::file::{InheritedJournal, JournalRecordGuard};
 use crate::journal::saved::{
@@ -38,6 +38,7 @@ use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op, OpReply, Query, QueryR
 use ebb_rpc::{Credential, LogLimiter};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, HashMap};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -86,6 +87,7 @@ struct JournalRecordsByKind {
     /// The batches of metadata changes that the dead server process had queued for the metadata
     /// leader, by batch number.
     batches_by_number: BTreeMap<u64, JournaledBatch>,
+    staged_files: Vec<JournaledStagedFile>,
     data_loss_markers_by_batch: BTreeMap<u64, JournalRecordGuard>,
     records_by_open_inode: BTreeMap<u64, InodeJournalRecords>,
     /// The lock owners of each open file, by file handle.
@@ -140,6 +142,12 @@ impl JournalRecordsByKind {
                         saved.batch_number,
                         JournaledBatch::from_parts(saved, entry, payload_slot),
                     );
+                }
+                ClientJournalRecord::StagedFile(record) => {
+                    let payload_slot =
+                        inherited.journal.restore_payload_slot(record.payload_slot_index);
+                    let copy = JournaledStagedFile { record, _record_guard: entry, payload_slot };
+                    all.staged_files.push(copy);
                 }
                 ClientJournalRecord::ChangesLost(ended) => {
                     drop(all.data_loss_markers_by_batch.insert(ended, entry))
@@ -560,6 +568,21 @@ impl InodeState {
     }
 }
 
+/// Keeps the writes of staged files from telling the nodes to forget the dead server's unanswered
+/// writes, which this server is going to repeat (R19). That ends at those writes' timeout, because
+/// a node whose window is full takes no later write. They then fail.
+async fn keep_writes_unanswered(cluster: &Cluster, records: &JournalRecordsByKind) -> Infallible {
+    let sequences = &cluster.state.data_request_sequences;
+    let guards: Vec<_> = (records.records_by_open_inode.values())
+        .flat_map(|records| &records.buffered_write_segments)
+        .filter_map(|segment| segment.record.request_sequence)
+        .map(|sequence| sequences.restore_unanswered_request(sequence, None))
+        .collect();
+    tokio::time::sleep(cluster.state.config.call_timeout).await;
+    drop(guards);
+    std::future::pending().await
+}
+
 /// Resends the batches of metadata changes that were still queued when the mount's previous server
 /// process died. The batches come from the mount's crash recovery journal. Resending is safe,
 /// because the metadata plane applies each batch at most once.
@@ -567,22 +590,26 @@ async fn resend_journaled_batches(
     cluster: &Cluster,
     journal_records: &JournalRecordsByKind,
 ) -> Result<()> {
-    let (shared, (session, _)) = (&cluster.state, cluster.state.session.id_and_epoch());
+    let shared = &cluster.state;
     let ended = journal_records.data_loss_markers_by_batch.keys().next_back();
     for copy in journal_records
         .batches_by_number
         .values()
         .filter(|copy| Some(&copy.record.batch_number) > ended)
     {
-        let sent = match copy.read_batch_with_syscall_ids() {
-            Ok((batch, _)) => match shared.send_batch(&Op::Batch(batch), Vec::new()).await? {
+        let files = (journal_records.staged_files.iter())
+            .filter(|file| file.record.batch_number == copy.record.batch_number)
+            .map(JournaledStagedFile::read)
+            .collect::<std::io::Result<_>>();
+        let sent = match (copy.read_batch_with_syscall_ids(), files) {
+            (Ok((batch, _)), Ok(files)) => match shared.send_batch(&batch, &files, &[]).await? {
                 // These queued changes were made in the current session. In that case the metadata
                 // leader discards a change only if it is in the temporary directory of a job that
                 // has ended. That doesn't count as lost data.
-                _ if copy.record.session == session => Ok(()),
+                _ if copy.record.session == shared.session.id_and_epoch().0 => Ok(()),
                 done => check_leader_applied_all_changes(&done, &Default::default()),
             },
-            Err(_) => Err(ClientError::UnsyncedLost),
+            _ => Err(ClientError::UnsyncedLost),
         };
         if let Err(error) = sent {
             shared.lock_change_queue().record_lost_changes(&error);
@@ -637,7 +664,11 @@ async fn fetch_session_state_from_leader(
                 .try_collect()
                 .await?,
         );
-        resend_journaled_batches(cluster, journal_records).await?;
+        tokio::select! {
+            biased;
+            never = keep_writes_unanswered(cluster, journal_records) => match never {},
+            resent = resend_journaled_batches(cluster, journal_records) => resent?,
+        }
         // Each request of the mount's dead server process is now either applied or cancelled. So
         // the session's list of open handles can't change while it is read page by page.
         for shard in 0..shared.meta_client.shard_count() {
@@ -666,7 +697,7 @@ async fn fetch_session_state_from_leader(
         {
             let (inode, open) = (saved.inode, OpenMode::default());
             let own = (inode, HandleId(0))..=(inode, HandleId(u64::MAX));
-            if !saved.is_created_by_open || leader.handles.range(own).next().is_some() {
+            if !saved.is_under_delegation || leader.handles.range(own).next().is_some() {
                 continue;
             }
             match shared.mutate_metadata(Op::Open { inode, open }, Some(epoch)).await {

@@ -331,10 +331,18 @@ impl ClusterClientState {
         // Wait for them only here, not before each retry. A change batch that was queued later may
         // be blocked until this mutation has its reply, so a retry that waited for the batch would
         // deadlock (R19).
-        match op.effects().is_repeatable_in_new_session || matches!(op, Op::Batch(_)) {
+        match op.effects().is_repeatable_in_new_session || matches!(op, Op::Batch(_) | Op::Stage(_))
+        {
             true => {
+                let read_inodes = match op {
+                    Op::Open { inode, open } if !open.write => Some(std::slice::from_ref(inode)),
+                    // No change of a file with a handle is queued.
+                    Op::Regrant { .. } => Some(&[][..]),
+                    _ => None,
+                };
                 self.wait_for_queued_batches(
                     Some(shard_of_op(op, self.meta_client.shard_count())),
+                    read_inodes,
                     deadline,
                 )
                 .await?

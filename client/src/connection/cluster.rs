@@ -351,6 +351,16 @@ impl ClusterClientState {
         query: &Query,
         deadline: Instant,
     ) -> Result<Option<QueryReply>> {
+        if let Some(queued) = self.queue_snapshot()
+            && let Some(query) = queued.passing_query(query)
+        {
+            let request = Request::Query { session, query };
+            let sent = Box::pin(self.send_query_request(session, &request, deadline)).await?;
+            let Some(reply) = sent else { return Ok(None) };
+            if let Some(reply) = queued.current_reply(reply) {
+                return Ok(Some(reply));
+            }
+        }
         let request = Request::Query { session, query: query.clone() };
         // Wait until the leader has this client's queued changes, so that the reply reflects them.
         // `Resolve`, `Rights` and `StatFs` needn't wait. Queued changes affect only entries of
@@ -359,14 +369,24 @@ impl ClusterClientState {
         if !matches!(query, Query::Resolve { .. } | Query::Rights(_) | Query::StatFs) {
             self.wait_for_queued_batches(
                 Some(shard_of_request(&request, self.meta_client.shard_count())),
+                None,
                 deadline,
             )
             .await?;
         }
+        self.send_query_request(session, &request, deadline).await
+    }
+
+    async fn send_query_request(
+        &self,
+        session: SessionId,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Option<QueryReply>> {
         let id = RequestId::without_sequence(session);
-        tracing::debug!(target: RequestId::LOG_TARGET, request = %id, ?query, "asking");
+        tracing::debug!(target: RequestId::LOG_TARGET, request = %id, query = ?request, "asking");
         let sent = std::time::Instant::now();
-        let called = self.meta_client.call(&request, deadline.time_remaining()).await;
+        let called = self.meta_client.call(request, deadline.time_remaining()).await;
         self.request_counters.leader_queries.record_request(sent, 0);
         let reply = match called {
             Ok(Response::Query(Err(e @ (FsError::Again { .. } | FsError::S3Unavailable(_))))) => {

@@ -5,7 +5,8 @@
 //! paths:
 //!
 //! 1. If the directory is delegated to this client, the change is queued locally (`queue.rs`).
-//!    `sender.rs` sends it later in a change batch.
+//!    `sender.rs` sends it later in a change batch. Before that, `staging.rs` writes the batch's
+//!    larger files to the data nodes.
 //! 2. Otherwise `change.rs` waits until the queue is sent, and then sends the change exactly once,
 //!    in the session of `session.rs`.
 //!
@@ -29,6 +30,7 @@ pub(crate) mod queue;
 pub(crate) mod request;
 pub(crate) mod sender;
 pub(crate) mod session;
+pub(crate) mod staging;
 pub(crate) mod status;
 pub(crate) mod synthetic_dirs;
 pub(crate) mod transfer;

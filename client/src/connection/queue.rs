@@ -13,11 +13,12 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::connection::cluster::ClusterClientState;
+use crate::connection::staging::StagedFiles;
 use crate::delegated::{
-    ChangeBatchQueue, DelegationTable, KERNEL_CACHE_TTL, MonotonicAndWallTime, QueueChangeOutcome,
-    QueuedChangeObserver,
+    ChangeBatchQueue, ChangedItems, DelegationTable, KERNEL_CACHE_TTL, MonotonicAndWallTime,
+    QueueChangeOutcome, QueueSnapshot, QueuedChangeObserver, StagedBytes,
 };
-use crate::journal::batches::JournaledBatch;
+use crate::journal::batches::{JournaledBatch, JournaledStagedFile};
 use crate::journal::call::{Syscall, run_interruptible};
 use crate::journal::file::{Journal, JournalRecordGuard};
 use crate::journal::saved::ClientJournalRecord;
@@ -34,7 +35,7 @@ use ebb_metaplane_protocol::shards::{shard_of_op, shard_of_root_dir_entry};
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::xattr::REPLICAS_XATTR;
 use ebb_metaplane_protocol::{Attr, FsError, Op, Query, QueryReply};
-use ebb_rpc::awake;
+use ebb_rpc::{LogLimiter, awake};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -76,11 +77,11 @@ pub(crate) struct PendingChangeBatch {
     /// the client doesn't report that as a loss (R87).
     pub(crate) modified_temporary_dirs: BTreeSet<InodeId>,
     shard: u8,
-    /// Whether the batch changes the file system. `false` if it only gives directory delegations
-    /// back to the metadata leader.
-    has_changes: bool,
     last_changed_dir: InodeId,
+    changed_items: Arc<ChangedItems>,
+    pub(crate) staged_files: StagedFiles,
     journal_copy: Option<JournaledBatch>,
+    pub(crate) journaled_files: Vec<JournaledStagedFile>,
 }
 
 /// The hook that runs for each metadata change that the client queues for the leader. It
@@ -94,7 +95,12 @@ pub(crate) struct ChangeQueueObserver {
 }
 
 impl QueuedChangeObserver for ChangeQueueObserver {
-    fn on_change_queued(&mut self, batch: &ChangeBatch, change: &DelegatedChange) {
+    fn on_change_queued(
+        &mut self,
+        batch: &ChangeBatch,
+        change: &DelegatedChange,
+        staged: Option<StagedBytes>,
+    ) {
         let now = Instant::now();
         let pending =
             self.unacknowledged_change_batches.entry(batch.batch_number).or_insert_with(|| {
@@ -103,8 +109,10 @@ impl QueuedChangeObserver for ChangeQueueObserver {
                     dropped_cache_leases: Vec::new(),
                     modified_temporary_dirs: BTreeSet::new(),
                     shard: batch.shard,
-                    has_changes: false,
                     last_changed_dir: change.dir,
+                    changed_items: Arc::default(),
+                    staged_files: StagedFiles::new(),
+                    journaled_files: Vec::new(),
                     journal_copy: self
                         .journal
                         .as_ref()
@@ -112,9 +120,14 @@ impl QueuedChangeObserver for ChangeQueueObserver {
                 }
             });
         (pending.first_and_last_queued_at.1, pending.last_changed_dir) = (now, change.dir);
-        pending.has_changes |= !change.is_delegation_return();
         self.metadata_cache
             .drop_entries_modified_by_change(change, &mut pending.dropped_cache_leases);
+        Arc::make_mut(&mut pending.changed_items).add(change);
+        if let Some(file) = staged {
+            let copy = |j| JournaledStagedFile::new(j, batch.batch_number, change.inode, &file);
+            pending.journaled_files.extend(self.journal.as_ref().map(copy));
+            pending.staged_files.insert(change.inode, file);
+        }
         pending.journal_copy.iter_mut().for_each(|copy| copy.append_change(change));
     }
 }
@@ -146,6 +159,8 @@ pub(crate) struct ChangeQueueState {
     pub(crate) inline_data_disabled_until: [Option<Instant>; 2],
     /// Until this time, the metadata log counts as congested (R220).
     pub(crate) log_congested_until: Option<Instant>,
+    /// Whether the last batch's reply said that a data node is short of space (R254).
+    pub(crate) is_node_space_low: bool,
     /// Whether the leader has recalled a delegation that is not returned yet. Another client may be
     /// waiting, so the return is sent without delay.
     pub(crate) has_pending_delegation_recall: bool,
@@ -212,7 +227,7 @@ impl ChangeQueueState {
             .change_observer
             .unacknowledged_change_batches
             .values()
-            .filter(|pending| pending.has_changes);
+            .filter(|pending| !pending.changed_items.is_empty());
         (batches.count() as u64, self.lost_changes.is_some())
     }
 
@@ -234,6 +249,7 @@ pub(crate) struct MetadataChangeQueue {
     /// Wakes waiting callers when the metadata leader has answered a change batch, or the client
     /// has given up sending the batch.
     pub(crate) batch_ended_notify: Notify,
+    pub(crate) staging_warnings: LogLimiter,
 }
 
 impl MetadataChangeQueue {
@@ -278,6 +294,7 @@ impl MetadataChangeQueue {
             in_flight_batch_sent_at,
             inline_data_disabled_until,
             log_congested_until: None,
+            is_node_space_low: false,
             has_pending_delegation_recall,
             lost_changes,
             dirs_with_write_back_error,
@@ -292,6 +309,7 @@ impl MetadataChangeQueue {
             sender_wakeup,
             delegation_returner_wakeup,
             batch_ended_notify,
+            staging_warnings: LogLimiter::default(),
         }
     }
 }
@@ -510,6 +528,8 @@ impl ClusterClientState {
     ) -> Result<PendingMutationGuard<'_>> {
         let touches = op.effects();
         let sets_replica_count = matches!(op, Op::SetXattr { name, .. } if name == REPLICAS_XATTR);
+        let sets_only_times =
+            matches!(op, Op::SetAttr { set, .. } if [set.mode, set.uid, set.gid] == [None; 3]);
         let (number, open, named) = loop {
             let batch = {
                 let mut state = self.lock_change_queue();
@@ -545,7 +565,8 @@ impl ClusterClientState {
                         } else {
                             named.unlinked_inode
                         };
-                        let (number, open) = state.delegations.begin_mutation(&touches, ends);
+                        let (number, open) =
+                            state.delegations.begin_mutation(&touches, ends, sets_only_times);
                         self.start_change_queue_tasks(&mut state);
                         break (number, open, named);
                     }
@@ -593,13 +614,38 @@ impl ClusterClientState {
         }
     }
 
+    /// Returns what the unanswered batches change, if there are any.
+    pub(crate) fn queue_snapshot(&self) -> Option<QueueSnapshot> {
+        let state = self.lock_change_queue();
+        let pending = &state.delegations.change_observer.unacknowledged_change_batches;
+        let all = pending.values().map(|batch| Arc::clone(&batch.changed_items));
+        (!pending.is_empty()).then(|| QueueSnapshot(all.collect()))
+    }
+
+    /// Calls `with` while the queue is locked, if a delegation that the client may use covers
+    /// `inode`.
+    pub(crate) fn with_delegation_of<T>(
+        &self,
+        inode: InodeId,
+        with: impl FnOnce(&mut ClientDelegationTable) -> Option<T>,
+    ) -> Option<T> {
+        let mut state = self.lock_change_queue();
+        state.delegations.is_under_delegation(inode).then_some(())?;
+        self.delegation_time_left(&mut state, inode)?;
+        with(&mut state.delegations)
+    }
+
     /// Waits until the metadata leader has answered all change batches that are queued now.
     ///
     /// Once a batch has been unanswered for one second, the wait goes on only while the queue has
     /// changes for the metadata shard `shard`. If `shard` is `None`, changes for any shard count.
+    ///
+    /// `read_inodes` has the files of a request that only asks for a grant. If the queue may be
+    /// waiting for data nodes, such a request waits only for changes of these files (R254).
     pub(crate) async fn wait_for_queued_batches(
         &self,
         shard: Option<u8>,
+        read_inodes: Option<&[InodeId]>,
         deadline: awake::Instant,
     ) -> Result<()> {
         let last = {
@@ -611,15 +657,15 @@ impl ClusterClientState {
             return Ok(());
         };
         let must_wait = |state: &mut ChangeQueueState| {
-            let is_own = |p: &PendingChangeBatch| {
-                p.has_changes && shard.is_none_or(|shard| shard == p.shard)
-            };
-            let must_wait = state
-                .delegations
-                .change_observer
-                .unacknowledged_change_batches
-                .values()
-                .any(is_own);
+            let pending = &state.delegations.change_observer.unacknowledged_change_batches;
+            let needs_nodes = pending.values().next().is_some_and(|p| !p.staged_files.is_empty());
+            let must_wait = pending.values().any(|p| {
+                let is_affected = match read_inodes.filter(|_| needs_nodes) {
+                    Some(inodes) => inodes.iter().any(|inode| p.changed_items.affects(*inode)),
+                    None => !p.changed_items.is_empty(),
+                };
+                is_affected && shard.is_none_or(|shard| shard == p.shard)
+            });
             state.has_request_bypassed_queue |=
                 !must_wait && shard.is_some() && self.meta_client.shard_count() > 1;
             must_wait
@@ -631,7 +677,7 @@ impl ClusterClientState {
     /// Fails if an earlier queued change was refused or could not be delivered, because later
     /// changes must not be applied without it.
     pub(crate) async fn sync_queued_changes(&self, deadline: awake::Instant) -> Result<()> {
-        self.wait_for_queued_batches(None, deadline).await?;
+        self.wait_for_queued_batches(None, None, deadline).await?;
         let failure = &mut self.lock_change_queue().lost_changes;
         // After queued changes were lost, a program that uses the client library gets the error
         // until it reconnects. A mount can't reconnect, and also serves unrelated programs. So a
@@ -674,7 +720,8 @@ impl ClusterClientState {
                 }
             }
             if awake::Instant::now() >= deadline {
-                return Err(ClientError::Metadata("no reply for earlier changes".into()));
+                let why = "no reply for earlier changes, which may also wait for a data node";
+                return Err(ClientError::Metadata(why.into()));
             }
             self.change_queue.sender_wakeup.notify_one();
             let _ = tokio::time::timeout(

@@ -11,7 +11,7 @@ use crate::connection::queue::{ChangeQueueState, IS_BATCH_SENDER_TASK};
 use crate::journal::saved::MutationOrigin;
 use crate::known::leased::MutationCacheInvalidations;
 use ebb_dataplane_protocol::{InlineData, InodeId};
-use ebb_metaplane_protocol::batch::{BatchReply, ChangeBatch};
+use ebb_metaplane_protocol::batch::{BatchReply, ChangeBatch, DelegatedChange};
 use ebb_metaplane_protocol::lease::CACHE_DROPS_PER_MUTATION_MAX;
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use std::collections::BTreeSet;
@@ -33,7 +33,7 @@ const BATCH_SEND_DELAY_MAX: Duration = Duration::from_millis(200);
 const DELEGATION_RETURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Pause before a batch of queued metadata changes is resent, and before the next batch after a
 /// batch has failed.
-const BATCH_RETRY_DELAY: Duration = Duration::from_millis(200);
+pub(super) const BATCH_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of directories that keep an unreported loss of queued changes when more changes
 /// are lost. Beyond it, only the directories of the newest loss report an error.
 const DIRS_WITH_WRITE_BACK_ERROR_MAX: usize = 100_000;
@@ -56,7 +56,11 @@ impl ChangeQueueState {
 }
 
 fn changed_dirs(batch: &ChangeBatch) -> impl Iterator<Item = InodeId> {
-    batch.changes.iter().filter(|change| !change.is_delegation_return()).map(|change| change.dir)
+    batch
+        .changes
+        .iter()
+        .filter(|change| !change.is_delegation_return())
+        .flat_map(DelegatedChange::dirs)
 }
 
 impl ClusterClientState {
@@ -66,7 +70,7 @@ impl ClusterClientState {
         state.is_sender_task_running || state.delegations.delegated_dir_count() > 0
     }
 
-    /// Whether a new file of `size` bytes should go to the data nodes, and not into the queue,
+    /// Whether a new file of `size` bytes should go to the data nodes, and not into the log,
     /// because the metadata log is congested (R220).
     pub(crate) fn should_bypass_congested_log(&self, size: u64) -> bool {
         size > InlineData::BYTES_MAX_WHILE_CONGESTED as u64
@@ -125,7 +129,7 @@ impl ClusterClientState {
                         .await;
             }
             let sent = Instant::now();
-            let (batch, (dropped, modified_temporary_dirs)) = {
+            let (batch, (dropped, modified_temporary_dirs, files)) = {
                 let mut state = self.lock_change_queue();
                 let taken = state.delegations.batch_queue.take_next_batch();
                 (state.is_sender_task_running, state.in_flight_batch_sent_at) =
@@ -137,13 +141,15 @@ impl ClusterClientState {
                     .unacknowledged_change_batches
                     .get_mut(&batch.batch_number);
                 let parts = pending.map(|own| {
-                    (take(&mut own.dropped_cache_leases), take(&mut own.modified_temporary_dirs))
+                    (
+                        take(&mut own.dropped_cache_leases),
+                        take(&mut own.modified_temporary_dirs),
+                        own.staged_files.clone(),
+                    )
                 });
                 (batch, parts.unwrap_or_default())
             };
-            let op = Op::Batch(batch);
-            let reply = self.send_batch(&op, dropped).await;
-            let Op::Batch(batch) = &op else { continue };
+            let reply = self.send_batch(&batch, &files, &dropped).await;
             let result = reply
                 .as_ref()
                 .map_err(Clone::clone)
@@ -151,7 +157,7 @@ impl ClusterClientState {
             if self.lock_change_queue().has_request_bypassed_queue {
                 self.metadata_cache.reset();
             }
-            self.end_batch(batch, reply.ok(), &result, sent);
+            self.end_batch(&batch, reply.ok(), &result, sent);
             if result.is_err() {
                 tokio::time::sleep(BATCH_RETRY_DELAY).await;
             }
@@ -170,6 +176,7 @@ impl ClusterClientState {
         if reply.as_ref().is_some_and(|reply| reply.is_log_congested) {
             state.log_congested_until = Some(now + LOG_CONGESTION_BACKOFF);
         }
+        state.is_node_space_low = reply.as_ref().is_some_and(|reply| reply.is_node_space_low);
         state.delegations.handle_batch_reply(taken, reply, sent, now);
         if let Err(error) = result {
             // The change batch has failed. Drop all batches that are queued behind it, too, because
@@ -194,26 +201,33 @@ impl ClusterClientState {
             }
         }
         let ended = state.delegations.batch_queue.last_answered_or_failed_batch();
-        state
-            .delegations
-            .change_observer
-            .unacknowledged_change_batches
-            .retain(|number, _| *number > ended);
+        let pending = &mut state.delegations.change_observer.unacknowledged_change_batches;
+        let ended = Vec::from_iter(pending.extract_if(..=ended, |_, _| true));
+        // Freeing megabytes takes long, so that happens after the unlock.
+        let staged = Vec::from_iter(ended.into_iter().map(|(_, batch)| batch.journaled_files));
         state.has_request_bypassed_queue &=
             !state.delegations.change_observer.unacknowledged_change_batches.is_empty();
         self.start_change_queue_tasks(&mut state);
         drop(state);
         self.change_queue.batch_ended_notify.notify_waiters();
+        drop(staged);
     }
 
-    /// Sends a batch of queued changes, and retries until the leader has applied or refused it.
-    /// Gives up when no program uses this client any more.
-    pub(crate) async fn send_batch(
+    /// Whether a program still uses this client, beside the task that asks.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.weak_self.strong_count() > 1 && !self.session.is_closed()
+    }
+
+    /// Sends a batch, or the request that stages its files, and retries until the leader has
+    /// applied or refused it. Returns the reply, and the epoch of the session that got it. Gives up
+    /// when no program uses this client any more.
+    pub(super) async fn send_until_answered(
         &self,
         op: &Op,
-        mut dropped_cache_leases: Vec<(InodeId, u64)>,
-    ) -> Result<BatchReply> {
-        dropped_cache_leases.truncate(CACHE_DROPS_PER_MUTATION_MAX);
+        dropped_cache_leases: &[(InodeId, u64)],
+    ) -> Result<(OpReply, u64)> {
+        let dropped_cache_leases =
+            dropped_cache_leases.iter().copied().take(CACHE_DROPS_PER_MUTATION_MAX).collect();
         let (mut cache_invalidations, origin_for_crash_recovery) = (
             MutationCacheInvalidations {
                 dropped_cache_leases,
@@ -231,7 +245,6 @@ impl ClusterClientState {
                 deadline,
                 no_retry_reason: None,
             };
-            let is_used = || self.weak_self.strong_count() > 1 && !self.session.is_closed();
             match self
                 .retry_mutation_until_final_reply(
                     &mut sequence_guard,
@@ -242,16 +255,17 @@ impl ClusterClientState {
                 )
                 .await
             {
-                Ok((OpReply::Batched(done), _)) => return Ok(*done),
-                Ok(_) => return Err(ClientError::Metadata("no batch in the reply".into())),
+                Ok(reply) => return Ok(reply),
                 // It is safe to send the batch again in a new session: the metadata log applies
                 // each batch only once (R165).
                 Err(ClientError::OutcomeLost(_) | ClientError::Fs(FsError::SessionExpired))
-                    if is_used() => {}
-                Err(e) if e.is_outage() && is_used() => tokio::time::sleep(BATCH_RETRY_DELAY).await,
+                    if self.is_in_use() => {}
+                Err(e) if e.is_outage() && self.is_in_use() => {
+                    tokio::time::sleep(BATCH_RETRY_DELAY).await
+                }
                 Err(e)
                     if e.is_auth_or_version_error()
-                        && is_used()
+                        && self.is_in_use()
                         && IS_BATCH_SENDER_TASK.try_get().is_ok() =>
                 {
                     self.lock_change_queue().batch_auth_error = Some(e);

@@ -6,7 +6,7 @@
 
 use super::{
     CachedInode, DelegatedDir, DelegationTable, MonotonicAndWallTime, QueuedChangeObserver,
-    S3_REVALIDATION_INTERVAL,
+    S3_REVALIDATION_INTERVAL, StagedBytes,
 };
 use ebb_dataplane_protocol::{ContentId, Generation, InlineData, InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{
@@ -17,6 +17,7 @@ use ebb_metaplane_protocol::batch::{
 };
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::query::AttrCompleteness;
+use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 use std::time::Instant;
 
 /// Maximum number of delegated directories.
@@ -29,7 +30,7 @@ const DELEGATION_ATTR_CACHE_INODES_MAX: usize = 65_536;
 /// Maximum number of files in one delegated directory that this client has created locally and
 /// still has open. The metadata leader doesn't know of these opens, and must be told of each before
 /// the delegation is given back.
-const LOCAL_ONLY_OPEN_FILES_PER_DIR_MAX: usize = 64;
+pub(super) const LOCAL_ONLY_OPEN_FILES_PER_DIR_MAX: usize = 64;
 /// Maximum length in bytes of the target of a symbolic link that the client creates locally in a
 /// delegated directory. A link with a longer target is created by the metadata leader.
 const SYMLINK_TARGET_BYTES_MAX: usize = 1_024;
@@ -48,6 +49,25 @@ pub enum QueueChangeOutcome {
     SendToLeader,
 }
 
+/// Where the bytes of a new file go when its batch is sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QueuedContentKind {
+    /// Into the batch itself, and so to the metadata plane (R142).
+    Inline,
+    /// To the data nodes, before the batch (R252).
+    Staged,
+}
+
+impl QueuedContentKind {
+    /// The maximum size in bytes of a file whose content is queued in this way.
+    pub fn bytes_max(self) -> usize {
+        match self {
+            Self::Inline => InlineData::BYTES_MAX,
+            Self::Staged => STAGED_FILE_BYTES_MAX,
+        }
+    }
+}
+
 /// The description of an inode that is to be created in a delegated directory.
 #[derive(Clone, Copy, Debug)]
 pub struct NewInodeSpec<'a> {
@@ -61,12 +81,12 @@ pub struct NewInodeSpec<'a> {
     pub gid: u32,
     /// The content of a small file, or the target of a symbolic link. `None` for a directory, and
     /// for a file that gets its content later.
-    pub inline_data: Option<&'a [u8]>,
+    pub content: Option<(QueuedContentKind, &'a [u8])>,
 }
 
 /// Whether `name` is a valid name for a directory entry. It must be UTF-8, because it becomes part
 /// of an S3 key.
-fn is_valid_entry_name(name: &[u8]) -> bool {
+pub(super) fn is_valid_entry_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..")
         && name.len() <= NAME_BYTES_MAX
         && !name.iter().any(|byte| matches!(byte, b'/' | 0))
@@ -75,18 +95,24 @@ fn is_valid_entry_name(name: &[u8]) -> bool {
 
 /// The new ctime of an inode after a change at the time `at`. The result is always later than the
 /// old `ctime`, by the same rule as at the leader.
-fn next_ctime(ctime: UnixNanos, at: UnixNanos) -> UnixNanos {
+pub(super) fn next_ctime(ctime: UnixNanos, at: UnixNanos) -> UnixNanos {
     at.max(UnixNanos(ctime.0.saturating_add(1)))
+}
+
+/// The change that commits `data` as the content of the file with the attributes `attr`.
+fn commit_of(dir: InodeId, attr: &Attr, data: Vec<u8>) -> (DelegatedChange, StagedBytes) {
+    let (lineage, size) = (attr.object_lineage, data.len() as u32);
+    let kind = DelegatedChangeKind::Commit { lineage, stat: attr.into(), size };
+    let staged = StagedBytes { data: data.into(), is_in_job_dir: attr.is_in_job_dir };
+    (DelegatedChange { dir, inode: attr.inode, kind }, staged)
 }
 
 impl NewInodeSpec<'_> {
     fn is_valid(&self) -> bool {
-        match (self.kind, self.inline_data) {
-            (FileKind::File, inline_data) => {
-                inline_data.is_none_or(|inline_data| inline_data.len() <= InlineData::BYTES_MAX)
-            }
-            (FileKind::Directory, None) => true,
-            (FileKind::Symlink, Some(to)) => {
+        match (self.kind, self.content) {
+            (FileKind::File, Some((kind, data))) => data.len() <= kind.bytes_max(),
+            (FileKind::File | FileKind::Directory, None) => true,
+            (FileKind::Symlink, Some((QueuedContentKind::Inline, to))) => {
                 self.kind.is_valid_content_for_kind(to) && to.len() <= SYMLINK_TARGET_BYTES_MAX
             }
             _ => false,
@@ -103,7 +129,7 @@ impl NewInodeSpec<'_> {
             uid: self.uid,
             gid,
             nlink: if self.kind == FileKind::Directory { 2 } else { 1 },
-            size: self.inline_data.map_or(0, |inline_data| inline_data.len() as u64),
+            size: self.content.map_or(0, |(_, data)| data.len() as u64),
             atime: at,
             mtime: at,
             ctime: at,
@@ -123,7 +149,11 @@ impl NewInodeSpec<'_> {
 impl DelegatedDir {
     /// Updates the directory's times and link count after an entry was added or removed.
     /// `subdir_count_delta` is the change in the number of subdirectories. Returns the new mtime.
-    fn update_times_and_nlink(&mut self, at: UnixNanos, subdir_count_delta: i32) -> UnixNanos {
+    pub(super) fn update_times_and_nlink(
+        &mut self,
+        at: UnixNanos,
+        subdir_count_delta: i32,
+    ) -> UnixNanos {
         let attr = &mut self.attr;
         attr.ctime = next_ctime(attr.ctime, at);
         attr.nlink = attr.nlink.saturating_add_signed(subdir_count_delta);
@@ -137,7 +167,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// wall-clock time, corrected if it differs from the metadata leader's clock. The client
     /// estimates an earliest and a latest value for the leader's clock from the last reply, and
     /// clamps its own time to that range.
-    fn timestamp_for_change(&self, now: MonotonicAndWallTime) -> UnixNanos {
+    pub(super) fn timestamp_for_change(&self, now: MonotonicAndWallTime) -> UnixNanos {
         let Some((leader, sent, received)) = self.leader_clock_sample else {
             return now.wall_clock;
         };
@@ -154,7 +184,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Returns `None` if the client can now make a change in the delegated directory `dir` locally,
     /// and queue it. Otherwise returns what the caller must do instead: wait for a change batch, or
     /// send the change to the metadata leader directly.
-    fn fallback_if_cannot_queue_change(&self, dir: InodeId) -> Option<QueueChangeOutcome> {
+    pub(super) fn fallback_if_cannot_queue_change(
+        &self,
+        dir: InodeId,
+    ) -> Option<QueueChangeOutcome> {
         match (self.delegated_dirs.get(&dir), self.batch_requesting_delegations) {
             (None | Some(DelegatedDir { is_returning_delegation: true, .. }), _) => {
                 Some(QueueChangeOutcome::SendToLeader)
@@ -171,22 +204,30 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    fn queue_change(&mut self, change: DelegatedChange, now: Instant) {
+    pub(super) fn queue_change(
+        &mut self,
+        change: DelegatedChange,
+        staged: Option<StagedBytes>,
+        now: Instant,
+    ) {
         self.last_unlink_dir_and_time =
             matches!(change.kind, DelegatedChangeKind::Remove { .. }).then_some((change.dir, now));
         // Mark the directory and its delegated ancestors as used. An unused delegation is soon
         // given back to the leader, but a program that works through a tree will come back to the
         // ancestors.
-        let mut next = Some(change.dir);
-        while let Some(held) = next.and_then(|dir| self.delegated_dirs.get_mut(&dir)) {
-            held.last_used_at = now;
-            next = self
-                .cached_inodes
-                .get(&held.attr.inode)
-                .map(|cached_inode| cached_inode.parent_dir);
+        for mut next in change.dirs().map(Some) {
+            while let Some(held) = next.and_then(|dir| self.delegated_dirs.get_mut(&dir)) {
+                held.last_used_at = now;
+                next = self
+                    .cached_inodes
+                    .get(&held.attr.inode)
+                    .map(|cached_inode| cached_inode.parent_dir);
+            }
         }
         self.idle_timer_timestamps = Some((now, now));
-        self.enqueue_in_active_shard(change);
+        self.batch_queue.push_change(self.session, self.shard_state.shard, change, |batch, new| {
+            self.change_observer.on_change_queued(batch, new, staged)
+        });
     }
 
     /// Tries to create a file, a directory or a symbolic link locally in the delegated directory
@@ -236,7 +277,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             new.initial_attr(inode, &held.attr, time),
             held.update_times_and_nlink(time, is_dir.into()),
         );
-        let awaits_inline_data = kind == FileKind::File && new.inline_data.is_none();
+        let awaits_content = kind == FileKind::File && new.content.is_none();
         held.entries.insert(name.to_vec(), Some(inode));
         // The client may answer "no such name" by itself only shortly after the directory was
         // revalidated against S3. This create makes the leader revalidate the directory again, so
@@ -247,10 +288,11 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         {
             held.revalidated_at = held.revalidated_at.max(now.monotonic);
         }
-        held.local_only_open_files.extend(awaits_inline_data.then(|| (inode, name.to_vec())));
+        held.local_only_open_files.extend(awaits_content.then(|| (inode, name.to_vec())));
         if is_dir {
             let below = DelegatedDir::new(
                 attr.clone(),
+                held.bucket,
                 held.remaining_s3_key_bytes - name.len() - 1,
                 now.monotonic,
             );
@@ -263,25 +305,32 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             attr: attr.clone(),
             valid_attr_fields,
             cached_at,
-            awaits_inline_data,
+            awaits_content,
+            name_if_new: (kind == FileKind::File).then(|| name.to_vec()),
         });
-        let (name, inline_data) =
-            (name.to_vec(), new.inline_data.map(|inline_data| InlineData(inline_data.to_vec())));
-        let act = DelegatedChangeKind::Make {
-            name,
-            at,
-            kind,
-            stat: DelegatedInodeAttrs::from(&attr),
-            inline_data,
+        let make = |inline_data| {
+            let (name, stat) = (name.to_vec(), DelegatedInodeAttrs::from(&attr));
+            let kind = DelegatedChangeKind::Make { name, at, kind, stat, inline_data };
+            DelegatedChange { dir, inode, kind }
         };
-        self.queue_change(DelegatedChange { dir, inode, kind: act }, now.monotonic);
+        if let Some((QueuedContentKind::Staged, data)) = new.content {
+            let (make, (commit, staged)) = (make(None), commit_of(dir, &attr, data.to_vec()));
+            // Both changes go into one batch, so that the name never appears without the bytes.
+            let shard = self.shard_state.shard;
+            self.batch_queue.batch_with_room_for(self.session, shard, &[&make, &commit]);
+            self.queue_change(make, None, now.monotonic);
+            self.queue_change(commit, Some(staged), now.monotonic);
+        } else {
+            let inline_data = new.content.map(|(_, data)| InlineData(data.to_vec()));
+            self.queue_change(make(inline_data), None, now.monotonic);
+        }
         QueueChangeOutcome::Queued(attr)
     }
 
     pub(super) fn cache_inode(&mut self, cached_inode: CachedInode) {
         if self.cached_inodes.len() >= DELEGATION_ATTR_CACHE_INODES_MAX {
             self.cached_inodes.retain(|inode, cached_inode| {
-                cached_inode.awaits_inline_data || self.delegated_dirs.contains_key(inode)
+                cached_inode.awaits_content || self.delegated_dirs.contains_key(inode)
             });
         }
         self.cached_inodes.insert(cached_inode.attr.inode, cached_inode);
@@ -314,29 +363,26 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     }
 
     /// Whether `file` was just created locally in a delegated directory, and its content can still
-    /// be queued as inline data. Inline data is a small file's bytes, sent to the metadata plane
-    /// instead of to the data nodes.
-    pub fn awaits_inline_data(&self, file: InodeId) -> bool {
-        self.cached_inodes.get(&file).is_some_and(|cached_inode| cached_inode.awaits_inline_data)
+    /// be queued.
+    pub fn awaits_content(&self, file: InodeId) -> bool {
+        self.cached_inodes.get(&file).is_some_and(|cached_inode| cached_inode.awaits_content)
     }
 
-    /// Adds the attributes and the content of a small new file to the queue of changes for the
-    /// metadata leader. This is possible only while [`Self::awaits_inline_data`] is true for the
-    /// file.
+    /// Tries to queue the attributes and the content of a new file, at its close or fsync.
     ///
-    /// The closure `inline_data` returns the content, at most [`InlineData::BYTES_MAX`] bytes. If
-    /// it returns `None`, only the attributes are queued, and the content can follow later.
-    pub fn try_queue_inline_data(
+    /// The closure `content` returns at most [`QueuedContentKind::bytes_max`] bytes. If it returns
+    /// `None`, only the attributes are queued, and the content can follow later.
+    pub fn try_queue_content(
         &mut self,
         file: InodeId,
         stat: DelegatedInodeAttrs,
-        inline_data: impl FnOnce() -> Option<InlineData>,
+        content: impl FnOnce() -> Option<(QueuedContentKind, Vec<u8>)>,
         now: MonotonicAndWallTime,
     ) -> QueueChangeOutcome {
         let stat =
             DelegatedInodeAttrs { ctime: stat.ctime.min(self.timestamp_for_change(now)), ..stat };
-        if self.awaits_inline_data(file) {
-            self.try_queue_attr_change(file, stat, inline_data, now)
+        if self.awaits_content(file) {
+            self.try_queue_attr_change(file, stat, content, now)
         } else {
             QueueChangeOutcome::SendToLeader
         }
@@ -346,7 +392,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         &mut self,
         inode: InodeId,
         stat: DelegatedInodeAttrs,
-        inline_data: impl FnOnce() -> Option<InlineData>,
+        content: impl FnOnce() -> Option<(QueuedContentKind, Vec<u8>)>,
         now: MonotonicAndWallTime,
     ) -> QueueChangeOutcome {
         let Some(dir) = self.cached_inodes.get(&inode).map(|cached_inode| cached_inode.parent_dir)
@@ -358,8 +404,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         if let Some(outcome) = self.fallback_if_cannot_queue_change(dir).or_else(own) {
             return outcome;
         }
-        let (Some(cached_inode), inline_data) = (self.cached_inodes.get_mut(&inode), inline_data())
-        else {
+        let (Some(cached_inode), content) = (self.cached_inodes.get_mut(&inode), content()) else {
             return QueueChangeOutcome::SendToLeader;
         };
         let attr = self
@@ -372,23 +417,26 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         // Advance the ctime, with one exception: the close of a new file that was neither written
         // nor changed keeps the ctime. A program may already have read that ctime, and would take a
         // newer value for a modification.
-        if inline_data.as_ref().is_none_or(|inline_data| !inline_data.0.is_empty())
-            || stat.ctime > attr.ctime
-        {
+        if content.as_ref().is_none_or(|(_, data)| !data.is_empty()) || stat.ctime > attr.ctime {
             attr.ctime = next_ctime(attr.ctime, stat.ctime);
         }
-        if let Some(inline_data) = &inline_data {
-            attr.size = inline_data.0.len() as u64;
+        if let Some((_, data)) = &content {
+            attr.size = data.len() as u64;
             attr.etag = Etag::default().derive_after_write(inode, attr.ctime);
-            (cached_inode.awaits_inline_data, cached_inode.cached_at) = (false, now.monotonic);
+            (cached_inode.awaits_content, cached_inode.cached_at) = (false, now.monotonic);
         }
         let attr = attr.clone();
-        let kind = DelegatedChangeKind::Set {
-            lineage: attr.object_lineage,
-            stat: DelegatedInodeAttrs::from(&attr),
-            inline_data,
-        };
-        self.queue_change(DelegatedChange { dir, inode, kind }, now.monotonic);
+        if let Some((QueuedContentKind::Staged, data)) = content {
+            let (commit, staged) = commit_of(dir, &attr, data);
+            self.queue_change(commit, Some(staged), now.monotonic);
+        } else {
+            let kind = DelegatedChangeKind::Set {
+                lineage: attr.object_lineage,
+                stat: DelegatedInodeAttrs::from(&attr),
+                inline_data: content.map(|(_, data)| InlineData(data)),
+            };
+            self.queue_change(DelegatedChange { dir, inode, kind }, None, now.monotonic);
+        }
         QueueChangeOutcome::Queued(attr)
     }
 
@@ -437,7 +485,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.delegated_dirs.remove(&attr.inode);
         let kind =
             DelegatedChangeKind::Remove { name: name.to_vec(), at, lineage: attr.object_lineage };
-        self.queue_change(DelegatedChange { dir, inode: attr.inode, kind }, now.monotonic);
+        self.queue_change(DelegatedChange { dir, inode: attr.inode, kind }, None, now.monotonic);
         QueueChangeOutcome::Queued(attr)
     }
 }

@@ -3,13 +3,13 @@
 //!
 //! A *delegation* lets one client change a directory without asking the metadata leader. That
 //! client knows all names in the directory. The client creates, changes and removes names locally
-//! (`decide`), and sends the changes to the leader later, in change batches (`queue`). `policy`
-//! says when the client asks for a delegation, and when it gives one back.
+//! (`decide`, `rename`), and sends the changes to the leader later, in change batches (`queue`).
+//! `policy` says when the client asks for a delegation, and when it gives one back.
 //!
 //! The user of [`DelegationTable`] must:
 //!
 //! - send the queued change batches before any other request, so that the leader sees everything in
-//!   order;
+//!   order, except before the reads that `changed` lets pass;
 //! - call [`DelegationTable::begin_mutation`] before it sends a mutation directly;
 //! - drop from its own metadata cache whatever a queued change affects;
 //! - use the table only while the client has a cache lease (R52), because otherwise the session may
@@ -17,18 +17,21 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod changed;
 mod decide;
 mod policy;
 mod queue;
+mod rename;
 #[cfg(test)]
 mod tests;
 
-pub use decide::{NewInodeSpec, QueueChangeOutcome};
+pub(crate) use changed::{ChangedItems, QueueSnapshot};
+pub use decide::{NewInodeSpec, QueueChangeOutcome, QueuedContentKind};
 pub use policy::{DELEGATION_IDLE_TIMEOUT, DELEGATION_IDLE_TIMER_PAUSE_MAX};
 pub use queue::ChangeBatchQueue;
 
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_dataplane_protocol::{BucketId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, UnixNanos};
 use ebb_metaplane_protocol::batch::{ChangeBatch, DelegatedChange, ReservedInodeRanges};
 use ebb_metaplane_protocol::lease::KERNEL_CACHE_GRACE_PERIOD_MAX;
@@ -57,15 +60,30 @@ pub struct MonotonicAndWallTime {
     pub wall_clock: UnixNanos,
 }
 
+/// The content of a closed file, which must be on the data nodes before its batch is sent (R252).
+#[derive(Clone, Debug)]
+pub struct StagedBytes {
+    /// All bytes of the file.
+    pub data: bytes::Bytes,
+    /// Whether the file is a job's temporary file, for which the nodes have a lower limit (R90).
+    pub is_in_job_dir: bool,
+}
+
 /// A hook that is called for each queued change, just before the change is added to its batch.
 pub trait QueuedChangeObserver {
     /// Lets the observer react to a metadata change that the client is queueing, for example by
     /// invalidating its cache. `batch` is the change batch to which `change` is about to be added.
-    fn on_change_queued(&mut self, batch: &ChangeBatch, change: &DelegatedChange);
+    /// `staged` has the bytes that the change commits. The observer must keep them.
+    fn on_change_queued(
+        &mut self,
+        batch: &ChangeBatch,
+        change: &DelegatedChange,
+        staged: Option<StagedBytes>,
+    );
 }
 
 impl QueuedChangeObserver for () {
-    fn on_change_queued(&mut self, _: &ChangeBatch, _: &DelegatedChange) {}
+    fn on_change_queued(&mut self, _: &ChangeBatch, _: &DelegatedChange, _: Option<StagedBytes>) {}
 }
 
 /// The cached attributes of an inode that is in a delegated directory, and has no other hard link.
@@ -80,8 +98,10 @@ struct CachedInode {
     /// or by creating the inode or its content locally.
     cached_at: Instant,
     /// Whether the inode is a new file that is still open, and whose content has not been sent yet.
-    /// If the file stays small, its content will be queued for the metadata plane, as inline data.
-    awaits_inline_data: bool,
+    /// If the file stays small, its content will be queued, too.
+    awaits_content: bool,
+    /// The name of a file that this client has created under this delegation.
+    name_if_new: Option<EntryName>,
 }
 
 /// The client's local copy of a delegated directory. The metadata leader has given the directory to
@@ -89,6 +109,7 @@ struct CachedInode {
 #[derive(Debug)]
 struct DelegatedDir {
     attr: Attr,
+    bucket: BucketId,
     /// Whether `attr` is known to be current. It isn't after the client has sent a change of the
     /// directory directly to the metadata leader, instead of making it locally. Then only the
     /// leader knows the new times and link count.
@@ -160,6 +181,7 @@ struct PendingMutation {
     affected_dir_entries: Vec<(InodeId, EntryName)>,
     affected_inode: Option<InodeId>,
     is_rename: bool,
+    sets_only_times: bool,
     is_finished_waiting_for_reply: bool,
 }
 
@@ -278,7 +300,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
 
     fn enqueue_in_shard(&mut self, shard: u8, change: DelegatedChange) {
         self.batch_queue.push_change(self.session, shard, change, |batch, new| {
-            self.change_observer.on_change_queued(batch, new)
+            self.change_observer.on_change_queued(batch, new, None)
         });
     }
 
@@ -295,7 +317,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let is_attr_exact = cached_inode.valid_attr_fields == AttrCompleteness::Attrs
             && cached_inode.attr.kind != FileKind::Directory;
         (is_attr_exact
-            && (cached_inode.awaits_inline_data
+            && (cached_inode.awaits_content
                 || now < cached_inode.cached_at + S3_REVALIDATION_INTERVAL))
             .then_some(&cached_inode.attr)
     }
@@ -315,7 +337,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 let cached_inode = self.cached_inodes.get(&(*inode)?)?;
                 let is_sure = self.is_dir_delegated(cached_inode.attr.inode)
                     || now < cached_inode.cached_at + S3_REVALIDATION_INTERVAL;
-                (is_sure || cached_inode.awaits_inline_data).then_some(*inode)
+                (is_sure || cached_inode.awaits_content).then_some(*inode)
             }
         }
     }
@@ -398,7 +420,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// of queueing it. Invalidates the local copies of what the mutation affects (`touches`).
     ///
     /// `ends` is the directory whose delegation the mutation would end, such as the target of an
-    /// rmdir. If that directory is empty, its delegation is given back first.
+    /// rmdir. If that directory is empty, its delegation is given back first. A mutation of a
+    /// delegated directory ends its delegation too, unless it `sets_only_times`.
     ///
     /// Returns:
     ///
@@ -409,6 +432,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         &mut self,
         touches: &OpEffects<'_>,
         ends: Option<InodeId>,
+        sets_only_times: bool,
     ) -> (u64, Vec<InodeId>) {
         let own = touches.unlinked_name().and_then(|at| self.last_known_inode(at));
         if let Some(dir) = own.or(ends) {
@@ -437,6 +461,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             affected_dir_entries,
             affected_inode,
             is_rename,
+            sets_only_times,
             is_finished_waiting_for_reply: false,
         };
         self.invalidate_affected_entries(&mutation);
@@ -469,7 +494,16 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 }
             }
         }
-        mutation.affected_inode.into_iter().for_each(|inode| self.invalidate_cached_inode(inode));
+        if let Some(inode) = mutation.affected_inode {
+            // A directory's entry in `cached_inodes` only says where it is, and that stays true.
+            let is_file = |cached: &CachedInode| cached.attr.kind != FileKind::Directory;
+            if self.cached_inodes.get(&inode).is_some_and(is_file) {
+                self.invalidate_cached_inode(inode);
+            } else if let Some(held) = self.delegated_dirs.get_mut(&inode) {
+                held.is_attr_current = false;
+                held.is_returning_delegation |= !mutation.sets_only_times;
+            }
+        }
         if mutation.is_rename {
             // A rename changes the attributes of the inode that it moves. The client doesn't know
             // the name of a delegated directory whose parent isn't delegated, so this rename might
@@ -513,12 +547,28 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             return;
         };
         let spares = |r: &PendingMutation| {
-            !r.is_rename && r.affected_dir_entries.iter().all(|(at, _)| *at != dir)
+            !r.is_rename
+                && r.affected_inode != Some(dir)
+                && r.affected_dir_entries.iter().all(|(at, _)| *at != dir)
         };
         if let Some(attr) = self.pending_mutations_by_id.values().all(spares).then(cached).flatten()
         {
             (held.attr, held.is_attr_current) = (attr, true);
         }
+    }
+
+    /// Opens a file for reading without the leader's knowledge, if this client has just created and
+    /// closed it. Returns the file's directory and attributes. The caller must call
+    /// [`Self::untrack_open_unknown_to_leader`] at the close.
+    pub fn try_reopen_new_file(&mut self, file: InodeId, now: Instant) -> Option<(InodeId, Attr)> {
+        let attr = self.attr(file, now)?.clone();
+        let cached = self.cached_inodes.get(&file).filter(|cached| !cached.awaits_content)?;
+        let held = self.delegated_dirs.get_mut(&cached.parent_dir).filter(|held| {
+            !held.is_returning_delegation
+                && held.local_only_open_files.len() < decide::LOCAL_ONLY_OPEN_FILES_PER_DIR_MAX
+        })?;
+        held.local_only_open_files.insert(file, cached.name_if_new.clone()?);
+        Some((cached.parent_dir, attr))
     }
 
     /// Removes `file` from the list of files in `dir` that are open without the metadata leader's

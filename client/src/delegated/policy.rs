@@ -8,7 +8,7 @@ use super::{
     CachedInode, DelegatedDir, DelegationTable, QueuedChangeObserver, S3_REVALIDATION_INTERVAL,
     ShardDelegationState,
 };
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BatchReply, ChangeBatch, DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX,
@@ -22,6 +22,11 @@ use std::time::{Duration, Instant};
 /// The client gives a directory's delegation back to the metadata leader after this time without a
 /// create, removal or attribute change in the directory or below it.
 pub const DELEGATION_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
+/// An idle directory stays delegated for up to this time while its parent does, because programs
+/// such as pip and rsync pass through a tree twice.
+const SUBDIR_DELEGATION_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// That holds only while the client has at most this many delegations.
+const DELEGATED_DIRS_WITH_IDLE_SUBDIRS_MAX: usize = 1_000;
 /// The idle timers of directory delegations pause while the client waits for the metadata leader,
 /// or for a program to close a new file. This is the maximum length of such a pause.
 pub const DELEGATION_IDLE_TIMER_PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -40,9 +45,15 @@ const DIR_SIZE_LIMIT_STEP_ENTRIES: u32 = 64;
 const DIRS_WITH_CHANGE_COUNTERS_MAX: usize = 4_096;
 
 impl DelegatedDir {
-    pub(super) fn new(attr: Attr, remaining_s3_key_bytes: usize, now: Instant) -> Self {
+    pub(super) fn new(
+        attr: Attr,
+        bucket: BucketId,
+        remaining_s3_key_bytes: usize,
+        now: Instant,
+    ) -> Self {
         Self {
             attr,
+            bucket,
             is_attr_current: true,
             entries: BTreeMap::new(),
             local_only_open_files: BTreeMap::new(),
@@ -151,14 +162,15 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
 
     /// Records that this client has created `dir` in `parent` through the metadata leader. The
     /// client asks for a directory's delegation after several consecutive changes there. The new
-    /// directory inherits its parent's count of changes, so that the client asks sooner.
+    /// directory inherits its parent's count of changes, so that the client asks sooner. A client
+    /// that has delegations asks at the first change.
     pub fn inherit_consecutive_change_count(
         &mut self,
         parent: InodeId,
         dir: InodeId,
         now: Instant,
     ) {
-        let change_count = if self.is_dir_delegated(parent) {
+        let change_count = if self.delegated_dir_count() > 0 {
             DELEGATE_AFTER_CHANGE_COUNT
         } else {
             self.recent_dir_change_count(parent)
@@ -321,12 +333,14 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
 
     fn add_delegated_dir_from_listing(
         &mut self,
-        DelegatedDirListing { dir_attr, entries }: DelegatedDirListing,
+        DelegatedDirListing { dir_attr, bucket, entries }: DelegatedDirListing,
         expects_removals: bool,
         now: Instant,
     ) {
-        let (dir, mut held) =
-            (dir_attr.inode, DelegatedDir::new(dir_attr, DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX, now));
+        let (dir, mut held) = (
+            dir_attr.inode,
+            DelegatedDir::new(dir_attr, bucket, DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX, now),
+        );
         held.rm_r_delegation_prefetch_count =
             if expects_removals { DELEGATION_REQUEST_DIRS_MAX } else { 0 };
         if let Some(DelegatedDir {
@@ -359,7 +373,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                     attr,
                     valid_attr_fields,
                     cached_at: now,
-                    awaits_inline_data: false,
+                    awaits_content: false,
+                    name_if_new: None,
                 });
             }
         }
@@ -491,6 +506,22 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.change_count_and_last_time_by_dir.retain(|_, (_, last)| now < *last + limit(*last));
     }
 
+    /// Whether a delegation is no longer needed (R161).
+    fn is_idle(&self, held: &DelegatedDir, now: Instant) -> bool {
+        let is_used = |dir: &DelegatedDir| now < dir.last_used_at + DELEGATION_IDLE_TIMEOUT;
+        let parent = |dir: &&DelegatedDir| {
+            let parent = self.cached_inodes.get(&dir.attr.inode)?.parent_dir;
+            self.delegated_dirs.get(&parent).filter(|parent| !parent.is_returning_delegation)
+        };
+        // Another client's path would have to wait at the parent anyway.
+        let may_follow_parent = now < held.last_used_at + SUBDIR_DELEGATION_IDLE_TIMEOUT
+            && self.delegated_dirs.len() <= DELEGATED_DIRS_WITH_IDLE_SUBDIRS_MAX;
+        match may_follow_parent {
+            true => !std::iter::successors(Some(held), parent).any(is_used),
+            false => !is_used(held),
+        }
+    }
+
     /// Gives the recalled and the idle delegations back to the metadata leader, through the change
     /// queue.
     ///
@@ -501,9 +532,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.extend_idle_timeouts_while_blocked(now);
         self.expire_dir_change_counts(now);
         let (mut open, mut due) = (Vec::new(), Vec::new());
-        for (dir, held) in &mut self.delegated_dirs {
-            held.is_returning_delegation |= self.batch_requesting_delegations.is_none()
-                && now >= held.last_used_at + DELEGATION_IDLE_TIMEOUT;
+        let are_idle = Vec::from_iter(self.delegated_dirs.values().map(|d| self.is_idle(d, now)));
+        for ((dir, held), is_idle) in self.delegated_dirs.iter_mut().zip(are_idle) {
+            held.is_returning_delegation |= self.batch_requesting_delegations.is_none() && is_idle;
             held.drop_expired_kernel_cache_entries(now);
             if held.is_returning_delegation {
                 open.extend(held.local_only_open_files.keys().map(|file| (*dir, *file)));

@@ -5,20 +5,42 @@ use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::batch::{
     CHANGES_PER_BATCH_MAX, ChangeBatch, DelegatedChange, DelegationRequest,
 };
+use ebb_metaplane_protocol::staging::STAGED_FILES_PER_BATCH_MAX;
 use std::collections::VecDeque;
 
 /// Maximum number of batches of metadata changes in the client's queue, including the batch in
 /// flight. At the limit, new changes wait.
 const QUEUED_BATCHES_MAX: usize = 3;
+/// Maximum total size in bytes of the staged files that one batch commits. The client keeps these
+/// bytes in its memory until the batch has its reply.
+const STAGED_BYTES_PER_BATCH_MAX: usize = 8 << 20;
+
+/// What some changes count towards the limits of a batch.
+#[derive(Clone, Copy, Debug, Default)]
+struct BatchLoad {
+    bytes: usize,
+    staged_files: usize,
+    staged_bytes: usize,
+}
+
+impl BatchLoad {
+    fn with(self, change: &DelegatedChange) -> Self {
+        Self {
+            bytes: self.bytes + change.encoded_bytes_max(),
+            staged_files: self.staged_files + usize::from(change.staged_bytes().is_some()),
+            staged_bytes: self.staged_bytes + change.staged_bytes().unwrap_or(0),
+        }
+    }
+}
 
 /// The batches of changes in delegated directories that wait to be sent, and the number of the
 /// batch in flight.
 #[derive(Debug)]
 pub struct ChangeBatchQueue {
     unsent_batches: VecDeque<ChangeBatch>,
-    /// The size in bytes of the newest batch in `unsent_batches`, as the sum over all changes added
-    /// to it. This is an upper bound, because the batch may combine several changes of one inode.
-    last_batch_bytes: usize,
+    /// The sum over all changes that were added to the newest batch in `unsent_batches`. This is an
+    /// upper bound, because the batch may combine several changes of one inode.
+    last_batch_load: BatchLoad,
     batch_bytes_max: usize,
     /// The number of the newest batch of metadata changes that this queue has created. Batches are
     /// numbered consecutively, so this number is never below `last_sent_batch_number` or
@@ -35,7 +57,7 @@ impl ChangeBatchQueue {
         let unsent_batches = VecDeque::new();
         Self {
             unsent_batches,
-            last_batch_bytes: 0,
+            last_batch_load: BatchLoad::default(),
             batch_bytes_max,
             last_created_batch_number: last,
             last_sent_batch_number: last,
@@ -43,23 +65,26 @@ impl ChangeBatchQueue {
         }
     }
 
-    /// Returns the batch to which a change of `bytes` bytes is to be added: the newest unsent batch
-    /// if the change fits, otherwise a new batch.
-    fn batch_with_room_for(
+    /// Returns the batch to which `changes` are to be added: the newest unsent batch if they all
+    /// fit, otherwise a new batch.
+    pub(super) fn batch_with_room_for(
         &mut self,
         session: SessionId,
         shard: u8,
-        bytes: usize,
+        changes: &[&DelegatedChange],
     ) -> &mut ChangeBatch {
+        let load = changes.iter().copied().fold(self.last_batch_load, BatchLoad::with);
         let fits = self.unsent_batches.back().is_some_and(|batch| {
             (batch.session, batch.shard) == (session, shard)
                 && batch.delegation_request.dirs.is_empty()
-                && batch.changes.len() < CHANGES_PER_BATCH_MAX
-                && self.last_batch_bytes + bytes <= self.batch_bytes_max
+                && batch.changes.len() + changes.len() <= CHANGES_PER_BATCH_MAX
+                && load.bytes <= self.batch_bytes_max
+                && load.staged_files <= STAGED_FILES_PER_BATCH_MAX
+                && load.staged_bytes <= STAGED_BYTES_PER_BATCH_MAX
         });
         if !fits {
-            (self.last_created_batch_number, self.last_batch_bytes) =
-                (self.last_created_batch_number + 1, 0);
+            self.last_created_batch_number += 1;
+            self.last_batch_load = BatchLoad::default();
             let batch = ChangeBatch {
                 session,
                 shard,
@@ -68,7 +93,6 @@ impl ChangeBatchQueue {
             };
             self.unsent_batches.push_back(batch);
         }
-        self.last_batch_bytes += bytes;
         self.unsent_batches.back_mut().expect("a batch waits")
     }
 
@@ -82,9 +106,9 @@ impl ChangeBatchQueue {
         change: DelegatedChange,
         on_change: impl FnOnce(&ChangeBatch, &DelegatedChange),
     ) {
-        let batch = self.batch_with_room_for(session, shard, change.encoded_bytes_max());
-        on_change(batch, &change);
-        batch.push(change);
+        on_change(self.batch_with_room_for(session, shard, &[&change]), &change);
+        self.last_batch_load = self.last_batch_load.with(&change);
+        self.unsent_batches.back_mut().expect("a batch waits").push(change);
     }
 
     /// Asks the metadata leader for the directory delegations in `wanted`. The request travels with
@@ -96,7 +120,7 @@ impl ChangeBatchQueue {
         shard: u8,
         wanted: DelegationRequest,
     ) {
-        self.batch_with_room_for(session, shard, 0).delegation_request = wanted;
+        self.batch_with_room_for(session, shard, &[]).delegation_request = wanted;
     }
 
     /// Takes the next batch of queued metadata changes, for sending to the leader. Returns `None`

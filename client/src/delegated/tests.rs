@@ -26,7 +26,11 @@ fn ask(core: &mut DelegationTable, dir: InodeId, now: Instant) -> Option<()> {
         BatchOutcome { delegated_dirs: vec![dir], reserved_inodes, ..BatchOutcome::default() };
     let (batch, listings) = (
         core.batch_queue.take_next_batch()?,
-        vec![DelegatedDirListing { dir_attr: attr, entries: Vec::new() }],
+        vec![DelegatedDirListing {
+            dir_attr: attr,
+            bucket: Default::default(),
+            entries: Vec::new(),
+        }],
     );
     core.handle_batch_reply(
         &batch,
@@ -59,7 +63,7 @@ fn a_client_that_waits_for_a_reply_is_not_idle_for_some_seconds() {
         let (mut core, now) =
             (DelegationTable::new(ChangeBatchQueue::new(0, 999), ()), Instant::now());
         ask(&mut core, dir_in(0), now).expect("it asks");
-        let (request, _) = core.begin_mutation(&OpEffects::default(), None);
+        let (request, _) = core.begin_mutation(&OpEffects::default(), None, false);
         let returned = (0..9_000).step_by(10).find(|ms| {
             core.return_due_and_list_blocking_opens(now + Duration::from_millis(*ms));
             if *ms == waits_ms {
@@ -80,7 +84,8 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
         let delegation_requested_at = (0..9).find(|second| {
             let now = now + Duration::from_secs(*second);
             let batch = core.request_delegation_if_busy_dir(dir_in(0), now);
-            let request = is_waiting.then(|| core.begin_mutation(&OpEffects::default(), None).0);
+            let request =
+                is_waiting.then(|| core.begin_mutation(&OpEffects::default(), None, false).0);
             core.return_due_and_list_blocking_opens(now + Duration::from_millis(900));
             request.into_iter().for_each(|request| core.end_mutation(request));
             core.return_due_and_list_blocking_opens(now + Duration::from_millis(990));
@@ -106,7 +111,7 @@ fn a_directory_that_is_recalled_during_a_request_is_returned_at_once() {
                 attr,
                 valid_attr_fields,
                 cached_at: now,
-                awaits_inline_data: false,
+                awaits_content: false,
             });
         }
         assert!(
@@ -115,7 +120,7 @@ fn a_directory_that_is_recalled_during_a_request_is_returned_at_once() {
             )
         );
         if has_request {
-            core.begin_mutation(&OpEffects::default(), None);
+            core.begin_mutation(&OpEffects::default(), None, false);
         }
         recalled.into_iter().for_each(|recalled| core.handle_recall(0, recalled));
         // Closes the directory: a client that waits for a request isn't idle.

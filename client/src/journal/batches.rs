@@ -3,17 +3,57 @@
 //! (docs/change/PROTOCOL-CLIENTS.md, R132).
 //!
 //! Each change batch has one journal record, and one payload slot: a 1 MiB area of the journal to
-//! which the batch's changes are appended.
+//! which the batch's changes are appended. Each staged file has a record and a slot of its own.
 
+use crate::delegated::StagedBytes;
 use crate::journal::call::Syscall;
 use crate::journal::file::{Journal, JournalPayloadSlot, JournalRecordGuard, PAYLOAD_SLOT_BYTES};
-use crate::journal::saved::{ChangeBatchRecord, ClientJournalRecord, QueuedChangeRecord};
+use crate::journal::saved::{
+    ChangeBatchRecord, ClientJournalRecord, QueuedChangeRecord, StagedFileRecord,
+};
 use ebb_dataplane_protocol::{InodeId, codec};
 use ebb_metaplane_protocol::batch::{CHANGE_BATCH_BYTES_MAX, ChangeBatch, DelegatedChange};
+use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 use std::io;
 use std::sync::Arc;
 
 const _: () = assert!(CHANGE_BATCH_BYTES_MAX <= PAYLOAD_SLOT_BYTES);
+const _: () = assert!(STAGED_FILE_BYTES_MAX <= PAYLOAD_SLOT_BYTES);
+
+/// The copy of a staged file's bytes in the mount's journal.
+#[derive(Debug)]
+pub(crate) struct JournaledStagedFile {
+    pub(crate) record: StagedFileRecord,
+    pub(crate) _record_guard: JournalRecordGuard,
+    pub(crate) payload_slot: JournalPayloadSlot,
+}
+
+impl JournaledStagedFile {
+    pub(crate) fn new(
+        journal: &Arc<Journal>,
+        batch_number: u64,
+        inode: InodeId,
+        file: &StagedBytes,
+    ) -> Self {
+        let payload_slot = journal.allocate_payload_slot(false);
+        payload_slot.write_at(0, &file.data);
+        let record = StagedFileRecord {
+            batch_number,
+            inode,
+            is_in_job_dir: file.is_in_job_dir,
+            payload_slot_index: payload_slot.slot_index,
+            len: file.data.len() as u32,
+        };
+        let _record_guard = journal.add_record(&ClientJournalRecord::StagedFile(record));
+        Self { record, _record_guard, payload_slot }
+    }
+
+    pub(crate) fn read(&self) -> io::Result<(InodeId, StagedBytes)> {
+        let StagedFileRecord { inode, is_in_job_dir, len, .. } = self.record;
+        let data = self.payload_slot.read(len as usize)?.into();
+        Ok((inode, StagedBytes { data, is_in_job_dir }))
+    }
+}
 
 /// The copy of one batch of queued metadata changes in the mount's crash recovery journal. The
 /// client has made these changes locally, but the metadata leader has not confirmed them yet.
@@ -50,7 +90,7 @@ impl JournaledBatch {
     }
 
     pub(crate) fn append_change(&mut self, change: &DelegatedChange) {
-        // For a create or a removal, store the system call's id in the journal with the change. If
+        // For a change of names, store the system call's id in the journal with the change. If
         // this process crashes, the kernel resends its unanswered calls. The next process
         // recognises the call by the id, and doesn't make the change twice.
         let call = change.entry_name().and_then(|_| Syscall::current());

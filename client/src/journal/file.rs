@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The first bytes of a journal file, which name its format version. The version must change
 /// whenever the encoding of any record changes.
-pub const JOURNAL_FORMAT_MAGIC: &str = "ebb-journal-5";
+pub const JOURNAL_FORMAT_MAGIC: &str = "ebb-journal-6";
 /// Size of the slot that holds one journal record: the record's length (4 bytes), then the record.
 const RECORD_SLOT_BYTES: usize = 1 << 10;
 /// Size in bytes of a payload slot, an area of the journal for data that doesn't fit into a record.

@@ -33,6 +33,7 @@ pub(crate) enum ClientJournalRecord {
     /// for that. The value is the number of a batch of queued changes. After a crash, only later
     /// batches may be sent again.
     ChangesLost(u64),
+    StagedFile(StagedFileRecord),
 }
 
 impl ClientJournalRecord {
@@ -42,6 +43,7 @@ impl ClientJournalRecord {
         match self {
             Self::Segment(WriteSegmentRecord { payload_slot_index, .. })
             | Self::Batch(ChangeBatchRecord { payload_slot_index, .. })
+            | Self::StagedFile(StagedFileRecord { payload_slot_index, .. })
             | Self::LongTakeoverNote { payload_slot_index, .. } => Some(*payload_slot_index),
             _ => None,
         }
@@ -94,6 +96,8 @@ pub(crate) struct OpenFileRecord {
     /// FUSE request.
     pub(crate) open_syscall_id: Option<u64>,
     pub(crate) is_created_by_open: bool,
+    /// Whether only the delegation of its directory may have kept the file from being deleted.
+    pub(crate) is_under_delegation: bool,
     /// How many writes to the inode had failed when the file was opened. After a crash, the mount's
     /// next server process reports each failure since the open, even if it was reported before. The
     /// earlier report may never have reached the kernel.
@@ -141,6 +145,17 @@ pub(crate) struct QueuedChangeRecord {
     /// The id of the system call that made the change, if the change creates or removes a name.
     pub(crate) syscall_id: Option<u64>,
     pub(crate) change: DelegatedChange,
+}
+
+/// The journal record of a closed file whose bytes must reach the data nodes before its batch is
+/// sent. It is written before the batch has the change that commits the file.
+#[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
+pub(crate) struct StagedFileRecord {
+    pub(crate) batch_number: u64,
+    pub(crate) inode: InodeId,
+    pub(crate) is_in_job_dir: bool,
+    pub(crate) payload_slot_index: u32,
+    pub(crate) len: u32,
 }
 
 /// The journal record of a segment: a contiguous range of written bytes in an open inode's write
@@ -197,6 +212,7 @@ mod tests {
                 object_lineage,
                 open_syscall_id,
                 is_created_by_open,
+                is_under_delegation: false,
                 write_failure_count_at_open: 22,
             }),
             ClientJournalRecord::LockHolder { file: 23, owner: 24 },
@@ -245,7 +261,7 @@ mod tests {
                 crate::journal::file::JOURNAL_FORMAT_MAGIC,
                 crc32c(&[encoded.concat(), change].concat())
             ),
-            ("ebb-journal-5", 3_630_260_628)
+            ("ebb-journal-6", 3_630_260_628)
         );
         let change = DelegatedChange::new_return_with_kernel_cache(
             InodeId(40),

@@ -682,15 +682,26 @@ impl MetadataCache {
         let mut cache = self.cache();
         let (inode, name) = match &change.kind {
             DelegatedChangeKind::Return { .. } => return,
-            DelegatedChangeKind::Set { .. } => (change.inode, &b""[..]),
+            DelegatedChangeKind::Set { .. } | DelegatedChangeKind::Commit { .. } => {
+                (change.inode, &b""[..])
+            }
+            DelegatedChangeKind::Rename(rename) => {
+                let replaced = rename.replaced.map(|(inode, _)| inode);
+                let files = Vec::from_iter(replaced.into_iter().chain([change.inode]));
+                dropped_leases.extend(cache.invalidate_inodes(&files));
+                (change.dir, &rename.name[..])
+            }
             DelegatedChangeKind::Make { name, .. } => (change.dir, &name[..]),
             DelegatedChangeKind::Remove { name, .. } => {
                 dropped_leases.extend(cache.invalidate_inodes(&[change.inode]));
                 (change.dir, &name[..])
             }
         };
-        if let Some((number, false)) = cache.invalidate_dir_entry_and_attr(inode, name) {
-            dropped_leases.push((inode, number));
+        let new_name = change.as_rename().map(|rename| (rename.new_dir, &rename.new_name[..]));
+        for (inode, name) in new_name.into_iter().chain([(inode, name)]) {
+            if let Some((number, false)) = cache.invalidate_dir_entry_and_attr(inode, name) {
+                dropped_leases.push((inode, number));
+            }
         }
     }
 

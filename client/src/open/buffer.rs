@@ -11,6 +11,7 @@ use crate::journal::file::{Journal, JournalPayloadSlot, JournalRecordGuard};
 use crate::journal::saved::{ClientJournalRecord, WriteSegmentRecord};
 use crate::journal::sequence::{RequestSequenceAllocator, UnansweredRequestGuard};
 use bytes::Bytes;
+use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -74,8 +75,7 @@ pub(crate) struct WriteBuffer {
     /// `segment_bytes_max`.
     last_segment_id_due_for_sending: SegmentId,
     /// Turns off [`Self::force_send_if_small_first_write`], which sends a file's first short write
-    /// to a data node at once. Set for a new file whose bytes may go to the metadata plane instead,
-    /// as inline data.
+    /// to a data node at once. Set for a new file whose bytes may be queued at its close instead.
     is_first_write_early_send_disabled: bool,
     /// The mount's journal, and the number that identifies this open inode in the journal.
     journal_and_inode_key: Option<(Arc<Journal>, u64)>,
@@ -338,8 +338,8 @@ impl WriteBuffer {
     }
 
     /// Turns off the optimisation that sends a file's first write to a data node at once
-    /// ([`Self::force_send_if_small_first_write`]). Used for a new file whose bytes may instead go
-    /// to the metadata plane at the close, as inline data.
+    /// ([`Self::force_send_if_small_first_write`]). Used for a new file whose bytes may instead be
+    /// queued at the close.
     pub(crate) fn disable_early_send_of_first_write(&mut self) {
         self.is_first_write_early_send_disabled = true;
     }
@@ -371,7 +371,10 @@ impl WriteBuffer {
             .iter()
             .filter(|(start, d)| {
                 let end = **start + d.data.len() as u64;
-                let full = end.is_multiple_of(self.segment_bytes_max);
+                // A new file that ends exactly at this limit can still be queued at its close.
+                let may_be_queued = self.is_first_write_early_send_disabled
+                    && [end, self.end_offset()] == [STAGED_FILE_BYTES_MAX as u64; 2];
+                let full = end.is_multiple_of(self.segment_bytes_max) && !may_be_queued;
                 (full || d.id <= self.last_segment_id_due_for_sending)
                     && !self.overlaps_in_flight(**start, end)
             })

@@ -260,7 +260,7 @@ impl OpenInode {
         state.uncommitted_ctime = Some(crate::base::now());
         state.record_uncommitted_change();
         state.change_count_at_last_setattr = state.local_change_count;
-        if state.is_create_uncommitted && !state.buffer.is_empty() && !state.can_inline() {
+        if state.is_create_uncommitted && !state.buffer.is_empty() && !state.can_queue_content() {
             state.buffer.force_send_all_segments();
             let ready = state.buffer.take_sendable_segments();
             drop(state);

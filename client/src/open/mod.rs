@@ -10,7 +10,7 @@
 //! 3. `connection/transfer.rs` sends each buffered range to its primary.
 //! 4. At close or fsync, `commit.rs` reports the new size and times to the metadata plane.
 //!
-//! A small new file skips steps 2 to 4: `inline_data.rs` queues its bytes with its metadata.
+//! A small new file skips steps 2 to 4: `queued_content.rs` queues its bytes with its metadata.
 //!
 //! A read goes through `reader.rs`, which asks `readahead.rs` how much more to fetch.
 //! `cached_read.rs` takes each range from the local cache, or else from a data node.
@@ -23,12 +23,12 @@ pub(crate) mod cached_read;
 pub(crate) mod commit;
 pub(crate) mod file;
 pub(crate) mod grant;
-pub(crate) mod inline_data;
 pub(crate) mod inode;
 pub(crate) mod open_lease;
 pub(crate) mod owners;
 pub(crate) mod phase;
 pub(crate) mod prefetch;
+pub(crate) mod queued_content;
 pub(crate) mod readahead;
 pub(crate) mod reader;
 pub(crate) mod refresh;

@@ -2,7 +2,7 @@
 //! is open (docs/change/PROTOCOL.md, R49, R59 and R133).
 //!
 //! ```text
-//! create in a delegated directory ─────────► Queued ────┐
+//! new file in a delegated directory ───────► Queued ────┐
 //! open for reading under a lease ──────────► Leased ────┤
 //! crash recovery, open unknown to leader ──► Restored ──┤
 //! any other open or create ────────────────► Handle ◄───┘
@@ -33,10 +33,8 @@ pub(crate) enum OpenFileStateAtLeader {
     /// leader doesn't know of the open, but no other client can delete the file while the
     /// delegation lasts.
     Queued {
-        /// Whether the close may still store the file's bytes in the metadata plane, instead of on
-        /// a data node. The metadata plane accepts the content of a small new file, and keeps it
-        /// until the flush to S3 ([`crate::open::inline_data`]).
-        awaits_inline_data: bool,
+        /// Whether the close may still queue the file's bytes ([`crate::open::queued_content`]).
+        awaits_content: bool,
     },
     /// The file is open for reading under an open lease, which is recorded only in the leader's
     /// memory, not in its log.
@@ -79,7 +77,7 @@ impl OpenFileStateAtLeader {
         }
     }
 
-    pub(crate) fn awaits_inline_data(&self) -> bool {
-        matches!(self, Self::Queued { awaits_inline_data: true })
+    pub(crate) fn awaits_content(&self) -> bool {
+        matches!(self, Self::Queued { awaits_content: true })
     }
 }

@@ -223,15 +223,20 @@ impl OpenInode {
                 None => None,
             };
             let _permit = self.fs_state.write_request_permits.acquire().await;
+            // The first grant may wait for the queue. A sequence number that stayed unanswered
+            // meanwhile could fill a node's window, and so block the queue's own writes (R254).
+            let deadline = self.fs_state.cluster.new_call_deadline();
+            let granted = self.get_or_request_grant(Some(end), None, deadline).await;
             let sequence_guard = self
                 .state()
                 .buffer
                 .assign_request_sequence(start, &self.fs_state.cluster.data_request_sequences);
-            (
-                transfer::write_chunk_range(&*self, start, data, sequence_guard.request_sequence())
-                    .await,
-                sequence_guard,
-            )
+            let sequence = sequence_guard.request_sequence();
+            let result = match granted {
+                Ok(_) => transfer::write_chunk_range(&*self, start, data, sequence).await,
+                Err(error) => Err(error),
+            };
+            (result, sequence_guard)
         };
         let (completed, freed, ready) = {
             let mut state = self.state();

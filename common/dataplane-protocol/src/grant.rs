@@ -46,7 +46,7 @@ pub struct InlineData(pub Vec<u8>);
 
 impl InlineData {
     /// Maximum size of a file's inline data, in bytes.
-    pub const BYTES_MAX: usize = 128 << 10;
+    pub const BYTES_MAX: usize = 32 << 10;
     /// The same while the metadata log is congested (R220). Smaller files would cost the log about
     /// as much if they went to the data nodes.
     pub const BYTES_MAX_WHILE_CONGESTED: usize = 16 << 10;

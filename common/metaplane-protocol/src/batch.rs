@@ -5,7 +5,8 @@
 use crate::attr::{Attr, FileKind, UnixNanos};
 use crate::op::EntryName;
 use crate::query::DirEntry;
-use ebb_dataplane_protocol::{InlineData, InodeId, Lineage, PgCount, SessionId};
+use crate::staging::StagedWrite;
+use ebb_dataplane_protocol::{BucketId, InlineData, InodeId, Lineage, PgCount, SessionId};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -36,6 +37,9 @@ pub const RETRY_REASON_DIR_DELEGATED: &str = "delegated";
 /// The bytes that each [`DelegatedChange`] counts towards the size limit of a request, in addition
 /// to its entry name and any file content.
 const BATCH_OVERHEAD_BYTES_PER_CHANGE: usize = 160;
+/// This many bytes of a staged file count as one byte of its batch. So the limit on what a client
+/// may send after a recall also limits its staged bytes.
+const STAGED_BYTES_PER_BATCH_BYTE: usize = 128;
 /// Maximum number of inodes that a client can report as still cached by its kernel when it gives
 /// back one delegation ([`DelegatedChangeKind::Return`]).
 pub const KERNEL_CACHED_INODES_PER_DIR_MAX: usize = 1_000;
@@ -137,6 +141,33 @@ pub enum DelegatedChangeKind {
         /// The list isn't written to the Raft log.
         kernel_cached_inodes: Vec<InodeId>,
     },
+    /// Gives a new file the bytes that the client has written to the data nodes before it sent the
+    /// batch ([`crate::staging`]), and sets its attributes.
+    Commit {
+        /// As in `Set`.
+        lineage: Lineage,
+        /// The new attributes.
+        stat: DelegatedInodeAttrs,
+        /// The file's size in bytes.
+        size: u32,
+    },
+    /// Renames anything but a directory (R251).
+    Rename(DelegatedRename),
+}
+
+/// The arguments of [`DelegatedChangeKind::Rename`].
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct DelegatedRename {
+    /// The old name, in the change's directory.
+    pub name: EntryName,
+    /// The directory of the new name. It is delegated to the session, too.
+    pub new_dir: InodeId,
+    /// The new name.
+    pub new_name: EntryName,
+    /// The new ctime of the file, and the new mtime and ctime of both directories.
+    pub at: UnixNanos,
+    /// The file that the client saw at the new name. The rename replaces no other file.
+    pub replaced: Option<(InodeId, Lineage)>,
 }
 
 impl DelegatedChange {
@@ -158,13 +189,39 @@ impl DelegatedChange {
         matches!(self.kind, DelegatedChangeKind::Return { .. })
     }
 
-    /// The name that the change adds or removes.
+    /// The name that the change adds to its directory, or removes from it.
     pub fn entry_name(&self) -> Option<&[u8]> {
         match &self.kind {
-            DelegatedChangeKind::Make { name, .. } | DelegatedChangeKind::Remove { name, .. } => {
-                Some(name)
-            }
-            DelegatedChangeKind::Set { .. } | DelegatedChangeKind::Return { .. } => None,
+            DelegatedChangeKind::Make { name, .. }
+            | DelegatedChangeKind::Remove { name, .. }
+            | DelegatedChangeKind::Rename(DelegatedRename { name, .. }) => Some(name),
+            _ => None,
+        }
+    }
+
+    /// The arguments of a rename. `None` for any other change.
+    pub fn as_rename(&self) -> Option<&DelegatedRename> {
+        if let DelegatedChangeKind::Rename(rename) = &self.kind { Some(rename) } else { None }
+    }
+
+    /// The change's directory, and for a rename also the directory of the new name.
+    pub fn dirs(&self) -> impl Iterator<Item = InodeId> + use<> {
+        [self.dir].into_iter().chain(self.as_rename().map(|rename| rename.new_dir))
+    }
+
+    /// The directory to which the change adds a name, if any.
+    pub fn dir_of_added_name(&self) -> Option<InodeId> {
+        match &self.kind {
+            DelegatedChangeKind::Make { .. } => Some(self.dir),
+            _ => self.as_rename().map(|rename| rename.new_dir),
+        }
+    }
+
+    /// The size in bytes of the staged file that this change commits, if any.
+    pub fn staged_bytes(&self) -> Option<usize> {
+        match self.kind {
+            DelegatedChangeKind::Commit { size, .. } => Some(size as usize),
+            _ => None,
         }
     }
 
@@ -174,7 +231,7 @@ impl DelegatedChange {
         match &self.kind {
             DelegatedChangeKind::Make { inline_data, .. }
             | DelegatedChangeKind::Set { inline_data, .. } => inline_data.as_ref(),
-            DelegatedChangeKind::Remove { .. } | DelegatedChangeKind::Return { .. } => None,
+            _ => None,
         }
     }
 
@@ -189,6 +246,8 @@ impl DelegatedChange {
         BATCH_OVERHEAD_BYTES_PER_CHANGE
             + self.entry_name().map_or(0, <[u8]>::len)
             + self.inline_data().map_or(0, |data| data.0.len())
+            + self.as_rename().map_or(0, |rename| rename.new_name.len())
+            + self.staged_bytes().map_or(0, |bytes| bytes / STAGED_BYTES_PER_BATCH_BYTE)
     }
 }
 
@@ -227,6 +286,8 @@ pub struct ChangeBatch {
     /// creating files locally. The leader sets this flag when its disk is nearly full, or when the
     /// cluster no longer owns the bucket.
     pub must_recall_all_delegations: bool,
+    /// The acknowledged writes of the files that the batch commits.
+    pub staged_writes: Vec<StagedWrite>,
 }
 
 impl ChangeBatch {
@@ -340,6 +401,9 @@ pub struct BatchOutcome {
     /// state machine dropped some of its changes. Changes in the temporary directory of an ended
     /// job don't count as lost.
     pub has_lost_changes: bool,
+    /// Nothing was applied, because the bytes of a staged file were discarded. The client must
+    /// stage and write the files again, and then resend the batch (R253).
+    pub must_stage_again: bool,
 }
 
 /// The attributes and entries of a directory that was just delegated.
@@ -347,6 +411,8 @@ pub struct BatchOutcome {
 pub struct DelegatedDirListing {
     /// The directory's attributes.
     pub dir_attr: Attr,
+    /// The bucket of the directory's entries. No rename leads to another bucket.
+    pub bucket: BucketId,
     /// All entries of the directory.
     pub entries: Vec<DirEntry>,
 }
@@ -372,6 +438,9 @@ pub struct BatchReply {
     /// Whether many large commands wait for the log. The client then writes files above
     /// [`InlineData::BYTES_MAX_WHILE_CONGESTED`] to the data nodes for a while (R220).
     pub is_log_congested: bool,
+    /// Whether a data node is short of space. The client then stages no more files, so that a close
+    /// can report ENOSPC, and the queue needn't wait for space (R254).
+    pub is_node_space_low: bool,
 }
 
 /// Returns the upper 12 bits of the inode id for a new file in `dir`, such that the file's data

@@ -423,6 +423,9 @@ pub enum Command {
     /// Drops the records of these files, which stay in the bucket. Skips each file that is open, or
     /// that its object alone can't restore (PROTOCOL R199).
     EvictInodes(Vec<InodeId>),
+    /// Discards the bytes of staged files that have a name, because their placement group must
+    /// move. Their clients write them again (R253).
+    DiscardStaged(Vec<InodeId>),
 }
 
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).
@@ -583,6 +586,8 @@ pub enum OpOutcome {
     Job(JobInfo),
     /// The result of a batch of changes in delegated directories.
     Applied(crate::batch::BatchOutcome),
+    /// The grants for the files that a change batch will commit.
+    Staged(Vec<Option<FileAccessGrant>>),
 }
 
 /// Reply of the state machine to a command.

@@ -52,6 +52,7 @@ pub mod placement;
 pub mod query;
 pub mod rights;
 pub mod shards;
+pub mod staging;
 pub mod touches;
 pub mod user_table;
 pub mod warm;

@@ -312,6 +312,9 @@ pub enum Op {
         /// The client's number for the open file description, as in [`Op::Lock`].
         file: u64,
     },
+    /// Gives grants for the files that a change batch will commit (R252). Reply
+    /// [`OpReply::Staged`].
+    Stage(crate::staging::StageRequest),
 }
 
 /// Which existing file a new file may replace. Any other existing file gives `Exists`.
@@ -447,4 +450,7 @@ pub enum OpReply {
     WriteThrough(Attr),
     /// The reply to [`Op::Batch`]: the batch is in the Raft log.
     Batched(Box<BatchReply>),
+    /// The reply to [`Op::Stage`]: a grant for each file. `None`: the batch can't commit that file,
+    /// or was applied already.
+    Staged(Vec<Option<SignedGrant>>),
 }

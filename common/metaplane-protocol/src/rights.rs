@@ -225,7 +225,7 @@ impl Op {
             // A batch of changes in delegated directories needs no check here. The leader never
             // delegates a directory that the token may not write, and the state machine drops
             // changes in directories that aren't delegated.
-            Self::Batch(_) => Vec::new(),
+            Self::Batch(_) | Self::Stage(_) => Vec::new(),
             Self::Rename { parent, new_parent, .. } => vec![write(new_parent), write(parent)],
             Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
             Self::Publish(p) => match &p.content_source {

@@ -137,6 +137,7 @@ pub fn shard_of_op(op: &Op, shard_count: u8) -> u8 {
                 *shard
             }
             Op::Batch(batch) if batch.shard < shard_count => batch.shard,
+            Op::Stage(request) if request.shard < shard_count => request.shard,
             _ => 0,
         },
     }
@@ -173,7 +174,7 @@ pub fn split_op_by_shard(op: &Op, shard_count: u8) -> Option<Vec<Op>> {
         Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
         // A batch of changes in delegated directories never spans metadata shards, because the
         // client builds a separate batch for each shard.
-        Op::Batch(_) => None,
+        Op::Batch(_) | Op::Stage(_) => None,
     }
 }
 

@@ -139,7 +139,7 @@ impl Op {
             // A batch of changes in delegated directories lists no names or inodes here. The leader
             // has already done its checks, and recalled other clients' leases, when it delegated
             // those directories.
-            Self::Batch(_) => none,
+            Self::Batch(_) | Self::Stage(_) => none,
             Self::Open { inode, open } => OpEffects {
                 target_inode: Some(*inode),
                 may_change_attrs: open.write || open.truncate,

@@ -169,6 +169,9 @@ impl CommandContext<'_> {
                 self.plan_uploads_after_flush_seal(seals),
                 CommandReply::Plans,
             ),
+            Command::DiscardStaged(inodes) => {
+                command_reply_from_result(self.discard_named_staged_files(inodes))
+            }
             Command::FlushAbort(inodes) => {
                 command_reply_from_result(self.abort_flushes_in_seal_phase(inodes))
             }

@@ -210,14 +210,14 @@ fn an_open_file_gets_a_handle_before_a_request_removes_its_conflict_name() {
         (w.batch(a, vec![], &[d]), w.read().list_delegated_dir(a, d).expect("readable"));
     let reply = BatchReply { outcome, listings: Vec::from_iter(listing), ..BatchReply::default() };
     core.handle_batch_reply(&batch(0, vec![], &[d]), Some(reply), monotonic, monotonic);
-    let new = NewInodeSpec { kind: FileKind::File, mode: 0, uid: 0, gid: 0, inline_data: None };
+    let new = NewInodeSpec { kind: FileKind::File, mode: 0, uid: 0, gid: 0, content: None };
     let QueueChangeOutcome::Queued(file) =
         core.try_queue_create(d, b"f", new, MonotonicAndWallTime { monotonic, wall_clock })
     else {
         panic!("asks")
     };
     let unlink = Op::Unlink { parent: d, name: format!("f.conflict-{:x}", file.inode.0).into() };
-    assert_eq!(core.begin_mutation(&unlink.effects(), None).1, [file.inode]);
+    assert_eq!(core.begin_mutation(&unlink.effects(), None, false).1, [file.inode]);
 }
 
 #[test]

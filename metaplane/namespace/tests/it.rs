@@ -30,5 +30,6 @@ mod shard_maps;
 mod shard_names;
 mod shards;
 mod shares;
+mod staging;
 mod volumes;
 mod xattrs;

@@ -5,7 +5,7 @@ use ebb_dataplane_protocol::{InlineData, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, ChangeBatch, DelegatedChange, DelegatedChangeKind,
-    DelegatedInodeAttrs,
+    DelegatedInodeAttrs, DelegatedRename,
 };
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
 use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest};
@@ -97,6 +97,19 @@ impl Paused {
         let kind =
             DelegatedChangeKind::Remove { name: name.into(), at: self.at, lineage: Lineage(1) };
         DelegatedChange { dir: self.dir, inode, kind }
+    }
+
+    /// Renames `closed`. The client has seen the file `replaced` at the new name.
+    fn rename(&self, new_name: &str, replaced: Option<InodeId>) -> DelegatedChange {
+        let rename = DelegatedRename {
+            name: "closed".into(),
+            new_dir: self.dir,
+            new_name: new_name.into(),
+            at: self.at,
+            replaced: replaced.map(|inode| (inode, Lineage(1))),
+        };
+        let kind = DelegatedChangeKind::Rename(rename);
+        DelegatedChange { dir: self.dir, inode: self.closed, kind }
     }
 
     /// Another client uses a file of the directory.
@@ -381,4 +394,40 @@ fn a_late_create_waits_for_a_listing_and_spares_an_evicted_file_of_its_name() {
     it.w.list_all_below(it.dir);
     assert_eq!(it.send(1, &made), Ok(true));
     assert_eq!(it.stored(), ["closed", "", "theirs", "ours"]);
+}
+
+#[test]
+fn a_late_rename_neither_moves_nor_replaces_a_file_that_another_client_has_used() {
+    for (how, used) in USES.into_iter().flat_map(|how| [(how, "closed"), (how, "open")]) {
+        let mut p = Paused::new();
+        p.use_file(used, how);
+        assert_eq!(p.send(0, &[p.rename("open", Some(p.open))]), Ok(true));
+        let conflict = format!("open.conflict-{:x}", p.closed.0);
+        let name = match (how, used) {
+            (Use::Read | Use::KeepOpen, _) => "open",
+            (_, "closed") => "closed",
+            _ => &conflict,
+        };
+        assert_eq!(p.w.lookup(p.dir, name).map(|a| a.inode), Ok(p.closed), "{how:?} {used}");
+    }
+}
+
+#[test]
+fn a_late_rename_to_a_name_that_was_free_keeps_both_files() {
+    let mut p = Paused::new();
+    let theirs = p.w.put_file(p.other, p.dir, "new", b"theirs");
+    assert_eq!(p.send(0, &[p.rename("new", None)]), Ok(true));
+    assert_eq!(p.w.names(p.dir), ["new", &format!("new.conflict-{:x}", p.closed.0), "open"]);
+    assert_eq!(p.w.lookup(p.dir, "new").map(|attr| attr.inode), Ok(theirs));
+}
+
+#[test]
+fn nothing_follows_a_late_rename_out_of_a_directory_that_is_gone() {
+    let mut p = Paused::new();
+    let gone = p.w.mkdir(p.other, p.dir, "tmp").expect("made");
+    p.w.op(p.other, Op::Rmdir { parent: p.dir, name: "tmp".into() }).expect("removed");
+    let make = making(p.number, gone, "closed", Some(b"next version"));
+    let rename = DelegatedChange { dir: gone, inode: make.inode, ..p.rename("next", None) };
+    assert_eq!(p.send(0, &[make, rename, p.remove(p.closed, "closed")]), Ok(false));
+    assert_eq!(p.w.names(p.dir), ["closed", "open"]);
 }

@@ -102,7 +102,7 @@ fn one_users_volumes_and_jobs_get_three_quarters_of_the_inline_data() {
     let (ada, bob) = (w.session_of(ADA), w.session_of(BOB));
     let (hers, his) = (w.new_job(ada), w.new_job(bob));
     assert_eq!(w.fill_with_inline_files(ada, hers), 95, "of the half that jobs have");
-    assert_eq!(w.fill_with_inline_files(ada, w.top("ada")), 95);
+    assert_eq!(w.fill_with_inline_files(ada, w.top("ada")), 96);
     assert_eq!(w.fill_with_inline_files(ada, w.top("more")), 0);
     for dir in [his, w.top("bob")] {
         assert!(w.delegate(bob, dir));
@@ -123,7 +123,7 @@ fn the_queues_of_many_sessions_count_in_their_users_share_of_inline_data() {
     w.fill_with_inline_files(ada, hers);
     // They ignore their recalls.
     for (s, dir) in holders {
-        (0..5).for_each(|n| _ = w.make(s, dir, &n.to_string(), Some(&LARGE)));
+        (0..20).for_each(|n| _ = w.make(s, dir, &n.to_string(), Some(&LARGE)));
     }
     assert!(w.fill_with_inline_files(bob, his) >= 30);
 }
@@ -138,7 +138,7 @@ fn a_late_batch_needs_no_space_in_a_full_table_of_inline_data() {
     let job = w.new_job(operator);
     assert_eq!([job, ROOT].map(|dir| w.fill_with_inline_files(operator, dir)), [127, 127]);
     // The last bytes.
-    for length in (0..17).rev().map(|bits| (2 << 10) + (1 << bits)) {
+    for length in (0..15).rev().map(|bits| (2 << 10) + (1 << bits)) {
         let _ = w.put(
             operator,
             ROOT,

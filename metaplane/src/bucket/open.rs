@@ -15,8 +15,10 @@ use ebb_namespace::{BucketRecord, StateReader};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
+/// Maximum number of write-through flushes to one bucket, with those whose callers have given up.
+const WRITE_THROUGH_FLUSHES_MAX: usize = 8_192;
 /// How often work that holds a shared resource looks whether its bucket must give way.
 const GIVE_WAY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -75,6 +77,7 @@ pub(crate) struct OpenBucket {
     pub(crate) hidden_key: Mutex<Option<String>>,
     /// When the flusher last looked whether uploads to this bucket are stuck, and why they are.
     pub(crate) stuck_uploads: Mutex<Option<(Instant, Option<String>)>>,
+    pub(crate) write_through_permits: Arc<Semaphore>,
 }
 
 impl std::ops::Deref for OpenBucket {
@@ -113,6 +116,7 @@ impl OpenBucket {
             owner_object_lock: Default::default(),
             hidden_key: Mutex::default(),
             stuck_uploads: Mutex::default(),
+            write_through_permits: Arc::new(Semaphore::new(WRITE_THROUGH_FLUSHES_MAX)),
         }
     }
 

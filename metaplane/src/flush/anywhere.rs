@@ -3,8 +3,8 @@
 use super::Flusher;
 use super::flusher::FlushResult;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply};
+use ebb_metaplane_protocol::{Command, FsResult};
 
 impl Flusher {
     /// Flushes those of the inodes that are in this metadata shard. An inode without an S3 key is
@@ -13,6 +13,11 @@ impl Flusher {
         &self,
         inodes: Vec<InodeId>,
     ) -> FsResult<u64> {
+        // No flush stores these bytes, and their batch may be waiting for the group to move (R253).
+        let staged = self.voter.read_local_state(|_, r| r.named_staged_files(&inodes));
+        if let Some(staged) = staged.ok().filter(|staged| !staged.is_empty()) {
+            self.submit_server_command(Command::DiscardStaged(staged)).await?;
+        }
         let here = inodes
             .iter()
             .copied()

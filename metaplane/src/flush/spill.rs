@@ -92,6 +92,15 @@ impl Flusher {
             || !pressed.is_empty() && self.is_any_core_memory_backed(&pressed)
     }
 
+    /// Whether a write might have to wait: a data node has so much dirty data that flushes begin
+    /// early, or a node with placement groups is silent.
+    pub(crate) fn may_writes_wait(&self) -> bool {
+        let liveness = &self.node_manager.liveness;
+        let has_groups =
+            |node| self.cluster_map().is_ok_and(|map| map.pgs_of_node(node).next().is_some());
+        liveness.has_space_pressure() || liveness.silent_nodes().into_iter().any(has_groups)
+    }
+
     fn is_any_core_memory_backed(&self, cores: &[(CoreRef, CoreStats)]) -> bool {
         self.cluster_map()
             .is_ok_and(|map| cores.iter().any(|(core, _)| map.is_memory_node(core.node)))

@@ -395,6 +395,14 @@ impl DataNodeLiveness {
             .collect()
     }
 
+    /// The nodes whose last heartbeat is too old to say how full they are.
+    pub(crate) fn silent_nodes(&self) -> Vec<NodeId> {
+        let table = self.table();
+        let all = table.heartbeats.iter();
+        let silent = all.filter(|(_, h)| h.processed_at.elapsed() > SPACE_PRESSURE_REPORT_AGE_MAX);
+        silent.map(|(node, _)| *node).collect()
+    }
+
     /// Whether any data node has so much dirty data that files must be flushed earlier than usual.
     pub(crate) fn has_space_pressure(&self) -> bool {
         let table = self.table();

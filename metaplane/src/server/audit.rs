@@ -32,7 +32,7 @@ pub(super) struct AuditEvent {
     detail: Option<String>,
     /// The changes of a batch request, as directory, action and path. Each change gets its own line
     /// in the audit trail.
-    dir_action_path_per_change: Vec<(InodeId, &'static str, String)>,
+    dir_action_path_per_change: Vec<AuditedChange>,
     /// The request is logged only if it is refused.
     is_logged_only_if_refused: bool,
     is_admin: bool,
@@ -40,10 +40,19 @@ pub(super) struct AuditEvent {
     is_retried_request: bool,
 }
 
+/// One change of a batch, as its audit line shows it.
+struct AuditedChange {
+    dir: InodeId,
+    action: &'static str,
+    path: String,
+    /// The path after a rename.
+    new_path: Option<String>,
+}
+
 fn audit_action_and_refusal_only(op: &Op) -> (&'static str, bool) {
     let name = match op {
         Op::Create { .. } | Op::Publish(_) => "create",
-        Op::Batch(_) => return ("batch", true),
+        Op::Batch(_) | Op::Stage(_) => return ("batch", true),
         Op::Open { open, .. } if open.write || open.truncate => "open-write",
         Op::Append { .. } => "open-write",
         Op::Open { .. } => "open",
@@ -227,8 +236,10 @@ impl MetadataShardService {
         event: &AuditEvent,
         response: &Response,
     ) {
-        if let Response::Op(Ok(OpReply::Batched(done))) = response {
-            for (dir, action, path) in &event.dir_action_path_per_change {
+        if let Response::Op(Ok(OpReply::Batched(done))) = response
+            && !done.outcome.must_stage_again
+        {
+            for AuditedChange { dir, action, path, new_path } in &event.dir_action_path_per_change {
                 let result = match done.outcome.dirs_with_dropped_changes.contains(dir) {
                     true => "not all changes in the directory were allowed",
                     false if event.is_retried_request => "repeated",
@@ -240,7 +251,7 @@ impl MetadataShardService {
                     &AuditEvent {
                         action,
                         path,
-                        detail: None,
+                        detail: new_path.clone(),
                         dir_action_path_per_change: more,
                         ..*event
                     },
@@ -267,7 +278,7 @@ impl MetadataShardService {
         }
     }
 
-    fn audit_lines_of_batch(&self, batch: &ChangeBatch) -> Vec<(InodeId, &'static str, String)> {
+    fn audit_lines_of_batch(&self, batch: &ChangeBatch) -> Vec<AuditedChange> {
         // Maps inodes to their path and whether they are directories. It includes the inodes that
         // this batch creates, which the state machine doesn't have yet.
         let mut known = std::collections::HashMap::new();
@@ -292,29 +303,41 @@ impl MetadataShardService {
                 DelegatedChangeKind::Make { kind: FileKind::Directory, .. } => "mkdir",
                 DelegatedChangeKind::Make { kind: FileKind::Symlink, .. } => "symlink",
                 DelegatedChangeKind::Make { .. } => "create",
-                DelegatedChangeKind::Set { inline_data: Some(_), .. } => "write",
+                DelegatedChangeKind::Set { inline_data: Some(_), .. }
+                | DelegatedChangeKind::Commit { .. } => "write",
+                DelegatedChangeKind::Rename(_) => "rename",
                 DelegatedChangeKind::Set { .. } => "setattr",
                 DelegatedChangeKind::Remove { .. } if find(*inode).1 => "rmdir",
                 DelegatedChangeKind::Remove { .. } => "unlink",
                 DelegatedChangeKind::Return { .. } => continue,
             };
-            let mut path = match change.entry_name() {
-                Some(name) => format!("{}/{}", find(*dir).0, String::from_utf8_lossy(name)),
+            // Limit the length of a path for the audit line. It may end in a file name from the
+            // client's request, which isn't validated yet and may be of any length.
+            let join = |dir: String, name: &[u8]| {
+                let mut path = format!("{dir}/{}", String::from_utf8_lossy(name));
+                let bytes_max = ebb_namespace::limits::S3_KEY_BYTES_MAX + 1;
+                path.truncate(path.floor_char_boundary(bytes_max));
+                path
+            };
+            let new_path = change.as_rename().map(|to| join(find(to.new_dir).0, &to.new_name));
+            // A rename finds its file by the inode, whichever old name the client gives.
+            let path = match change.entry_name().filter(|_| new_path.is_none()) {
+                Some(name) => join(find(*dir).0, name),
                 None => find(*inode).0,
             };
-            // Limit the length of the path for the audit line. The path may end in a file name from
-            // the client's request, which isn't validated yet and may be of any length.
-            path.truncate(path.floor_char_boundary(ebb_namespace::limits::S3_KEY_BYTES_MAX + 1));
+            if let Some(new_path) = new_path.as_ref().filter(|_| !find(*inode).1) {
+                known.insert(*inode, (new_path.clone(), false));
+            }
             if let DelegatedChangeKind::Make { kind, .. } = act
                 // `known` caches each inode's path, for the audit lines of later changes in this
                 // batch. Cache the path that the client gave only if the inode really is new.
                 // Otherwise a client could have its changes of an existing inode logged under a
                 // false path.
-                && !matches!(self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(*inode)), Ok(Ok(_)))
+                && !matches!(self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(*inode)), Ok(Ok((attr, _))) if attr.nlink > 0)
             {
                 known.entry(*inode).or_insert((path.clone(), *kind == FileKind::Directory));
             }
-            lines.push((*dir, action, path));
+            lines.push(AuditedChange { dir: *dir, action, path, new_path });
         }
         lines
     }

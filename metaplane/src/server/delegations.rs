@@ -9,7 +9,7 @@ use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, BatchOutcome, BatchReply,
-    CHANGE_BATCH_BYTES_MAX, ChangeBatch, DelegatedChangeKind,
+    CHANGE_BATCH_BYTES_MAX, ChangeBatch, DelegatedChange, DelegatedChangeKind,
 };
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Op};
@@ -104,11 +104,8 @@ impl MetadataShardService {
         // Revalidates against S3 each directory in which the batch creates names. The holder of a
         // delegation sends no lookups there, so nothing else would find the objects that other S3
         // writers add to these directories.
-        let makes = batch
-            .changes
-            .iter()
-            .filter(|change| matches!(change.kind, DelegatedChangeKind::Make { .. }));
-        for dir in BTreeSet::from_iter(makes.map(|change| change.dir)) {
+        let dirs = batch.changes.iter().filter_map(DelegatedChange::dir_of_added_name);
+        for dir in BTreeSet::from_iter(dirs) {
             if matches!(
                 self.voter.read_local_state(|_, r| r.delegation_epoch_if_held(session, dir)),
                 Ok(Ok(Some(_)))
@@ -255,6 +252,7 @@ impl MetadataShardService {
             is_s3_delete_denied,
             is_memory_node_space_low: self.flusher.is_memory_node_space_low(),
             is_log_congested: self.voter.is_log_congested(),
+            is_node_space_low: self.flusher.may_writes_wait(),
         }
     }
 

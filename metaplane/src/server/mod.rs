@@ -337,6 +337,10 @@ fn permits_required_by_request<'t>(
                 + batch.client_kernel_cached_inodes(BATCH_BYTES_WITH_TOKEN_AUTH_MAX).len() / 2;
             USER_PERMITS_PER_COSTLY_REQUEST + changes.min(CHANGES_PER_BATCH_MAX) as u32 / 2
         }
+        Request::Mutate { op: Op::Stage(request), .. } => {
+            USER_PERMITS_PER_COSTLY_REQUEST
+                + request.files.len().min(CHANGES_PER_BATCH_MAX) as u32 / 2
+        }
         Request::Mutate { op, .. } if let Some(data) = op.inline_data() => {
             1 + (data.0.len() >> 12) as u32
         }
@@ -441,7 +445,7 @@ impl MetadataShardService {
                     return Response::Op(Err(FsError::Invalid(why)));
                 }
                 self.voter.leases().release_dropped_leases(session, &dropped_from_cache);
-                let recall_exempt = if matches!(op, Op::Batch(_)) {
+                let recall_exempt = if matches!(op, Op::Batch(_) | Op::Stage(_)) {
                     vec![SenderRecallExemption::ALL_INODES_WILDCARD_ENTRY]
                 } else {
                     recall_exempt

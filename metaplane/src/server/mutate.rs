@@ -433,6 +433,10 @@ impl MetadataShardService {
             OpOutcome::Applied(done) => {
                 OpReply::Batched(Box::new(self.build_batch_reply(session, done)))
             }
+            OpOutcome::Staged(grants) => {
+                let sign = |grant| SignedGrant::sign(&grant, &self.cluster_key);
+                OpReply::Staged(grants.into_iter().map(|grant| grant.map(sign)).collect())
+            }
             OpOutcome::Job(job) => OpReply::Job(Box::new(job)),
             OpOutcome::Opened { attr, handle, mut grant, created: is_newly_created } => {
                 if grant.layout.is_inline_data_omitted() {

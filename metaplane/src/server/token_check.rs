@@ -307,35 +307,36 @@ impl MetadataShardService {
                 (Err(e), _) => return error_response(&request, e),
             }
         }
+        let needs = |dir: &InodeId| [RequiredRight::Inode(*dir, AccessRight::Write)];
+        // If a batch was queued in a session that has ended, the user may have lost write access
+        // since (R118). The state machine drops every change and every file to stage that names the
+        // root directory. So a forbidden one is marked by setting its directory to the root.
+        let is_forbidden_now = |session, dir| {
+            let is_new = self
+                .voter
+                .read_local_state(|_, r| r.attr_and_is_incomplete(dir) == Err(FsError::Stale));
+            !is_new.unwrap_or(false)
+                && self.check_caller_has_rights(caller, session, needs(&dir)).is_err()
+        };
         if let Request::Mutate { session, op: Op::Batch(batch), .. } = &mut request {
-            let needs = |dir: &InodeId| [RequiredRight::Inode(*dir, AccessRight::Write)];
             batch.delegation_request.dirs.truncate(DELEGATION_REQUEST_DIRS_MAX);
             batch
                 .delegation_request
                 .dirs
                 .retain(|dir| self.check_caller_has_rights(caller, *session, needs(dir)).is_ok());
             if batch.is_from_ended_session(*session) {
-                // The batch was queued in a session that has ended, and the user may have lost
-                // write access since (R118). Changes in directories that the user may no longer
-                // write must be dropped.
-                //
-                // The state machine drops every batched change that names the root directory. So
-                // this loop marks a forbidden change by setting its directory to the root.
-                for dir in batch
-                    .changes
-                    .iter_mut()
-                    .take(CHANGES_PER_BATCH_MAX)
-                    .map(|change| &mut change.dir)
-                {
-                    let is_new = self.voter.read_local_state(|_, r| {
-                        r.attr_and_is_incomplete(*dir) == Err(FsError::Stale)
-                    });
-                    if !is_new.unwrap_or(false)
-                        && self.check_caller_has_rights(caller, *session, needs(dir)).is_err()
-                    {
-                        *dir = InodeId::ROOT;
+                for change in batch.changes.iter_mut().take(CHANGES_PER_BATCH_MAX) {
+                    if change.dirs().any(|dir| is_forbidden_now(*session, dir)) {
+                        change.dir = InodeId::ROOT;
                     }
                 }
+            }
+        }
+        if let Request::Mutate { session, op: Op::Stage(stage), .. } = &mut request
+            && stage.session != *session
+        {
+            for file in stage.files.iter_mut().filter(|file| is_forbidden_now(*session, file.dir)) {
+                file.dir = InodeId::ROOT;
             }
         }
         match request {

@@ -7,6 +7,7 @@
 
 use super::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::base::fs_error;
+use crate::bucket::open::OpenBucket;
 use crate::flush::failures::{FailureCause, S3WriteFailure};
 use crate::flush::overdue::path_has_conflict_suffix;
 use crate::service::MetadataShardService;
@@ -41,8 +42,16 @@ fn flush_failure_text(report: FlushReport) -> String {
 }
 
 /// Runs a flush so that it goes on if its caller stops waiting. It begins at the first poll.
-async fn in_own_task(flush: impl Future<Output = FsResult<()>> + Send + 'static) -> FsResult<()> {
-    tokio::spawn(flush).await.map_err(|e| FsError::Io(e.to_string()))?
+async fn in_own_task(
+    bucket: &OpenBucket,
+    flush: impl Future<Output = FsResult<()>> + Send + 'static,
+) -> FsResult<()> {
+    let permit = Arc::clone(&bucket.write_through_permits).acquire_owned().await;
+    let task = tokio::spawn(async move {
+        let _permit = permit;
+        flush.await
+    });
+    task.await.map_err(|e| FsError::Io(e.to_string()))?
 }
 
 /// A path in the bucket, without a trailing slash. It matches the S3 key `path` of a file, and the
@@ -101,8 +110,10 @@ impl MetadataShardService {
         }
         // A call that waits holds one of the slots of its client's connection (R243).
         let (service, bucket) = (Arc::clone(self), self.bucket_manager.bucket_of_object(inode));
-        let storing =
-            in_own_task(Box::pin(async move { service.flush_subtree_until_clean(inode).await }));
+        let storing = in_own_task(
+            &bucket,
+            Box::pin(async move { service.flush_subtree_until_clean(inode).await }),
+        );
         let stored = self.bucket_manager.run_unless_giving_way(&bucket, storing).await;
         stored.map_err(FsError::S3Unavailable)??;
         let path = self.path_text(inode);
@@ -209,10 +220,10 @@ impl MetadataShardService {
         let dir = adds.or(op.effects().removed_name).map_or(InodeId::ROOT, |place| place.dir);
         let bucket = self.bucket_manager.bucket_of_entries(dir);
         let (service, op) = (Arc::clone(self), op.clone());
-        let storing =
-            in_own_task(Box::pin(
-                async move { service.sync_name_changes_to_s3(session, &op).await },
-            ));
+        let storing = in_own_task(
+            &bucket,
+            Box::pin(async move { service.sync_name_changes_to_s3(session, &op).await }),
+        );
         let storing = self.bucket_manager.run_unless_giving_way(&bucket, storing);
         match tokio::time::timeout(WRITE_THROUGH_WAIT_MAX, storing).await {
             Ok(Ok(stored)) => stored,

@@ -40,7 +40,7 @@ pub(crate) struct MountArgs {
     /// JOURNAL is the descriptor of a file from which a later `ebb mount` can resume
     #[arg(long, value_name = "DEVICE[,JOURNAL]", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(3..))]
     pub fd: Vec<i32>,
-    /// Mount options, separated by commas: ro, allow_other, local_locks, metrics=IP:PORT,
+    /// Mount options, separated by commas: ro, allow_other, local_locks, wsync, metrics=IP:PORT,
     /// cache_dir=DIR, cache_size=SIZE, token_file=FILE, …
     #[arg(short = 'o', value_name = "OPTIONS", value_delimiter = ',')]
     pub options: Vec<String>,

@@ -14,6 +14,8 @@ pub(crate) struct MountOptions {
     pub allow_other: bool,
     /// flock and fcntl locks hold on this machine only.
     pub local_locks: bool,
+    /// Queue nothing: each close, rename and other change is durable when it returns.
+    pub wsync: bool,
     /// The address for `/metrics`, `/livez` and `/readyz`.
     pub metrics_address: Option<SocketAddr>,
     /// The cache of clean file data on this machine.
@@ -24,11 +26,12 @@ pub(crate) struct MountOptions {
 type OptionNameAndSetter = (&'static str, fn(&mut MountOptions));
 
 /// All options that `ebb mount -o` accepts.
-const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 17] = [
+const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 18] = [
     ("ro", |o| o.read_only = true),
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
     ("local_locks", |o| o.local_locks = true),
+    ("wsync", |o| o.wsync = true),
     // `Cli::normalize_global_options` has already turned `token_file` and `key_file` into global
     // options. They are listed only so that the error for an unknown option names them.
     ("token_file=FILE", |_| {}),

@@ -125,7 +125,7 @@ pub(crate) async fn run_fuse_server(
         None => crate::mount::commands::prepare_mount_point(dir)?,
     };
     let (addresses, credential) = addresses_and_credential(cli, saved.as_ref())?;
-    let MountOptions { read_only, allow_other, local_locks, metrics_address, local_cache } =
+    let MountOptions { read_only, allow_other, local_locks, wsync, metrics_address, local_cache } =
         options;
     if local_cache.as_ref().is_some_and(|cache| cache.dir.starts_with(&dir)) {
         return Err(CliError::usage("cache_dir must be outside of the mount"));
@@ -160,7 +160,7 @@ pub(crate) async fn run_fuse_server(
     let request_meter = Arc::clone(&config.request_meter);
     let connect = async move |takeover| {
         let config = ClientConfig {
-            queues_metadata_changes: true,
+            queues_metadata_changes: !wsync,
             caches_closed_small_files: false,
             readahead_window_bytes: READAHEAD_BYTES_PER_FILE,
             local_cache,

@@ -39,7 +39,7 @@ impl Bucket {
     /// Copies an object of at most 5 GiB within the bucket; larger objects must be copied in parts.
     /// `source_etag` is a condition on the source, and `condition` on the destination; a 412
     /// doesn't say which failed. `metadata` replaces the source's metadata, and `None` keeps it.
-    /// Tags are always kept.
+    /// Tags are kept, except on Azure.
     #[boxed]
     pub async fn copy(
         &self,

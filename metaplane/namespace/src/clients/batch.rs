@@ -1,5 +1,5 @@
-//! Applies change batches. A client to which a directory is delegated creates, changes and removes
-//! files there locally, and later sends these changes in a batch (PROTOCOL R143).
+//! Applies change batches. A client to which a directory is delegated creates, changes, renames and
+//! removes files there locally, and later sends these changes in a batch (PROTOCOL R143).
 //!
 //! The client has already told its programs that the changes succeeded. So a batch from a client
 //! that follows the rules is never refused. Where a single request would fail, for example because
@@ -9,21 +9,24 @@
 //! has ended, by another client.
 
 use crate::clients::late::EndedSessionChangeBatchState;
+use crate::clients::staging::StagedContents;
 use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::client_records::DelegationState;
 use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::CommandContext;
 use crate::users::quota::limiting_quota_account_id;
-use ebb_dataplane_protocol::{Incarnation, InlineData, InodeId, LayoutVersion, SessionId};
+use ebb_dataplane_protocol::{Incarnation, InlineData, InodeId, LayoutVersion, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, BatchOutcome,
     CHANGE_BATCH_BYTES_MAX, CHANGES_PER_BATCH_MAX, ChangeBatch, DelegatedChange,
-    DelegatedChangeKind, DelegatedInodeAttrs, device_pg_pool_and_shard_bits,
+    DelegatedChangeKind, DelegatedInodeAttrs, DelegatedRename, device_pg_pool_and_shard_bits,
 };
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::object::Etag;
+use ebb_metaplane_protocol::staging::STAGED_FILES_PER_BATCH_MAX;
+use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
 /// Minimum number of inode numbers to reserve for a client that has directory delegations, and so
@@ -45,11 +48,12 @@ pub(crate) const BATCHES_ACCEPTED_AFTER_RECALL_MAX: usize = 4;
 struct DirChangesInProgress<'t> {
     session: SessionId,
     delegation_state: &'t mut DelegationState,
-    ended_session_state: Option<&'t mut EndedSessionChangeBatchState>,
+    ended_session_state: Option<&'t EndedSessionChangeBatchState>,
+    staged_contents: &'t StagedContents,
     dir: LoadedInode,
     s3_key_prefix: String,
-    /// The client's time of the last create or removal in the directory; `None` if there was none.
-    last_create_or_remove_at: Option<UnixNanos>,
+    /// The client's time of the last change of the directory's entries, if there was one.
+    last_entry_change_at: Option<UnixNanos>,
     subdir_count_delta: i32,
     longest_name_bytes: usize,
 }
@@ -65,6 +69,33 @@ fn is_valid_content(kind: FileKind, inline_data: Option<&InlineData>) -> bool {
     }
 }
 
+/// Whether a client may give this id to a new inode in `dir`, judging by the id's upper bits.
+pub(crate) fn is_id_valid_in_dir(id: InodeId, kind: FileKind, dir: InodeId) -> bool {
+    let bits = id.pg_pool_and_shard_bits();
+    bits == dir.pg_pool_and_shard_bits()
+        || kind == FileKind::File && bits == device_pg_pool_and_shard_bits(dir)
+}
+
+impl DelegationState {
+    /// Whether the session has sent no more since a recall than an honest client's queue holds.
+    pub(crate) fn is_within_recall_limit(&self, session: SessionId) -> bool {
+        let batch_bytes_max = if session.is_token_authenticated() {
+            BATCH_BYTES_WITH_TOKEN_AUTH_MAX
+        } else {
+            CHANGE_BATCH_BYTES_MAX
+        };
+        self.change_bytes_sent_since_recall
+            <= Some((BATCHES_ACCEPTED_AFTER_RECALL_MAX * batch_bytes_max) as u64)
+    }
+}
+
+impl DirChangesInProgress<'_> {
+    /// Whether the changes are late, and another client has used the inode since (R166).
+    fn was_used_by_others(&self, n: &Inode) -> bool {
+        self.ended_session_state.is_some_and(|state| state.was_written_or_locked_since_end(n))
+    }
+}
+
 impl CommandContext<'_> {
     pub(crate) fn apply_change_batch(
         &mut self,
@@ -72,7 +103,10 @@ impl CommandContext<'_> {
         batch: &ChangeBatch,
     ) -> FsResult<OpOutcome> {
         let bytes: usize = batch.changes.iter().map(DelegatedChange::encoded_bytes_max).sum();
-        if batch.changes.len() > CHANGES_PER_BATCH_MAX || bytes > CHANGE_BATCH_BYTES_MAX {
+        if batch.changes.len() > CHANGES_PER_BATCH_MAX
+            || bytes > CHANGE_BATCH_BYTES_MAX
+            || batch.staged_writes.len() > STAGED_FILES_PER_BATCH_MAX
+        {
             return Err(FsError::Invalid("the batch is too large".into()));
         }
         if batch.is_from_ended_session(session) {
@@ -82,6 +116,11 @@ impl CommandContext<'_> {
             self.reader().session(session)?.ok_or(FsError::SessionExpired)?.delegation_state;
         let mut applied = BatchOutcome::default();
         if batch.batch_number > delegation_state.last_applied_batch_number {
+            let Some(staged_contents) =
+                self.reader().staged_contents(session, &delegation_state, batch)?
+            else {
+                return Ok(OpOutcome::Applied(BatchOutcome { must_stage_again: true, ..applied }));
+            };
             delegation_state.last_applied_batch_number = batch.batch_number;
             let reserved = delegation_state.quota_reservation(session);
             for changes in batch.split_by_directory() {
@@ -95,6 +134,7 @@ impl CommandContext<'_> {
                         session,
                         &mut delegation_state,
                         None,
+                        &staged_contents,
                         dir,
                         changes,
                     )?;
@@ -108,8 +148,10 @@ impl CommandContext<'_> {
                         delegation_state.volumes_with_delegations,
                         delegation_state.change_bytes_sent_since_recall,
                     ) = (delegation_state.delegation_epoch + 1, Vec::new(), None);
+                    delegation_state.original_and_replacement_inodes.clear();
                 }
             }
+            self.close_staged_files(session, &mut delegation_state)?;
             self.quota_editor().replace_session_reservation(
                 &reserved,
                 &delegation_state.quota_reservation(session),
@@ -161,7 +203,8 @@ impl CommandContext<'_> {
         &mut self,
         session: SessionId,
         delegation_state: &mut DelegationState,
-        ended_session_state: Option<&mut EndedSessionChangeBatchState>,
+        ended_session_state: Option<&EndedSessionChangeBatchState>,
+        staged_contents: &StagedContents,
         dir: Option<LoadedInode>,
         all: &[DelegatedChange],
     ) -> FsResult<bool> {
@@ -170,26 +213,21 @@ impl CommandContext<'_> {
             *bytes += all.iter().map(|change| change.encoded_bytes_max() as u64).sum::<u64>();
         }
         let r = self.reader();
-        let batch_bytes_max = if session.is_token_authenticated() {
-            BATCH_BYTES_WITH_TOKEN_AUTH_MAX
-        } else {
-            CHANGE_BATCH_BYTES_MAX
-        };
-        let is_within_recall_limit = delegation_state.change_bytes_sent_since_recall
-            <= Some((BATCHES_ACCEPTED_AFTER_RECALL_MAX * batch_bytes_max) as u64);
+        let is_within_recall_limit = delegation_state.is_within_recall_limit(session);
         let Some(dir) = dir
             .filter(|dir| is_within_recall_limit && r.check_job_dir_accepts_changes(dir).is_ok())
         else {
             return Ok(false);
         };
-        let (s3_key_prefix, last_create_or_remove_at) = (r.s3_prefix_of_dir(id)?, None);
+        let (s3_key_prefix, last_entry_change_at) = (r.s3_prefix_of_dir(id)?, None);
         let mut pending = DirChangesInProgress {
             session,
             delegation_state,
             ended_session_state,
+            staged_contents,
             dir,
             s3_key_prefix,
-            last_create_or_remove_at,
+            last_entry_change_at,
             subdir_count_delta: 0,
             longest_name_bytes: 0,
         };
@@ -201,7 +239,7 @@ impl CommandContext<'_> {
             }
         }
         if let Some(at) =
-            pending.last_create_or_remove_at.map(|at| self.clamp_ctime_if_far_in_future(at))
+            pending.last_entry_change_at.map(|at| self.clamp_ctime_if_far_in_future(at))
         {
             let now = self.now;
             self.update_inode(id, |dir| {
@@ -230,10 +268,9 @@ impl CommandContext<'_> {
         if at.0 > self.now.0.saturating_add(CLIENT_CLOCK_AHEAD_NS_MAX) { self.now } else { at }
     }
 
-    /// Applies one change of a batch: a create, a change of attributes, or a removal. Returns
-    /// `false` if the change was dropped: it is invalid, or it has file bytes for an inode that is
-    /// no longer as the client saw it. Other changes that are skipped because of a conflict return
-    /// `true`.
+    /// Applies one change of a batch. Returns `false` if the change was dropped: it is invalid, or
+    /// it has file bytes for an inode that is no longer as the client saw it. Other changes that
+    /// are skipped because of a conflict return `true`.
     fn apply_batched_change(
         &mut self,
         pending: &mut DirChangesInProgress<'_>,
@@ -242,7 +279,7 @@ impl CommandContext<'_> {
         let (dir, id) = (change.dir, change.inode);
         let lineage = match &change.kind {
             DelegatedChangeKind::Make { name, at, kind, stat, inline_data } => {
-                pending.last_create_or_remove_at = Some(*at);
+                pending.last_entry_change_at = Some(*at);
                 return self.apply_batched_create(
                     pending,
                     id,
@@ -253,12 +290,15 @@ impl CommandContext<'_> {
                 );
             }
             DelegatedChangeKind::Set { lineage, .. }
+            | DelegatedChangeKind::Commit { lineage, .. }
             | DelegatedChangeKind::Remove { lineage, .. } => *lineage,
+            DelegatedChangeKind::Rename(rename) => {
+                return self.apply_batched_rename(pending, id, rename);
+            }
             DelegatedChangeKind::Return { .. } => return Ok(false),
         };
-        let id = pending.ended_session_state.as_ref().map_or(id, |ended_session_state| {
-            ended_session_state.replacement_or_original_inode(id)
-        });
+        let place = NameInDir { dir, name: change.entry_name().unwrap_or_default() };
+        let (id, lineage) = self.current_inode(pending, (id, lineage), place)?;
         let is_same = |n: &LoadedInode| {
             let is_covered = match &n.dir {
                 Some(_) => {
@@ -271,8 +311,14 @@ impl CommandContext<'_> {
         };
         let named = self.reader().find_inode(id)?.filter(|n| n.nlink > 0);
         let (is_gone, mut found) = (named.is_none(), named.filter(is_same));
+        if let DelegatedChangeKind::Commit { stat, size, .. } = &change.kind {
+            return match (found, pending.staged_contents.get(&change.inode).copied().flatten()) {
+                (Some(n), Some(staged)) => self.commit_staged_file(pending, n, staged, stat, *size),
+                _ => Ok(is_gone && pending.ended_session_state.is_some()),
+            };
+        }
         let mut inline_data = change.inline_data();
-        if let Some(ended_session_state) = pending.ended_session_state.as_deref_mut() {
+        if let Some(ended_session_state) = pending.ended_session_state {
             inline_data = inline_data.filter(|inline_data| !inline_data.0.is_empty());
             let is_removal = matches!(change.kind, DelegatedChangeKind::Remove { .. });
             match &found {
@@ -300,7 +346,11 @@ impl CommandContext<'_> {
                         && (ended_session_state.was_written_or_locked_since_end(n)
                             || !n.awaits_client_inline_data()) =>
                 {
-                    found = self.create_replacement_for_inline_data(ended_session_state, n)?;
+                    found = self.create_replacement_for_inline_data(
+                        ended_session_state,
+                        pending.delegation_state,
+                        n,
+                    )?;
                 }
                 _ => {}
             }
@@ -319,7 +369,7 @@ impl CommandContext<'_> {
                     .has_s3_key()
                     .then(|| r.join_s3_key(&pending.s3_key_prefix, name, n.is_dir()))
                     .transpose()?;
-                (pending.last_create_or_remove_at, pending.subdir_count_delta) =
+                (pending.last_entry_change_at, pending.subdir_count_delta) =
                     (Some(*at), pending.subdir_count_delta - i32::from(n.is_dir()));
                 self.delete_entry(dir, name);
                 self.unlink_inode(id, key.as_deref())?;
@@ -333,6 +383,25 @@ impl CommandContext<'_> {
         Ok(inline_data.is_none())
     }
 
+    /// Returns the id and lineage that now stand for a file which the client has `seen` at `place`.
+    /// They differ if the file has got a replacement, or was given up with its data node.
+    fn current_inode(
+        &self,
+        pending: &DirChangesInProgress<'_>,
+        seen: (InodeId, Lineage),
+        place: NameInDir<'_>,
+    ) -> FsResult<(InodeId, Lineage)> {
+        let (r, id) =
+            (self.reader(), pending.delegation_state.replacement_or_original_inode(seen.0));
+        if r.find_inode(id)?.is_none()
+            && let Some(new) = r.entry(place.dir, place.name)?
+            && let Some(new) = r.find_inode(new)?.filter(|n| n.replaces_abandoned_file())
+        {
+            return Ok((new.id, new.layout.object_lineage));
+        }
+        Ok((id, seen.1))
+    }
+
     fn apply_batched_create(
         &mut self,
         pending: &mut DirChangesInProgress<'_>,
@@ -343,9 +412,12 @@ impl CommandContext<'_> {
         inline_data: Option<&InlineData>,
     ) -> FsResult<bool> {
         let (dir, is_dir) = (pending.dir.id, kind == FileKind::Directory);
-        let is_on_devices = kind == FileKind::File
-            && id.pg_pool_and_shard_bits() == device_pg_pool_and_shard_bits(dir);
-        if id.pg_pool_and_shard_bits() != dir.pg_pool_and_shard_bits() && !is_on_devices
+        let staged = match pending.staged_contents.get(&id) {
+            Some(Some(staged)) if kind == FileKind::File && inline_data.is_none() => Some(*staged),
+            None if !pending.delegation_state.is_number_staged(id) => None,
+            _ => return Ok(false),
+        };
+        if !is_id_valid_in_dir(id, kind, dir)
             || !pending
                 .delegation_state
                 .reserved_inodes
@@ -366,6 +438,9 @@ impl CommandContext<'_> {
         let length = name.len() + usize::from(is_dir);
         if !self.reader().fits_in_s3_key(&pending.s3_key_prefix, length)? {
             return Ok(false);
+        }
+        if let Some(staged) = staged {
+            return self.name_staged_file_in_place_of(pending, id, staged, &name, stat);
         }
         let mut n = Inode::new(id, kind, dir, &name, Permissions::default(), self.now);
         n.copy_attrs_from(stat);
@@ -390,6 +465,148 @@ impl CommandContext<'_> {
         );
         self.put_entry(dir, &name, id);
         self.save_inode(LoadedInode::from_new_inode(n)).map(|()| true)
+    }
+
+    /// Names the `staged` inode, which has the bytes of the client's file `original`.
+    fn name_staged_file_in_place_of(
+        &mut self,
+        pending: &mut DirChangesInProgress<'_>,
+        original: InodeId,
+        staged: InodeId,
+        name: &[u8],
+        stat: &DelegatedInodeAttrs,
+    ) -> FsResult<bool> {
+        let is_replacement = staged != original;
+        if is_replacement && !pending.delegation_state.has_room_for_replacement()
+            || !self.name_staged_file(staged, &pending.dir, name, |n| n.copy_attrs_from(stat))?
+        {
+            return Ok(false);
+        }
+        if is_replacement {
+            self.record_replacement(pending.delegation_state, pending.dir.id, original, staged)?;
+        }
+        Ok(true)
+    }
+
+    /// Makes the bytes of the `staged` inode the content of the file `n` (R253). Usually the two
+    /// are the same inode.
+    fn commit_staged_file(
+        &mut self,
+        pending: &mut DirChangesInProgress<'_>,
+        mut n: LoadedInode,
+        staged: InodeId,
+        stat: &DelegatedInodeAttrs,
+        size: u32,
+    ) -> FsResult<bool> {
+        if n.id != staged {
+            let is_unused =
+                n.is_file() && n.size == 0 && n.nlink == 1 && !pending.was_used_by_others(&n);
+            let name = match is_unused {
+                true => n.name.clone(),
+                false => self.unused_conflict_name(n.parent, &n.name, n.id)?,
+            };
+            if pending.ended_session_state.is_none()
+                || !self.name_staged_file_in_place_of(pending, n.id, staged, &name, stat)?
+            {
+                return Ok(false);
+            }
+            if is_unused {
+                let key = self.reader().s3_key_of_inode(&n)?;
+                self.unlink_inode(n.id, key.as_deref())?;
+            }
+            n = self.reader().inode(staged)?;
+        }
+        if !n.is_staged() {
+            return Ok(false);
+        }
+        n.set_is_staged(false);
+        (n.size, n.etag) = (size.into(), Etag::default().derive_after_write(n.id, stat.ctime));
+        n.copy_attrs_from(stat);
+        n.record_delegated_change(self.clamp_ctime_if_far_in_future(stat.ctime), self.now);
+        self.save_inode(n).map(|()| true)
+    }
+
+    /// Returns the directory of a rename's new name, if the session may add that name there.
+    fn rename_target_dir(
+        &self,
+        pending: &DirChangesInProgress<'_>,
+        rename: &DelegatedRename,
+    ) -> FsResult<Option<LoadedInode>> {
+        let (r, session, state) = (self.reader(), pending.session, &*pending.delegation_state);
+        let dir = match pending.ended_session_state {
+            Some(ended) => {
+                r.load_dir_if_ended_session_may_write(session, state, ended, rename.new_dir)?
+            }
+            None => r.find_inode(rename.new_dir)?.filter(|n| n.is_delegated_to(session, state)),
+        };
+        Ok(dir.filter(|dir| {
+            r.check_job_dir_accepts_changes(dir).is_ok()
+                && r.check_name(dir.id, &rename.new_name).is_ok()
+                && r.check_s3_key_length(dir.id, rename.new_name.len()).is_ok()
+        }))
+    }
+
+    /// Renames the inode `id`, which is no directory (R251).
+    fn apply_batched_rename(
+        &mut self,
+        pending: &mut DirChangesInProgress<'_>,
+        id: InodeId,
+        rename: &DelegatedRename,
+    ) -> FsResult<bool> {
+        let Some(new_dir) = self.rename_target_dir(pending, rename)? else { return Ok(false) };
+        let r = self.reader();
+        let find_file = |id, dir| -> FsResult<_> {
+            Ok(r.find_inode(id)?.filter(|n| {
+                let is_covered = n.nlink == 1 && n.parent == dir && !n.is_moving_shards();
+                let is_file = !n.is_dir() && n.hard_link_target().is_none();
+                is_covered && is_file && !pending.was_used_by_others(n)
+            }))
+        };
+        let from = NameInDir { dir: pending.dir.id, name: &rename.name };
+        let (id, _) = self.current_inode(pending, (id, Lineage::default()), from)?;
+        // The source may have got a conflict name meanwhile. It is the client's file all the same.
+        let Some(source) = find_file(id, pending.dir.id)? else {
+            pending.delegation_state.mark_recalled();
+            return Ok(true);
+        };
+        // An operator may have made a volume since the client decided. The file then moves anyway,
+        // if the quota has room for it.
+        let may_change_volume = || {
+            source.bucket == new_dir.bucket
+                && !(source.is_in_job_dir() || new_dir.is_in_job_dir())
+                && r.check_quota_for_adding_to_dir(&new_dir, 1, source.size).is_ok()
+        };
+        if r.check_same_volume(&source, &new_dir).is_err() && !may_change_volume() {
+            return Ok(false);
+        }
+        let to = NameInDir { dir: new_dir.id, name: &rename.new_name };
+        let replaced = rename.replaced.map(|seen| self.current_inode(pending, seen, to));
+        let target = match replaced.transpose()? {
+            Some((id, lineage)) => find_file(id, new_dir.id)?.filter(|n| {
+                n.name == rename.new_name && n.layout.object_lineage == lineage && n.id != source.id
+            }),
+            None => None,
+        };
+        let mut name = rename.new_name.clone();
+        if target.is_none() && r.entry(new_dir.id, &name)?.is_some() {
+            // Another tool or, after the session's end, another client has a file there. Keep both.
+            name = self.unused_conflict_name(new_dir.id, &name, source.id)?;
+            pending.delegation_state.mark_recalled();
+        }
+        let (at, now) = (self.clamp_ctime_if_far_in_future(rename.at), self.now);
+        let to = NameInDir { dir: new_dir.id, name: &name };
+        self.move_entry(&source, to, target.as_deref(), at)?;
+        pending.last_entry_change_at = Some(rename.at);
+        if new_dir.id != pending.dir.id {
+            self.update_inode(new_dir.id, |dir| {
+                dir.record_delegated_change(at, now);
+                dir.mtime = dir.ctime;
+            })?;
+            if pending.ended_session_state.is_some() {
+                self.keep_files_for_late_batches(new_dir.id)?;
+            }
+        }
+        Ok(true)
     }
 
     fn apply_batched_setattr(

@@ -327,8 +327,9 @@ impl StateReader<'_> {
         if self.delegation_holder_by_id_except(dir, SessionId(0))? != Some(session) {
             return Ok(None);
         }
+        let n = self.inode(dir)?;
         let mut listing =
-            DelegatedDirListing { dir_attr: self.inode(dir)?.attr(), entries: Vec::new() };
+            DelegatedDirListing { dir_attr: n.attr(), bucket: n.bucket, entries: Vec::new() };
         while listing.entries.len() <= DELEGATED_ENTRIES_PER_BATCH_MAX as usize {
             let after = listing.entries.last().map_or(&[][..], |entry| &entry.name);
             let page = self.read_dir_page(dir, after, DIR_PAGE_ENTRIES_MAX)?;

@@ -34,6 +34,7 @@ impl Inode {
         self.check_write_grant_allowed(write_end)?;
         self.raise_granted_write_offset_limit(self.size.max(write_end))?;
         self.advance_to_writable_generation();
+        self.set_was_discarded(false);
         // If the file's etag is the MD5 of its content, replace the etag before any write. Readers
         // may see new bytes before the writer reports its writes to the metadata plane, and the MD5
         // would then be wrong (R128).

@@ -185,6 +185,7 @@ impl CommandContext<'_> {
         }
         match self.reader().find_inode(h.inode)? {
             Some(n) if !self.reader().has_name_or_may_be_open(&n) => self.remove_inode(n),
+            Some(n) if n.is_staged() => self.discard_staged_bytes(n),
             _ => Ok(()),
         }
     }

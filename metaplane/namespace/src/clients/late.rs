@@ -17,7 +17,9 @@ use crate::state::client_records::{DelegationState, Session};
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::charged_inline_data_bytes;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{InlineData, InodeId, SessionId, UserId, VolumeId, codec};
+use ebb_dataplane_protocol::{
+    FileAccessGrant, InlineData, InodeId, SessionId, UserId, VolumeId, codec,
+};
 use ebb_metaplane_protocol::batch::{
     BatchOutcome, CHANGES_PER_BATCH_MAX, ChangeBatch, DelegatedChange, DelegatedChangeKind,
 };
@@ -26,19 +28,15 @@ use ebb_metaplane_protocol::op::{
     AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource,
 };
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
+use ebb_metaplane_protocol::staging::StageRequest;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// Maximum number of ended sessions that are remembered per user. A client may still have unsent
 /// changes from a session that has ended. These can be applied only while that session is
 /// remembered.
 const ENDED_SESSIONS_PER_USER_MAX: u64 = 16_384;
-/// Maximum length of [`EndedSessionChangeBatchState::original_and_replacement_inodes`].
-///
-/// A client may send a small file's bytes after its session has ended. If the still empty file was
-/// flushed or opened meanwhile, it can't take the bytes, and a new file replaces it. This limits
-/// the number of such new files per ended session.
-const INODE_REMAPS_PER_ENDED_SESSION_MAX: usize = 64;
 
 /// What the state machine remembers about a session that has ended. The session's client may still
 /// have queued changes to delegated directories, and send them in its next session. This state is
@@ -58,10 +56,6 @@ pub(crate) struct EndedSessionChangeBatchState {
     /// The first directory in which the session's latest change batch could not be applied
     /// completely. It is kept so that a retry of that batch gets the same directory in its reply.
     first_dir_with_dropped_changes: Option<InodeId>,
-    /// Pairs of (original file, replacement file). A client may create a small file first, and send
-    /// its bytes later. If the empty original was flushed to S3 or opened in between, it can't take
-    /// the bytes any more. A replacement file is then created for them.
-    original_and_replacement_inodes: Vec<(InodeId, InodeId)>,
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -70,17 +64,18 @@ struct EndedSession {
     batch_state: EndedSessionChangeBatchState,
 }
 
-impl EndedSessionChangeBatchState {
-    /// Returns the id of the file that has replaced `original_id`, or else `original_id` itself. A
-    /// new file is replaced if its bytes arrive after the client's session has ended, and the empty
-    /// file was flushed or opened meanwhile.
-    pub(crate) fn replacement_or_original_inode(&self, original_id: InodeId) -> InodeId {
-        self.original_and_replacement_inodes
-            .iter()
-            .find(|(old, _)| *old == original_id)
-            .map_or(original_id, |(_, new)| *new)
+impl EndedSession {
+    fn writable_dir(
+        &self,
+        r: &StateReader<'_>,
+        id: SessionId,
+        dir: InodeId,
+    ) -> FsResult<Option<LoadedInode>> {
+        r.load_dir_if_ended_session_may_write(id, &self.delegation_state, &self.batch_state, dir)
     }
+}
 
+impl EndedSessionChangeBatchState {
     /// Whether another client has changed the inode since this session ended. The ended session's
     /// unsent changes, which arrive late, must not undo the other client's change.
     pub(crate) fn was_changed_since_session_end(&self, n: &Inode) -> bool {
@@ -139,7 +134,7 @@ impl StateReader<'_> {
                     == Ok(true))
     }
 
-    /// Returns the saved state of the ended session in which the changes of `batch` were queued.
+    /// Returns the saved state of the ended session `id`, in which a batch was queued.
     /// `sender` is the client's new session, and must have authenticated with the same token as the
     /// ended session.
     ///
@@ -149,15 +144,15 @@ impl StateReader<'_> {
     fn load_ended_session_for_batch(
         &self,
         sender: SessionId,
-        batch: &ChangeBatch,
+        id: SessionId,
     ) -> FsResult<Option<EndedSession>> {
         let own = self.session_token_info(sender)?.map(|h| h.token_identity_hash);
         let is_own =
             |token_info: Option<SessionTokenInfo>| token_info.map(|h| h.token_identity_hash) == own;
-        if self.session(batch.session)?.is_some_and(|s| is_own(s.token_info)) {
+        if self.session(id)?.is_some_and(|s| is_own(s.token_info)) {
             return Err(crate::retry_later_error("the session of the batch is about to end"));
         }
-        Ok(self.ended_session(batch.session)?.filter(|ended| {
+        Ok(self.ended_session(id)?.filter(|ended| {
             is_own(ended.batch_state.auth_token_info) && !ended.batch_state.has_dropped_a_change
         }))
     }
@@ -193,12 +188,12 @@ impl StateReader<'_> {
         batch: &ChangeBatch,
     ) -> FsResult<Vec<InodeId>> {
         let mut dirs = Vec::new();
-        let Some(ended) = self.load_ended_session_for_batch(sender, batch)? else {
+        let Some(ended) = self.load_ended_session_for_batch(sender, batch.session)? else {
             return Ok(dirs);
         };
-        for changes in changes_grouped_by_dir(batch).filter(|changes| count_creates(changes) > 0) {
-            let dir =
-                self.load_dir_if_ended_session_may_write(batch.session, &ended, changes[0].dir)?;
+        let ids = batch.changes.iter().filter_map(DelegatedChange::dir_of_added_name);
+        for id in BTreeSet::from_iter(ids) {
+            let dir = ended.writable_dir(self, batch.session, id)?;
             dirs.extend(dir.filter(|dir| dir.has_evicted_files()).map(|dir| dir.id));
         }
         Ok(dirs)
@@ -207,14 +202,15 @@ impl StateReader<'_> {
     /// Returns the inode of directory `id`, if changes that were queued in an ended session may be
     /// applied there. The session must have held at least one delegation, and its user must still
     /// be allowed to write the directory. The directory must also still be eligible for delegation.
-    fn load_dir_if_ended_session_may_write(
+    pub(crate) fn load_dir_if_ended_session_may_write(
         &self,
         ended_session_id: SessionId,
-        ended: &EndedSession,
+        delegation_state: &DelegationState,
+        batch_state: &EndedSessionChangeBatchState,
         id: InodeId,
     ) -> FsResult<Option<LoadedInode>> {
         let (Ok(n), volumes @ [_, ..]) =
-            (self.dir_inode(id), &ended.delegation_state.volumes_with_delegations[..])
+            (self.dir_inode(id), &delegation_state.volumes_with_delegations[..])
         else {
             return Ok(None);
         };
@@ -224,10 +220,9 @@ impl StateReader<'_> {
         // - The directory is still marked as delegated to the session that queued the changes.
         // - That session had delegations in the directory's volume, and the user has lost no rights
         //   since.
-        let may_write = match ended
-            .batch_state
+        let may_write = match batch_state
             .auth_token_info
-            .filter(|_| !n.is_delegated_to(ended_session_id, &ended.delegation_state))
+            .filter(|_| !n.is_delegated_to(ended_session_id, delegation_state))
         {
             Some(token_info) => {
                 let volume = self.volume_of(&n)?;
@@ -254,22 +249,20 @@ impl StateReader<'_> {
         let is_new = |ended: &EndedSession| {
             batch.batch_number > ended.delegation_state.last_applied_batch_number
         };
-        let Some(ended) = self.load_ended_session_for_batch(sender, batch)?.filter(is_new) else {
+        let Some(ended) = self.load_ended_session_for_batch(sender, batch.session)?.filter(is_new)
+        else {
             return Ok(None);
         };
         self.check_not_shutting_down()?;
         let (mut dirs, mut made) = (Vec::new(), 0);
         for changes in changes_grouped_by_dir(batch) {
             made += count_creates(changes);
-            if let Some(dir) =
-                self.load_dir_if_ended_session_may_write(batch.session, &ended, changes[0].dir)?
-            {
+            if let Some(dir) = ended.writable_dir(self, batch.session, changes[0].dir)? {
                 self.check_unreserved_entry_quota(dir.volume, made)?;
             }
-            for id in changes.iter().map(|change| change.inode).chain([changes[0].dir]) {
-                if let Some(dir) =
-                    self.load_dir_if_ended_session_may_write(batch.session, &ended, id)?
-                {
+            let ids = changes.iter().flat_map(|change| change.dirs().chain([change.inode]));
+            for id in BTreeSet::from_iter(ids) {
+                if let Some(dir) = ended.writable_dir(self, batch.session, id)? {
                     dirs.extend(self.delegation_holder(&dir)?.map(|_| id));
                 }
             }
@@ -324,12 +317,43 @@ impl CommandContext<'_> {
             highest_inode_serial_number: self.reader().highest_inode_serial_number()?,
             has_dropped_a_change: false,
             first_dir_with_dropped_changes: None,
-            original_and_replacement_inodes: Vec::new(),
         };
         let mut ended = EndedSession { delegation_state: s.delegation_state, batch_state };
         ended.delegation_state.mark_recalled();
-        self.kv.put(&key(ENDED_SESSION_TABLE, &[&be_bytes(id.0)]), &codec::encode(&ended));
+        self.put_ended_session(id, &ended);
         Ok(())
+    }
+
+    fn put_ended_session(&mut self, id: SessionId, ended: &EndedSession) {
+        self.kv.put(&key(ENDED_SESSION_TABLE, &[&be_bytes(id.0)]), &codec::encode(ended));
+    }
+
+    /// Stages the files of a late batch. Their handles and grants belong to `sender`.
+    pub(crate) fn stage_files_of_ended_session(
+        &mut self,
+        sender: SessionId,
+        request: &StageRequest,
+    ) -> FsResult<Vec<Option<FileAccessGrant>>> {
+        let r = self.reader();
+        let Some(mut ended) = r.load_ended_session_for_batch(sender, request.session)? else {
+            return Ok(vec![None; request.files.len()]);
+        };
+        r.check_not_shutting_down()?;
+        let (mut are_allowed, mut bytes) = (Vec::new(), 0);
+        for file in &request.files {
+            bytes += u64::from(file.size);
+            let has_quota = |dir: LoadedInode| {
+                r.check_quota_for_adding_to_dir(&dir, 0, bytes) != Err(FsError::QuotaExceeded)
+                    && !r.would_be_far_over_quota(dir.volume, bytes)
+            };
+            let dir = ended.writable_dir(&r, request.session, file.dir)?;
+            are_allowed.push(dir.is_some_and(has_quota));
+        }
+        self.change_order_sequence = ended.batch_state.session_end_command_sequence;
+        let grants =
+            self.stage_allowed_files(sender, &mut ended.delegation_state, request, &are_allowed)?;
+        self.put_ended_session(request.session, &ended);
+        Ok(grants)
     }
 
     pub(crate) fn apply_batch_of_ended_session(
@@ -338,7 +362,8 @@ impl CommandContext<'_> {
         batch: &ChangeBatch,
     ) -> FsResult<BatchOutcome> {
         let (ended_session_id, mut applied) = (batch.session, BatchOutcome::default());
-        let Some(mut ended) = self.reader().load_ended_session_for_batch(sender, batch)? else {
+        let Some(mut ended) = self.reader().load_ended_session_for_batch(sender, batch.session)?
+        else {
             applied
                 .dirs_with_dropped_changes
                 .extend(changes_grouped_by_dir(batch).map(|changes| changes[0].dir));
@@ -363,13 +388,14 @@ impl CommandContext<'_> {
         if !self.reader().dirs_to_list_for_ended_session(sender, batch)?.is_empty() {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_LISTING));
         }
+        let Some(staged_contents) =
+            self.reader().staged_contents(sender, &ended.delegation_state, batch)?
+        else {
+            return Ok(BatchOutcome { must_stage_again: true, ..applied });
+        };
         self.change_order_sequence = ended.batch_state.session_end_command_sequence;
         for changes in changes_grouped_by_dir(batch) {
-            let dir = self.reader().load_dir_if_ended_session_may_write(
-                ended_session_id,
-                &ended,
-                changes[0].dir,
-            )?;
+            let dir = ended.writable_dir(&self.reader(), ended_session_id, changes[0].dir)?;
             let dir = dir.filter(|dir| {
                 !ended.batch_state.has_dropped_a_change
                     && self.reader().has_quota_for_batched_changes(ended_session_id, dir, changes)
@@ -377,7 +403,8 @@ impl CommandContext<'_> {
             if !self.apply_batched_dir_changes(
                 ended_session_id,
                 &mut ended.delegation_state,
-                Some(&mut ended.batch_state),
+                Some(&ended.batch_state),
+                &staged_contents,
                 dir,
                 changes,
             )? {
@@ -385,22 +412,21 @@ impl CommandContext<'_> {
                 // Changes in this directory were dropped. So drop all of the session's later
                 // changes too, because they may depend on the dropped ones. But carry on if the
                 // directory was removed, or its job has ended: the dropped changes would have
-                // vanished with the directory.
+                // vanished with the directory, unless one of them renames a file out of it.
+                let still_exists = |id| match self.reader().dir_inode(id) {
+                    Ok(dir) => self.reader().check_job_dir_accepts_changes(&dir).is_ok(),
+                    Err(e) => e != FsError::Stale,
+                };
                 ended.batch_state.has_dropped_a_change |=
-                    match self.reader().dir_inode(changes[0].dir) {
-                        Ok(dir) => self.reader().check_job_dir_accepts_changes(&dir).is_ok(),
-                        Err(e) => e != FsError::Stale,
-                    };
+                    changes.iter().flat_map(DelegatedChange::dirs).any(still_exists);
             }
         }
         (ended.batch_state.first_dir_with_dropped_changes, applied.has_lost_changes) = (
             applied.dirs_with_dropped_changes.first().copied(),
             ended.batch_state.has_dropped_a_change,
         );
-        self.kv.put(
-            &key(ENDED_SESSION_TABLE, &[&be_bytes(ended_session_id.0)]),
-            &codec::encode(&ended),
-        );
+        self.close_staged_files(sender, &mut ended.delegation_state)?;
+        self.put_ended_session(ended_session_id, &ended);
         Ok(applied)
     }
 
@@ -411,17 +437,15 @@ impl CommandContext<'_> {
     /// The new file replaces `old`. But if another client has changed `old`, opened it for writing
     /// or locked it, both files are kept. The new file is then named `name.conflict-<id>`.
     ///
-    /// Returns `None` if the file can't be created, for example because the session has reached
-    /// `INODE_REMAPS_PER_ENDED_SESSION_MAX`.
+    /// Returns `None` if the file can't be created, for example because the session has too many
+    /// replacements.
     pub(crate) fn create_replacement_for_inline_data(
         &mut self,
-        ended_session_state: &mut EndedSessionChangeBatchState,
+        ended_session_state: &EndedSessionChangeBatchState,
+        delegation_state: &mut DelegationState,
         old: &Inode,
     ) -> FsResult<Option<LoadedInode>> {
-        if old.kind != FileKind::File
-            || ended_session_state.original_and_replacement_inodes.len()
-                >= INODE_REMAPS_PER_ENDED_SESSION_MAX
-        {
+        if old.kind != FileKind::File || !delegation_state.has_room_for_replacement() {
             return Ok(None);
         }
         let is_unchanged =
@@ -445,23 +469,43 @@ impl CommandContext<'_> {
         let Ok(OpOutcome::Attr(made)) = self.publish_complete_file(SessionId(0), &file) else {
             return Ok(None);
         };
-        let serial_number = self.reader().highest_inode_serial_number()?;
         self.update_inode(parent_dir, |dir| {
             // Creating the new file in place of `old` has updated the directory's mtime and ctime.
             // Undo that: to programs on the client it is the file that they created earlier, so the
             // directory must not change again.
             (dir.mtime, dir.ctime) = (before.mtime, before.ctime);
-            // The session's next batch may change the new file, so it must not be evicted (R205).
-            if let Some(state) = &mut dir.dir {
-                state.late_batch_serial_number_max = serial_number;
-            }
         })?;
-        ended_session_state.original_and_replacement_inodes.push((old.id, made.inode));
+        self.record_replacement(delegation_state, parent_dir, old.id, made.inode)?;
         let mut new = self.reader().inode(made.inode)?;
         // A ctime can only advance. Reset it to 0, so that `apply_batched_setattr` can then set the
         // earlier ctime that programs on the client have already seen.
         new.ctime = UnixNanos(0);
         new.set_awaits_client_inline_data(true);
         Ok(Some(new))
+    }
+
+    /// Lets the session's further changes of the file `original` apply to `new`, which is in `dir`.
+    /// The recall makes the client forget the original.
+    pub(crate) fn record_replacement(
+        &mut self,
+        delegation_state: &mut DelegationState,
+        dir: InodeId,
+        original: InodeId,
+        new: InodeId,
+    ) -> FsResult<()> {
+        delegation_state.original_and_replacement_inodes.push((original, new));
+        delegation_state.mark_recalled();
+        self.keep_files_for_late_batches(dir)
+    }
+
+    /// Keeps the files in `dir` from being evicted, because the session's next batch may change
+    /// them (R205).
+    pub(crate) fn keep_files_for_late_batches(&mut self, dir: InodeId) -> FsResult<()> {
+        let serial_number = self.reader().highest_inode_serial_number()?;
+        self.update_inode(dir, |dir| {
+            if let Some(state) = &mut dir.dir {
+                state.late_batch_serial_number_max = serial_number;
+            }
+        })
     }
 }

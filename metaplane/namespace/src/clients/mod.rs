@@ -11,7 +11,8 @@
 //! - `lock`: advisory locks.
 //! - `delegation`: a client's right to change a directory locally.
 //! - `batch`: applies the changes that a client has made in its delegated directories.
-//! - `late`: decides which of these changes still apply if the client's session has ended
+//! - `staging`: new files whose bytes are on the data nodes before their batch arrives.
+//! - `late`: decides which queued changes still apply if the client's session has ended
 //!   meanwhile.
 //!
 //! When a session ends, everything that it holds is released.
@@ -25,3 +26,4 @@ pub(crate) mod lock;
 pub(crate) mod open_lease;
 pub(crate) mod session;
 pub(crate) mod session_list;
+pub(crate) mod staging;

@@ -156,6 +156,7 @@ impl CommandContext<'_> {
     ///   object is flushed too.
     /// - Its attributes are not loaded from S3 yet.
     /// - It is moving to another metadata shard.
+    /// - It has a name, but its bytes are only staged (R253).
     /// - Some primary has yet to apply a truncate of it. That primary would report the truncated
     ///   bytes as data to upload.
     pub(crate) fn begin_flushes(
@@ -183,6 +184,7 @@ impl CommandContext<'_> {
                 || id == InodeId::ROOT
                 || !n.has_loaded_s3_attrs
                 || !n.layout.truncates.is_empty()
+                || n.is_staged() && n.nlink > 0
                 // The client that created this file in a delegated directory may still send the
                 // file's bytes, in a later change batch. Flushing now would upload an empty object
                 // instead.

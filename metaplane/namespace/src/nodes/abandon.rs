@@ -24,7 +24,7 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
-    HandleId, InodeId, Lineage, MapVersion, NodeId, PgEpoch, PgId, SessionId,
+    HandleId, InodeId, LayoutVersion, Lineage, MapVersion, NodeId, PgEpoch, PgId, SessionId,
 };
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::flush::{
@@ -73,7 +73,8 @@ impl StateReader<'_> {
             current_size_bytes: n.size,
             recoverable_size_bytes: object_to_revert_to(&n)
                 .map(|b| b.length)
-                .or(can_revert_to_inline_data(&n).then(|| n.layout.object_or_inline_valid_bytes())),
+                .or(can_revert_to_inline_data(&n).then(|| n.layout.object_or_inline_valid_bytes()))
+                .or((n.is_staged() || n.was_discarded()).then_some(0)),
         }))
     }
 
@@ -130,11 +131,18 @@ impl CommandContext<'_> {
     /// An unlinked file is just deleted. Does nothing while the file is being uploaded, or is
     /// moving to another metadata shard.
     pub(crate) fn abandon_file_dirty_data(&mut self, id: InodeId) -> FsResult<()> {
+        self.discard_named_staged_files(&[id])?;
         let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
         if matches!(n.flush_phase, FlushPhase::Flushing(_)) || n.is_moving_shards() {
             return Ok(());
         }
-        let named = n.nlink > 0;
+        let (named, sequences) = (n.nlink > 0, n.command_sequences);
+        if named && n.was_discarded() && n.size == 0 {
+            // Nothing is lost, so the inode stays. Its client writes the bytes again (R253).
+            n.layout.last_flushed_generation = n.write_generation;
+            n.layout.version = LayoutVersion(n.layout.version.0 + 1);
+            return self.save_inode(n);
+        }
         self.close_all_handles(id)?;
         if !named {
             // Closing the last handle may have deleted the inode.
@@ -206,6 +214,12 @@ impl CommandContext<'_> {
                 new
             }
         };
+        // A queued removal or rename of the old inode applies to the new one (R254).
+        self.update_inode(new, |n| {
+            n.mark_as_replacing_abandoned_file();
+            n.command_sequences.last_modification_sequence = sequences.last_modification_sequence;
+            n.command_sequences.last_write_or_lock_sequence = sequences.last_write_or_lock_sequence;
+        })?;
         if let Some(object) = elsewhere {
             self.attach_other_shard_s3_object(new, object)?;
         }

@@ -1,8 +1,9 @@
 //! The records of sessions and handles. `clients/` has the commands that change them.
 
-use ebb_dataplane_protocol::{InodeId, Lineage, Sequence, SessionId, VolumeId};
+use ebb_dataplane_protocol::{HandleId, InodeId, Lineage, Sequence, SessionId, VolumeId};
 use ebb_metaplane_protocol::batch::ReservedInodeRanges;
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
+use ebb_metaplane_protocol::staging::STAGED_FILES_PER_BATCH_MAX;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The replicated record of a client's session. The time of its last renewal isn't here: only the
@@ -45,6 +46,40 @@ pub(crate) struct DelegationState {
     /// directories. A batch with this number or a lower one is a retry.
     pub(crate) last_applied_batch_number: u64,
     pub(crate) reserved_inodes: ReservedInodeRanges,
+    /// The files that were staged for the next batch.
+    pub(crate) staged_files: Vec<StagedFile>,
+    /// Pairs of (original file, replacement file). If the inode that a client has chosen for a new
+    /// file can't take the file's bytes any more, another inode does. The client's queued changes
+    /// still name the original.
+    pub(crate) original_and_replacement_inodes: Vec<(InodeId, InodeId)>,
+}
+
+/// Maximum length of [`DelegationState::original_and_replacement_inodes`]. It has room for the
+/// staged files of a client's whole queue, and for its open files.
+const REPLACED_INODES_PER_SESSION_MAX: usize = 4 * STAGED_FILES_PER_BATCH_MAX;
+
+impl DelegationState {
+    /// Returns the id of the file that has replaced `original_id`, or else `original_id` itself.
+    pub(crate) fn replacement_or_original_inode(&self, original_id: InodeId) -> InodeId {
+        let follow = |id, &(old, new): &(InodeId, InodeId)| if id == old { new } else { id };
+        self.original_and_replacement_inodes.iter().fold(original_id, follow)
+    }
+
+    pub(crate) fn has_room_for_replacement(&self) -> bool {
+        self.original_and_replacement_inodes.len() < REPLACED_INODES_PER_SESSION_MAX
+    }
+}
+
+/// A file that a session has staged ([`crate::clients::staging`]).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub(crate) struct StagedFile {
+    /// The id that the client's changes name.
+    pub(crate) original: InodeId,
+    /// The inode that takes the bytes: the original, or its replacement.
+    pub(crate) inode: InodeId,
+    pub(crate) handle: HandleId,
+    /// The size in bytes that the batch will commit.
+    pub(crate) size: u32,
 }
 
 /// The record of an open file handle of a session.

@@ -41,6 +41,14 @@ const FLAG_IN_JOB_DIR: u32 = 1 << 27;
 /// yet. A small file's content can follow with the client's later changes, to be stored in the
 /// metadata plane (PROTOCOL R142).
 const FLAG_AWAITS_CLIENT_INLINE_DATA: u32 = 1 << 26;
+/// Flag: the file's bytes on the data nodes count only when a change batch commits them
+/// ([`crate::clients::staging`]).
+const FLAG_IS_STAGED: u32 = 1 << 25;
+/// Flag: the file's staged bytes were discarded, and no grant has been issued since. So no data
+/// node has any of its bytes.
+const FLAG_WAS_DISCARDED: u32 = 1 << 24;
+/// Flag: the inode has taken the name of a file that was given up with its data node.
+const FLAG_REPLACES_ABANDONED_FILE: u32 = 1 << 23;
 
 /// The stored record of a file, directory, symbolic link, special file or hard link.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -270,6 +278,35 @@ impl Inode {
     }
     pub(crate) fn set_awaits_client_inline_data(&mut self, awaits: bool) {
         self.set_flag(FLAG_AWAITS_CLIENT_INLINE_DATA, awaits);
+    }
+
+    pub(crate) fn is_staged(&self) -> bool {
+        self.mode_and_flags & FLAG_IS_STAGED != 0
+    }
+    pub(crate) fn set_is_staged(&mut self, is_staged: bool) {
+        self.set_flag(FLAG_IS_STAGED, is_staged);
+    }
+    pub(crate) fn was_discarded(&self) -> bool {
+        self.mode_and_flags & FLAG_WAS_DISCARDED != 0
+    }
+    pub(crate) fn set_was_discarded(&mut self, was_discarded: bool) {
+        self.set_flag(FLAG_WAS_DISCARDED, was_discarded);
+    }
+
+    /// False again once another writer has replaced the file's object.
+    pub(crate) fn replaces_abandoned_file(&self) -> bool {
+        self.mode_and_flags & FLAG_REPLACES_ABANDONED_FILE != 0
+            && self.layout.object_lineage == Lineage(1)
+    }
+    pub(crate) fn mark_as_replacing_abandoned_file(&mut self) {
+        self.set_flag(FLAG_REPLACES_ABANDONED_FILE, true);
+    }
+
+    /// Whether this is a tmpfile that a request may give its first name. Naming an unlinked file
+    /// would be unsafe, because the S3 key of its old name may still have an object, or a request
+    /// in flight.
+    pub(crate) fn is_tmpfile(&self) -> bool {
+        self.nlink == 0 && self.name.is_empty() && !self.is_staged()
     }
 
     fn set_flag(&mut self, flag: u32, on: bool) {

@@ -160,7 +160,7 @@ impl CommandContext<'_> {
         if n.nlink == 0 {
             // An unlinked file can't be linked again. Only a tmpfile (O_TMPFILE), which never had a
             // name, can get one.
-            if !n.name.is_empty() {
+            if !n.is_tmpfile() {
                 return Err(FsError::NotFound);
             }
             self.reader().check_quota_for_tmpfile_link(&n, &dir)?;

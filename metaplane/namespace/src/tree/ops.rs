@@ -165,6 +165,7 @@ impl CommandContext<'_> {
             Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
             Op::Publish(p) => self.publish_complete_file(session, p),
             Op::Batch(batch) => self.apply_change_batch(session, batch),
+            Op::Stage(request) => self.stage_files(session, request).map(OpOutcome::Staged),
             Op::Lock { inode, file, lock, wait } => self
                 .lock_or_unlock_range(session, *inode, *file, lock, *wait)
                 .map(|()| OpOutcome::Done),

@@ -33,9 +33,7 @@ impl StateReader<'_> {
     ) -> FsResult<LoadedInode> {
         let handle = self.find_open_handle(session, handle)?.filter(|h| h.inode == commit.inode);
         let n = self.file_inode(handle.ok_or(FsError::Stale)?.inode)?;
-        // Only a file that never had a name may get one. Naming an unlinked file would be unsafe,
-        // because the S3 key of its old name may still have an object, or a request in flight.
-        if n.nlink > 0 || !n.name.is_empty() {
+        if !n.is_tmpfile() {
             return Err(FsError::Invalid("the file has, or had, a name".into()));
         }
         Ok(n)
@@ -212,19 +210,27 @@ impl CommandContext<'_> {
         at: UnixNanos,
         is_from_gateway: bool,
     ) -> FsResult<Attr> {
-        (n.parent, n.name, n.nlink) = (parent, name.clone(), 1);
+        (n.parent, n.name, n.nlink) = (parent, name, 1);
         n.volume = self.reader().derive_volume_from_parent(&n)?;
         let in_job = self.reader().belongs_to_job(&n)?;
         n.set_is_in_job_dir(in_job);
         n.record_attr_change_at_client_time(at, self.now);
         n.dirtied_at = self.now;
-        let (id, attr, backed) = (n.id, n.attr(), n.layout.backing_object.is_some());
-        self.save_inode(n)?;
-        self.put_entry(parent, &name, id);
+        let attr = n.attr();
+        self.save_first_name(n)?;
         match is_from_gateway {
             true => self.touch_dir_without_dirtying(parent, 0)?,
             false => self.update_dir_times_and_nlink(parent, 0)?,
         }
+        Ok(attr)
+    }
+
+    /// Saves a file that has just got its first name, and adds its directory entry.
+    pub(crate) fn save_first_name(&mut self, n: LoadedInode) -> FsResult<()> {
+        let (id, parent, name) = (n.id, n.parent, n.name.clone());
+        let backed = n.layout.backing_object.is_some();
+        self.save_inode(n)?;
+        self.put_entry(parent, &name, id);
         self.update_longest_s3_key_suffix(parent, name.len())?;
         if backed {
             // The tmpfile was already uploaded to a temporary S3 key, because its data node was
@@ -237,6 +243,6 @@ impl CommandContext<'_> {
             )?;
             self.reevaluate_s3_object_delete(&s3_key)?;
         }
-        Ok(attr)
+        Ok(())
     }
 }

@@ -14,7 +14,7 @@ use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_NOREPLACE};
 use ebb_metaplane_protocol::touches::NameInDir;
-use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 
 impl StateReader<'_> {
     /// Checks that a directory is empty, in S3 too.
@@ -44,6 +44,16 @@ impl StateReader<'_> {
             (false, false) => Ok(()),
             (true, true) => self.check_rmdir_allowed(target, session),
         }
+    }
+
+    /// The S3 key of `source`, if it has one, and the key that it would have under the name `to`.
+    fn old_and_new_s3_key(
+        &self,
+        source: &Inode,
+        to: NameInDir<'_>,
+    ) -> FsResult<(Option<String>, String)> {
+        let prefix = self.s3_prefix_of_dir(to.dir)?;
+        Ok((self.s3_key_of_inode(source)?, self.join_s3_key(&prefix, to.name, source.is_dir())?))
     }
 
     /// Whether `dir` is `subtree_root`, or is below it.
@@ -127,47 +137,50 @@ impl CommandContext<'_> {
             }
         }
         self.reader().check_rename_into_dir(&source, to.dir, to.name)?;
-        let old_key = self.reader().s3_key_of_inode(&source)?;
-        let new_key = self.reader().join_s3_key(
-            &self.reader().s3_prefix_of_dir(to.dir)?,
-            to.name,
-            source.is_dir(),
-        )?;
-
         if exchange && let Some(t) = target {
+            let (old_key, new_key) = self.reader().old_and_new_s3_key(&source, to)?;
             self.reader().check_rename_into_dir(&t, from.dir, from.name)?;
             let target_key = self.reader().s3_key_of_inode(&t)?;
             self.put_dir_entry_for_inode(from.dir, from.name, &t);
             self.put_dir_entry_for_inode(to.dir, to.name, &source);
-            self.set_new_name(&source, to, old_key.as_deref())?;
-            self.set_new_name(&t, from, target_key.as_deref())?;
+            self.set_new_name(&source, to, old_key.as_deref(), self.now)?;
+            self.set_new_name(&t, from, target_key.as_deref(), self.now)?;
             let (s, t) = (i32::from(source.is_dir()), i32::from(t.is_dir()));
             self.update_dir_times_and_nlink(from.dir, t - s)?;
             self.update_dir_times_and_nlink(to.dir, s - t)?;
-            if let Some(k) = target_key {
+            for k in target_key.into_iter().chain(old_key).chain([new_key]) {
                 self.reevaluate_s3_object_delete(&k)?;
             }
         } else {
-            self.delete_entry(from.dir, from.name);
-            self.put_dir_entry_for_inode(to.dir, to.name, &source);
-            self.set_new_name(&source, to, old_key.as_deref())?;
+            self.move_entry(&source, to, target.as_deref(), self.now)?;
             let is_dir = i32::from(source.is_dir());
+            let replaced_dirs = i32::from(target.is_some_and(|t| t.is_dir()));
             self.update_dir_times_and_nlink(from.dir, -is_dir)?;
-            self.update_dir_times_and_nlink(to.dir, is_dir)?;
-            if let Some(t) = target {
-                self.unlink_inode(t.id, Some(&new_key))?;
-                if t.is_dir() {
-                    self.update_inode(to.dir, |d| d.nlink = d.nlink.saturating_sub(1))?;
-                }
-            }
+            self.update_dir_times_and_nlink(to.dir, is_dir - replaced_dirs)?;
         }
-        // The rename has changed which inodes are at the source and target paths. For each of the
-        // two S3 keys, decide again whether its object must be deleted.
-        if let Some(k) = old_key {
-            self.reevaluate_s3_object_delete(&k)?;
-        }
-        self.reevaluate_s3_object_delete(&new_key)?;
         Ok(OpOutcome::Done)
+    }
+
+    /// Gives `source` the name `to` in place of its own, and unlinks the `target` that had this
+    /// name. `at` is the time of the change. The caller has checked the rename, and updates the
+    /// times and link counts of both directories.
+    pub(crate) fn move_entry(
+        &mut self,
+        source: &Inode,
+        to: NameInDir<'_>,
+        target: Option<&Inode>,
+        at: UnixNanos,
+    ) -> FsResult<()> {
+        let (old_key, new_key) = self.reader().old_and_new_s3_key(source, to)?;
+        self.delete_entry(source.parent, &source.name);
+        self.put_dir_entry_for_inode(to.dir, to.name, source);
+        self.set_new_name(source, to, old_key.as_deref(), at)?;
+        if let Some(target) = target {
+            self.unlink_inode(target.id, Some(&new_key))?;
+        }
+        // Other inodes are at the two paths now. For each of their S3 keys, decide again whether
+        // its object must be deleted.
+        old_key.iter().chain([&new_key]).try_for_each(|k| self.reevaluate_s3_object_delete(k))
     }
 
     /// Updates a renamed inode: sets its parent and name, and makes it dirty so that its S3 object
@@ -178,16 +191,17 @@ impl CommandContext<'_> {
         n: &Inode,
         to: NameInDir<'_>,
         old_key: Option<&str>,
+        at: UnixNanos,
     ) -> FsResult<()> {
         let now = self.now;
         self.update_inode(n.id, |n| {
             n.parent = to.dir;
             n.name = to.name.to_vec();
-            n.advance_ctime(now);
+            n.advance_ctime(at);
             n.mark_dirty(now);
         })?;
         if let Some(file) = n.hard_link_target() {
-            self.update_inode(file, |n| n.advance_ctime(now))?;
+            self.update_inode(file, |n| n.advance_ctime(at))?;
         }
         let below = match &n.dir {
             Some(d) => to.name.len() + 1 + d.longest_s3_key_suffix_bytes as usize,

@@ -90,12 +90,16 @@ impl Sim {
             .make_read_grant_for_leader(attr.inode)
             .expect("a file has a layout")
             .layout;
+        let current = layout.clone();
         let object =
             |base: BackingObject| self.w.bucket.objects.get(&base.key).expect("an object is gone");
         let mut bytes =
             layout.backing_object.map_or(layout.inline_data.0, |base| object(base).body.clone());
         bytes.resize(attr.size as usize, 0);
-        let extents = self.w.node.get(&attr.inode).into_iter().flat_map(|held| &held.extents);
+        // The node may have staged bytes of an empty file, and may not know that they are gone.
+        let mut held = self.w.node.get(&attr.inode).filter(|_| attr.size > 0).cloned();
+        held.iter_mut().for_each(|held| held.install(&current));
+        let extents = held.iter().flat_map(|held| &held.extents);
         for (_, at, written) in extents.filter(|extent| extent.0 > layout.last_flushed_generation.0)
         {
             bytes[*at as usize..][..written.len()].copy_from_slice(written);

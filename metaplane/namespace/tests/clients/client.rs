@@ -3,8 +3,18 @@
 use super::*;
 use ebb_client::delegated::{
     ChangeBatchQueue, DelegationTable, MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome,
+    QueuedContentKind,
 };
 use ebb_metaplane_protocol::batch::{CHANGE_BATCH_BYTES_MAX, DelegatedInodeAttrs};
+use ebb_metaplane_protocol::touches::NameInDir;
+
+/// Files of two of the lengths go to the data nodes.
+fn content_kind(bytes: &[u8]) -> QueuedContentKind {
+    match bytes.len() {
+        5 | 9 => QueuedContentKind::Staged,
+        _ => QueuedContentKind::Inline,
+    }
+}
 
 /// How far a call has come.
 #[derive(Debug, Default)]
@@ -33,6 +43,8 @@ pub(super) struct Flight {
     pub(super) session: SessionId,
     pub(super) batch: ChangeBatch,
     sent: Instant,
+    /// Whether the nodes have acknowledged its staged files.
+    pub(super) is_written: bool,
     pub(super) reply: Option<FsResult<BatchReply>>,
 }
 
@@ -156,8 +168,14 @@ impl Sim {
                 }
                 None => {
                     let Some(batch) = client.core.batch_queue.take_next_batch() else { return };
-                    client.flight =
-                        Some(Flight { session: batch.session, batch, sent: now, reply: None });
+                    let is_written = batch.stage_request().files.is_empty();
+                    client.flight = Some(Flight {
+                        session: batch.session,
+                        batch,
+                        sent: now,
+                        is_written,
+                        reply: None,
+                    });
                 }
             },
             n => self.program_step(c, (n % 5).min(2)),
@@ -213,11 +231,12 @@ impl Sim {
                     let (op, core) = (leader::op_of(&call), &mut self.clients[c].core);
                     let mut touches = op.as_ref().map(Op::effects).unwrap_or_default();
                     if self.broken == Some(Break::FirstContent) && matches!(call, Call::Write(..)) {
-                        touches.target_inode.take_if(|file| core.awaits_inline_data(*file));
+                        touches.target_inode.take_if(|file| core.awaits_content(*file));
                     }
                     let place = touches.unlinked_name().map(|at| (at.dir, text(at.name)));
                     let cached = place.and_then(|at| self.model.find(&at).ok());
-                    let (number, open) = core.begin_mutation(&touches, cached.filter(|_| p == 1));
+                    let (number, open) =
+                        core.begin_mutation(&touches, cached.filter(|_| p == 1), false);
                     Stage::Announced(number, open)
                 }
             },
@@ -268,6 +287,7 @@ impl Sim {
             Some(self.w.read().attr_and_is_incomplete(subject).ok().filter(|_| is_cached)?.0)
         });
         let has_handle = matches!(client.files.get(&subject), Some(Some(_)));
+        let mut replaced = None;
         let decided = match call {
             Call::Make((dir, name), kind, inline_data) => {
                 let new = NewInodeSpec {
@@ -275,7 +295,7 @@ impl Sim {
                     mode: MODE,
                     uid: 0,
                     gid: 0,
-                    inline_data: inline_data.as_deref(),
+                    content: inline_data.as_deref().map(|bytes| (content_kind(bytes), bytes)),
                 };
                 core.try_queue_create(*dir, name.as_bytes(), new, now)
             }
@@ -297,7 +317,19 @@ impl Sim {
                 if !bytes.is_empty() {
                     (stat.mtime, stat.ctime) = (now.wall_clock, now.wall_clock);
                 }
-                core.try_queue_inline_data(*file, stat, || Some(InlineData(bytes.clone())), now)
+                core.try_queue_content(
+                    *file,
+                    stat,
+                    || Some((content_kind(bytes), bytes.clone())),
+                    now,
+                )
+            }
+            Call::Rename(from, to) => {
+                let [from, to] =
+                    [from, to].map(|at| NameInDir { dir: at.0, name: at.1.as_bytes() });
+                let lineage = |inode| Some((inode, core.attr(inode, monotonic)?.object_lineage));
+                replaced = core.last_known_inode(to).and_then(lineage);
+                core.try_queue_rename(from, to, |file| !client.files.contains_key(&file), now)
             }
             _ => QueueChangeOutcome::SendToLeader,
         };
@@ -307,12 +339,20 @@ impl Sim {
             batch: core.batch_queue.last_created_batch_number(),
             call: call.clone(),
             shown,
+            replaced,
+            new_dir_stamps: match call {
+                Call::Rename(_, to) => core.attr(to.0, monotonic).map(stamps),
+                _ => None,
+            },
         };
         if let Call::Make(_, FileKind::File, None) = call {
             client.files.insert(attr.inode, None);
             client.made_in.insert(attr.inode, subject);
         } else if let Call::Close(..) = call {
             client.close(subject);
+        } else if let Call::Rename(_, to) = call {
+            client.made_in.entry(attr.inode).and_modify(|dir| *dir = to.0);
+            self.note("queued renames", ());
         }
         self.in_job.extend(attr.is_in_job_dir.then_some(attr.inode));
         self.note("queued changes", (c, change.batch, attr.inode, call));
@@ -386,6 +426,7 @@ impl Sim {
             client.dir = dirs.filter(|dir| !taken.contains(dir)).choose(rng).unwrap_or(any);
         }
         let near = tree.below(client.dir).into_iter().filter(|inode| tree.is_dir(*inode));
+        let neighbour = near.clone().choose(rng).unwrap_or(any);
         let dir = match rng.random_range(0..20) {
             0..3 if !is_plain => any,
             3..8 => near.choose(rng).unwrap_or(any),
@@ -406,6 +447,11 @@ impl Sim {
             (23..28, _) => Call::Chmod(inode, rng.random_range(0..MODE)),
             (28..31, _) if is_dir => return vec![Call::List(inode, true), Call::Remove(old, true)],
             (28..35, _) => Call::Remove(old, is_dir),
+            (35, _) if is_plain && !is_dir => Call::Rename(old, (neighbour, to.1)),
+            (36..39, _) if is_plain && !is_dir => {
+                let taken = tree.0[&dir].names.keys().choose(rng).filter(|_| rng.random());
+                Call::Rename(old, (dir, taken.cloned().unwrap_or(to.1)))
+            }
             (35..42, _) if is_plain => Call::Lookup(old),
             (35 | 36, _) => Call::Rename(old, to),
             (37, _) if is_file => Call::Link(inode, to),

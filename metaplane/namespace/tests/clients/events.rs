@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::common::{Fate, attrs_of, making};
+use ebb_metaplane_protocol::batch::DelegatedRename;
 use ebb_metaplane_protocol::flush::{
     DirEntryFromS3, FlushPlan, ForeignS3Object, ListedS3Object, OutsideChangeToS3Object,
 };
@@ -25,6 +26,10 @@ impl Sim {
                 plan.layout_before_flush.inline_data = InlineData::default();
             }
             w.take_plan(ticket.inode, plan);
+        }
+        if self.rng.random() {
+            // As if all groups had to move.
+            w.done(Command::DiscardStaged(self.model.0.keys().copied().collect()));
         }
         w.deliver_all();
         w.done(Command::ContinueDirRenames(9));
@@ -127,7 +132,7 @@ impl Sim {
     pub(super) fn other_tool(&mut self) -> Option<()> {
         let queued = self.clients.iter().flat_map(|client| &client.queued);
         let at = match queued.choose(&mut self.rng)?.call.clone() {
-            Call::Remove(at, false) => at,
+            Call::Remove(at, false) | Call::Rename(_, at) => at,
             Call::Remove(at, true) => (self.model.find(&at).ok()?, self.name()),
             Call::Make(at, ..) if self.rng.random_bool(0.2) => at,
             _ => self.busy_name()?.0,
@@ -183,9 +188,21 @@ impl Sim {
                 (tree.0[&inode].lineage, if self.rng.random() { own } else { theirs });
             let set =
                 DelegatedChangeKind::Set { lineage, stat: Default::default(), inline_data: None };
+            let rename = DelegatedChangeKind::Rename(DelegatedRename {
+                name: name.clone().into(),
+                new_dir: own,
+                new_name: "stolen".into(),
+                at: UnixNanos(0),
+                replaced: None,
+            });
+            let commit = DelegatedChangeKind::Commit { lineage, stat: Default::default(), size: 1 };
             let remove =
                 DelegatedChangeKind::Remove { name: name.into(), at: UnixNanos(i64::MAX), lineage };
-            changes.extend([set, remove].map(|kind| DelegatedChange { dir, inode, kind }));
+            changes.extend([set, rename, commit, remove].map(|kind| DelegatedChange {
+                dir,
+                inode,
+                kind,
+            }));
             changes.push(making(inode.with_pg_pool_and_shard_bits(0).0, own, "stolen", None));
             changes.extend([
                 making(number, theirs, "planted", None),

@@ -124,7 +124,9 @@ impl Sim {
         (batch.delegation_request.dirs, batch.must_recall_all_delegations) =
             (chosen.expect("readable"), self.rng.random_bool(0.01));
         // Above the numbers of `World::op`, so that the reply stays remembered.
-        let (sequence, op) = (Sequence((1 << 32) + batch.batch_number), Op::Batch(batch));
+        let attempt = batch.staged_writes.iter().map(|write| write.generation.0).sum::<u64>();
+        let (sequence, op) =
+            (Sequence(((1 + attempt) << 32) + batch.batch_number), Op::Batch(batch));
         let commands = vec![Command::Client {
             session,
             sequence,
@@ -166,14 +168,42 @@ impl Sim {
         }
     }
 
+    fn write_staged_files(&mut self, c: usize) {
+        let Client { flight: Some(flight), queued, .. } = &mut self.clients[c] else { return };
+        let bytes_of = |inode| {
+            let own = queued.iter().filter(|change| change.shown.0.inode == inode);
+            let mut all = own.filter_map(|change| match &change.call {
+                Call::Make(.., Some(bytes)) | Call::Close(_, bytes) => Some(bytes.clone()),
+                _ => None,
+            });
+            all.next().expect("the file is queued")
+        };
+        let written = self.w.stage_and_write(flight.session, &flight.batch, bytes_of);
+        if !crate::common::is_again(&written) {
+            (flight.batch.staged_writes, flight.is_written) = (written.expect("staged"), true);
+            self.note("batches with staged files", c);
+            self.check_log(false);
+        }
+    }
+
     /// The batch in flight arrives, perhaps once more. Its reply may be lost.
     pub(super) fn take_batch(&mut self, c: usize) {
         let Some(flight) = self.clients[c].flight.as_ref().filter(|f| f.reply.is_none()) else {
             return;
         };
         let (session, mut batch, before) = (flight.session, flight.batch.clone(), self.used());
+        if !flight.is_written && session == self.clients[c].session {
+            return self.write_staged_files(c);
+        }
         self.tamper(c, &mut batch);
         let reply = self.apply_batch(session, batch.clone());
+        if matches!(&reply, CommandReply::Op(Ok(OpOutcome::Applied(a))) if a.must_stage_again) {
+            self.note("batches that are staged again", c);
+            self.clients[c].flight.iter_mut().for_each(|flight| flight.is_written = false);
+            return self.check_log(false);
+        } else if matches!(reply, CommandReply::Op(Err(FsError::Again { .. }))) {
+            return assert!(!batch.staged_writes.is_empty(), "only a seal may delay a batch");
+        }
         let returns = batch.changes.iter().filter(|change| change.is_delegation_return());
         let returned: Vec<_> = returns.map(|change| change.dir).collect();
         self.note("batches", (c, batch.batch_number, &returned, &reply));

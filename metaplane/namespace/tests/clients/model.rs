@@ -76,6 +76,10 @@ pub(super) struct Queued {
     pub(super) call: Call,
     /// What the client has shown of the inode, and of the call's subject.
     pub(super) shown: (Attr, Option<Stamps>),
+    /// For a rename: the file that the client has seen at the new name, and what it has shown of
+    /// that name's directory.
+    pub(super) replaced: Option<(InodeId, Lineage)>,
+    pub(super) new_dir_stamps: Option<Stamps>,
 }
 
 /// The inodes that have names.
@@ -182,13 +186,15 @@ impl Tree {
     }
 
     /// The same for a queued change. The change of another tool counts as the later one.
-    pub(super) fn apply_queued(&mut self, Queued { call, shown: (attr, subject), .. }: &Queued) {
+    pub(super) fn apply_queued(&mut self, queued: &Queued) {
+        let Queued { call, shown: (attr, subject), .. } = queued;
         let is_same = self.get(attr.inode).is_ok_and(|node| node.lineage == attr.object_lineage);
         let counts = match call {
             Call::Make(at, ..) => self.is_dir(at.0),
             Call::Remove(at, _) => {
                 is_same && self.result(call).and(self.find(at)) == Ok(attr.inode)
             }
+            Call::Rename(from, to) => return self.apply_queued_rename(queued, from.0, to.clone()),
             _ => is_same,
         };
         if counts {
@@ -196,6 +202,20 @@ impl Tree {
             self.edit(call.subject(), |node| node.stamps = *subject);
             self.edit(attr.inode, |node| node.stamps = Some(stamps(attr)));
         }
+    }
+
+    /// Moves the client's file, whichever name it has in `dir`, and replaces no other tool's file.
+    fn apply_queued_rename(&mut self, queued: &Queued, dir: InodeId, mut to: Place) {
+        let (attr, subject) = &queued.shown;
+        let from = self.names().find(|(at, inode)| at.0 == dir && *inode == attr.inode);
+        let Some((from, inode)) = from else { return };
+        if self.find(&to).is_ok_and(|old| Some((old, self.0[&old].lineage)) != queued.replaced) {
+            to.1 += &format!(".conflict-{:x}", inode.0);
+        }
+        self.edit(dir, |node| node.stamps = *subject);
+        self.edit(to.0, |node| node.stamps = queued.new_dir_stamps);
+        self.edit(inode, |n| n.stamps = (n.lineage == attr.object_lineage).then(|| stamps(attr)));
+        self.apply(&Call::Rename(from, to), inode);
     }
 
     pub(super) fn check_attr(&self, a: &Attr, with_stamps: bool, source: &str) {

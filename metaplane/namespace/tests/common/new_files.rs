@@ -13,6 +13,7 @@ use ebb_metaplane_protocol::object::GatewayPutMetadata;
 use ebb_metaplane_protocol::op::{
     AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource, Op, WriteCommitRequest,
 };
+use ebb_metaplane_protocol::staging::StagedWrite;
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, UnixNanos};
 
 fn publishing(
@@ -103,6 +104,24 @@ impl World {
             Ok(OpOutcome::Applied(applied)) => applied,
             other => panic!("{other:?}"),
         }
+    }
+    /// Stages the files that `batch` commits, and writes those that get a grant.
+    pub fn stage_and_write(
+        &mut self,
+        s: SessionId,
+        batch: &ChangeBatch,
+        bytes_of: impl Fn(InodeId) -> Vec<u8>,
+    ) -> FsResult<Vec<StagedWrite>> {
+        let request = batch.stage_request();
+        let OpOutcome::Staged(grants) = self.op(s, Op::Stage(request.clone()))? else { panic!() };
+        let mut written = Vec::new();
+        for (file, grant) in request.files.iter().zip(grants) {
+            let Some(grant) = grant else { continue };
+            let on_node = self.node.entry(grant.inode).or_default();
+            on_node.write(&grant, 0, &bytes_of(file.inode)).expect("the grant is new");
+            written.push(StagedWrite { inode: grant.inode, generation: grant.write_generation });
+        }
+        Ok(written)
     }
     /// Whether the session gets the directory.
     pub fn delegate(&mut self, s: SessionId, dir: InodeId) -> bool {

@@ -163,9 +163,18 @@ async fn replace(client: &Rc<Client>, path: &str) -> Result<()> {
         return put(client, path, size).await;
     }
     let temporary = format!("{path}.tmp{}", shared.new_number());
-    create(client, &temporary, size).await?;
-    match shared.ledger.state(&temporary) {
-        PathState::Present(file) => rename(client, &temporary, path, &file).await,
+    create_and_rename(client, &temporary, path, size).await
+}
+
+pub(super) async fn create_and_rename(
+    client: &Rc<Client>,
+    temporary: &str,
+    path: &str,
+    size: u64,
+) -> Result<()> {
+    create(client, temporary, size).await?;
+    match client.shared.ledger.state(temporary) {
+        PathState::Present(file) => rename(client, temporary, path, &file).await,
         _ => Ok(()),
     }
 }

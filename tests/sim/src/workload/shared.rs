@@ -149,7 +149,7 @@ impl Shared {
     /// even if the table is full or the log is congested.
     pub(super) fn put_bytes_max(&self) -> u64 {
         match (self.has_data_nodes(), self.cluster.plan().limits.inline_bytes_max) {
-            (true, _) => InlineData::BYTES_MAX as u64,
+            (true, _) => 4 * InlineData::BYTES_MAX as u64,
             (false, 0) => InlineData::BYTES_MAX_WHILE_CONGESTED as u64,
             (false, _) => 2 << 10,
         }

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// The removed files that a client keeps open. They overfill a tiny table of inline data.
-const HOARDED_FILES_MAX: usize = 16;
+const HOARDED_FILES_MAX: usize = 64;
 /// The bytes of each file that don't count in the table of inline data.
 const FREE_INLINE_BYTES: u64 = 2 << 10;
 
@@ -90,7 +90,7 @@ pub(super) async fn job_round(client: &Rc<Client>) -> Result<()> {
 /// Adds removed files to the hoard, and reads one of them.
 pub(super) async fn hoard_round(client: &Rc<Client>, hoard: &mut Vec<HoardedFile>) -> Result<()> {
     let (fs, size) = (&client.fs, InlineData::BYTES_MAX as u64);
-    for _ in 0..(HOARDED_FILES_MAX - hoard.len()).min(8) {
+    for _ in 0..(HOARDED_FILES_MAX - hoard.len()).min(HOARDED_FILES_MAX / 2) {
         let path = format!("{}/{}", client.shared.tops.hoard, client.shared.new_number());
         let (session, node_writes) = (client.session(), fs.stats().node_writes.count);
         // The later puts may be queued. A queue is never refused, so it may exceed the share.

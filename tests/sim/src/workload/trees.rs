@@ -1,12 +1,12 @@
-//! Bursts of small files: a client makes a tree as `tar` does, and later renames or removes it.
-//! A mount queues most of these calls.
+//! Bursts of small files: a client makes a tree as `tar` or `rsync` does, and later renames or
+//! removes it. A mount queues most of these calls.
 
 use super::client::Client;
 use super::{files, reads};
 use crate::oracles::file::FileModel;
 use crate::oracles::ledger::{PathState, Rule};
 use crate::os::{pick, rng};
-use ebb_client::Result;
+use ebb_client::{InlineData, Result};
 use rand::Rng;
 use std::rc::Rc;
 use std::time::Duration;
@@ -43,8 +43,10 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
 /// Makes a tree, and returns the paths of its files after `root`.
 async fn make(client: &Rc<Client>, root: &str, dirs: &[&str]) -> Result<Vec<String>> {
     let (ledger, mut names) = (&client.shared.ledger, Vec::new());
-    // A tree of the largest inline files makes large entries in the log.
-    let (is_heavy, uses_puts) = (rng().random_ratio(1, 4), !client.plan.is_mount);
+    // The largest inline files make large entries in the log. Larger files are staged.
+    let inline = InlineData::BYTES_MAX as u64;
+    let large_size = pick(&[None, None, Some(inline), Some(inline + 1), Some(3 * inline)]);
+    let (uses_puts, renames) = (!client.plan.is_mount, rng().random_ratio(1, 3));
     let bytes_max = client.shared.put_bytes_max();
     for dir in dirs {
         client.mkdir(&format!("{root}{dir}")).await?;
@@ -53,9 +55,13 @@ async fn make(client: &Rc<Client>, root: &str, dirs: &[&str]) -> Result<Vec<Stri
             let paths = Vec::from_iter(names.iter().map(|name| format!("{root}{name}")));
             let path = format!("{root}{dir}/{number}");
             ledger.set_rule(root, Some(Rule::Prefix(paths)));
-            let size = if is_heavy { bytes_max * 3 / 4 } else { files::draw_length(5_000) };
+            let size = large_size.unwrap_or_else(|| files::draw_length(5_000));
             match uses_puts {
                 true => files::put(client, &path, size.min(bytes_max)).await?,
+                false if renames => {
+                    let temporary = format!("{root}/tmp{}", names.len());
+                    files::create_and_rename(client, &temporary, &path, size).await?
+                }
                 false => files::create(client, &path, size).await?,
             }
         }

@@ -113,6 +113,12 @@ impl S3Driver {
         // This makes room for the new entry.
         metadata.remove(UPLOAD_ORIGIN_METADATA_KEY);
         let metadata = with_since_of(marker, metadata);
+        // A crash may have left a copy there. Any other object is another writer's (I13).
+        let found = none_if_not_found(self.head_version(transport, history_key, None).await)?;
+        if found.is_some_and(|o| o.size > 0 || !o.metadata.contains_key(SINCE_METADATA_KEY)) {
+            let text = "another writer has an object of this reserved name";
+            return Err(S3Error::new(ErrorKind::Invalid, Operation::Put, history_key, text));
+        }
         // Credentials that may not delete fail here, and so leave no object behind.
         ignore_not_found(self.delete(transport, history_key, None).await)?;
         let (empty, always) = (UploadBody::default(), &WritePrecondition::None);

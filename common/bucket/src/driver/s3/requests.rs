@@ -140,7 +140,7 @@ impl Driver for S3Driver {
                 last_modified: to_system_time_or_epoch(object.last_modified()),
             });
         }
-        page.objects.retain(|object| marker_of_history_key(&object.key).is_none());
+        page.objects.retain(|o| o.size > 0 || marker_of_history_key(&o.key).is_none());
         for prefix in reply.common_prefixes() {
             if let Some(prefix) = prefix.prefix() {
                 page.prefixes.push(

@@ -101,7 +101,7 @@ impl Holder {
             put(fs, dir, 0, InlineData::BYTES_MAX).await;
             let waits =
                 |n: &usize| put(fs, dir, *n, InlineData::BYTES_MAX).now_or_never().is_none();
-            (1..20).find(waits).unwrap_or(20)
+            (1..80).find(waits).unwrap_or(80)
         };
         let (it, files) = Self::cut_off(cluster, parent, queueing(), cut, fill).await;
         Self { files, ..it }

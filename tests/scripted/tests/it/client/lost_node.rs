@@ -17,12 +17,12 @@ const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: fa
 const LEN: usize = 50_000;
 const LONG: Duration = Duration::from_secs(60);
 
-fn node_of(map: &ClusterMap, inode: InodeId) -> NodeId {
+pub(super) fn node_of(map: &ClusterMap, inode: InodeId) -> NodeId {
     let (_, entry) = map.pg_of(inode, ChunkIndex(0)).expect("formatted");
     entry.primary().expect("held").node
 }
 
-fn group(inode: InodeId, map: &ClusterMap) -> PgId {
+pub(super) fn group(inode: InodeId, map: &ClusterMap) -> PgId {
     PgId::of_chunk(inode, ChunkIndex(0), map.pg_count())
 }
 
@@ -49,7 +49,7 @@ async fn flush(cluster: &TestCluster) {
     admin.close().await.expect("the session ends");
 }
 
-async fn abandon(
+pub(super) async fn abandon(
     cluster: &TestCluster,
     node: NodeId,
     yes: bool,

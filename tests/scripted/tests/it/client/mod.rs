@@ -32,6 +32,7 @@ mod relay;
 mod reopen;
 mod shards;
 mod slow_holders;
+mod staged;
 mod stopping_leader;
 mod takeover;
 mod team;

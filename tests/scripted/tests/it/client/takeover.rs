@@ -2,7 +2,8 @@
 //! play the kernel's part: they repeat the call that had not returned.
 
 use super::cluster::{TestCluster, queueing, until};
-use super::queued::{at_once, delegate, filling, names};
+use super::queued::{at_once, filling, names};
+use super::staged::held_dir;
 use ebb_client::{
     FileHandle, FileOwner, FileSystem, InodeId, Journal, LockMode, OpenFlags, RangeLockRequest,
     Result, SessionTakeoverInput, SetAttr, SetXattrCondition, Syscall, TimeChange, UnixNanos,
@@ -27,7 +28,9 @@ const LOCK: RangeLockRequest = RangeLockRequest {
 };
 const CALLS: Range<u64> = 0..24;
 /// The calls of a second program, in a delegated directory.
-const QUEUED_CALLS: Range<u64> = 24..43;
+const QUEUED_CALLS: Range<u64> = 24..50;
+/// The content of a file that is too large for inline data.
+static STAGED: [u8; 40_000] = [7; 40_000];
 
 /// What a kernel knows, and keeps when the client dies.
 #[derive(Clone, Copy)]
@@ -61,8 +64,8 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
                 .setattr(inode, SetAttr { mode: Some(0o640), mtime, ..SetAttr::default() })
                 .await?
         }
-        8 | 16 | 28 => fs.flush(file).await?,
-        9 | 17 | 29 | 32 => fs
+        8 | 16 | 28 | 42 => fs.flush(file).await?,
+        9 | 17 | 29 | 32 | 44 => fs
             .release(file)
             .await
             .or_else(|e| if e.errno() == libc::EBADF { Ok(()) } else { Err(e) })?,
@@ -78,19 +81,22 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
         18 => _ = fs.link(inode, dir, b"link").await?,
         19 => fs.unlink(dir, b"link").await?,
         20 => _ = fs.set_xattr(inode, b"user.a", b"1", SetXattrCondition::Create).await?,
-        21 | 39 => k.file = create(b"open").await?,
-        22 | 40 => fs.write(file, 0, b"unsynced").await?,
+        21 | 46 => k.file = create(b"open").await?,
+        22 | 47 => fs.write(file, 0, b"unsynced").await?,
         24 => k.dir = fs.mkdir(dir, b"sub", 0o755, OWNER).await?.inode,
         25 => k.file = create(b"f").await?,
         26 => fs.write(file, 0, b"data").await?,
         30 => _ = fs.setattr(inode, SetAttr { uid: Some(3), ..SetAttr::default() }).await?,
         31 => k.file = create(b"short-lived").await?,
-        33 | 37 => fs.sync_queued_changes().await?,
+        33 | 37 | 40 | 45 => fs.sync_queued_changes().await?,
         34 => fs.unlink(dir, b"short-lived").await?,
         35 => _ = fs.mkdir(dir, b"short-lived", 0o755, OWNER).await?,
         36 => fs.rmdir(dir, b"short-lived").await?,
         38 => _ = fs.symlink(dir, b"link", b"f", OWNER).await?,
-        41 => _ = fs.setattr(dir, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await?,
+        39 => k.file = create(b"tmp").await?,
+        41 => fs.write(file, 0, &STAGED).await?,
+        43 => fs.rename(dir, b"tmp", dir, b"staged", libc::RENAME_NOREPLACE).await?,
+        48 => _ = fs.setattr(dir, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await?,
         _ => _ = fs.getattr(dir).await?,
     }
     Ok(Kernel { call: k.call + 1, ..k })
@@ -167,8 +173,7 @@ async fn die_after(
     let (shared, own) = (Arc::clone(&kernel), name.clone());
     let program = async move |fs: FileSystem, journal: Arc<Journal>| {
         if is_queued {
-            let dir = fs.mkdir(InodeId::ROOT, own.as_bytes(), 0o755, OWNER).await.expect("a mkdir");
-            delegate(&fs, &dir).await;
+            let dir = held_dir(&fs, &own).await;
             shared.lock().expect("no panic").dir = dir.inode;
         }
         journal.simulate_crash_after_writes(writes);
@@ -203,8 +208,12 @@ async fn die_after(
 }
 
 async fn check_queued_calls(other: &FileSystem, name: &str, k: Kernel) {
-    assert_eq!(Vec::from_iter(names(other, k.dir).await), ["f", "link", "open"], "{name}");
-    for (file, bytes) in [("f", "data"), ("open", "unsynced")] {
+    assert_eq!(
+        Vec::from_iter(names(other, k.dir).await),
+        ["f", "link", "open", "staged"],
+        "{name}"
+    );
+    for (file, bytes) in [("f", &b"data"[..]), ("open", b"unsynced"), ("staged", &STAGED)] {
         let read = other.read_file(format!("{name}/sub/{file}").as_bytes()).await;
         assert_eq!(read.expect("a file"), bytes, "{name}");
     }

@@ -1,23 +1,36 @@
 //! Closes a small file that the client has created by itself, in a directory that is delegated to
-//! it. The file's bytes go to no data node. They join the client's queue of changes as *inline
-//! data*, which the metadata plane keeps until the flush to S3 (docs/change/PROTOCOL.md, R142).
+//! it. The file's bytes join the client's queue of changes, as inline data (R142) or as a staged
+//! file (R252). The rules are in docs/change/PROTOCOL-CLIENTS.md.
 //!
 //! The metadata leader doesn't know that such a file is open. If the file needs a data node or a
 //! lock, the client opens it at the leader, and then treats it like any other file.
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::delegated::QueueChangeOutcome;
+use crate::delegated::{QueueChangeOutcome, QueuedContentKind};
 use crate::journal::call::run_cancel_safe_interruptible;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::OpenFileStateAtLeader;
-use ebb_dataplane_protocol::InlineData;
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
+use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
+
+/// The call at which a new file's content may be queued.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ContentQueuedAt {
+    /// The close of a descriptor. An empty file's content is not queued yet, so that a later close
+    /// can still queue it. A shell, for example, closes one descriptor before it writes through
+    /// another.
+    Close,
+    /// The close of the file's last descriptor.
+    LastClose,
+    /// Like `Close`, but stages nothing: the caller waits anyway, and must learn of a full node.
+    Fsync,
+}
 
 impl InodeState {
     /// Returns whether only this client knows that the file is open. All of these must hold:
     ///
-    /// - this client has no more than one `FileHandle` for the file;
+    /// - no further open of the file is under way;
     /// - the file is not open at the leader, and has no signed access grant;
     /// - no truncate is running, and the inode isn't stale.
     pub(crate) fn is_open_only_locally(&self) -> bool {
@@ -26,21 +39,34 @@ impl InodeState {
             .values()
             .all(OpenFileStateAtLeader::is_unknown_to_leader);
         is_unknown
-            && self.open_file_count <= 1
+            && self.open_file_count <= self.registrations_by_file_handle.len().max(1)
             && self.access_grant.is_none()
             && !self.is_truncating
             && !self.is_stale
     }
 
-    /// Returns whether the file's bytes can be stored in the metadata plane (inline), instead of on
-    /// a data node. The file must be small, and none of its bytes may have been sent yet. Also, the
-    /// client must have created it in a delegated directory, without asking the leader.
-    pub(crate) fn can_inline(&self) -> bool {
-        self.registrations_by_file_handle.values().any(OpenFileStateAtLeader::awaits_inline_data)
+    /// Returns whether the leader knows of no open of the file, and the queue has all its changes.
+    ///
+    /// In general, no change of an open file is queued. But a new file may only seem open: the
+    /// kernel reports the last close after close(2) has returned. So such a file counts as closed.
+    pub(crate) fn is_all_queued(&self) -> bool {
+        self.is_open_only_locally() && !self.can_defer_setattr_to_commit()
+    }
+
+    /// Returns whether the file was opened under a delegation, and no request has brought a grant.
+    pub(crate) fn is_new_and_has_no_grant(&self) -> bool {
+        self.delegated_dir_of_local_create.is_some() && self.access_grant.is_none()
+    }
+
+    /// Returns whether the file's bytes can join the queue. The file must be small, and none of its
+    /// bytes may have been sent yet. Also, the client must have created it in a delegated
+    /// directory, without asking the leader.
+    pub(crate) fn can_queue_content(&self) -> bool {
+        self.registrations_by_file_handle.values().any(OpenFileStateAtLeader::awaits_content)
             && self.is_open_only_locally()
             && self.write_failure_count == 0
             && self.buffer.has_nothing_in_flight()
-            && self.size() <= InlineData::BYTES_MAX as u64
+            && self.size() <= STAGED_FILE_BYTES_MAX as u64
     }
 }
 
@@ -48,7 +74,7 @@ impl OpenInode {
     /// Waits until all of the client's queued metadata changes are durable. A small new file's
     /// bytes travel with those changes. If the change batch with this file's bytes could not be
     /// made durable, records a write failure, which each handle reports once.
-    pub(crate) async fn sync_inline_data(&self) -> Result<()> {
+    pub(crate) async fn sync_queued_content(&self) -> Result<()> {
         let cluster = &self.fs_state.cluster;
         let synced =
             run_cancel_safe_interruptible(cluster.sync_queued_changes(cluster.new_call_deadline()))
@@ -66,17 +92,11 @@ impl OpenInode {
     /// Adds a small new file's attributes and bytes to the queue of changes for the metadata plane.
     /// Returns `false` if that is not possible. The caller must then write the bytes to the data
     /// nodes, and commit the size.
-    ///
-    /// `is_last_close` says that the file has no other descriptor. Before the last close, an empty
-    /// file's content is not queued, so that a later close can still queue it. A shell, for
-    /// example, closes one descriptor before it writes through another.
-    pub(crate) async fn try_queue_small_file_for_leader(
-        &self,
-        is_last_close: bool,
-    ) -> Result<bool> {
+    pub(crate) async fn try_queue_content(&self, call: ContentQueuedAt) -> Result<bool> {
+        let is_last_close = call == ContentQueuedAt::LastClose;
         {
             let mut state = self.state();
-            if !state.can_inline() {
+            if !state.can_queue_content() {
                 return Ok(false);
             } else if !is_last_close && !state.has_uncommitted_changes() {
                 state.is_create_uncommitted = false;
@@ -84,17 +104,19 @@ impl OpenInode {
             }
         }
         let size = self.state().size();
-        if self.fs_state.cluster.should_bypass_congested_log(size) {
-            return Ok(false);
-        }
+        let kind = match self.fs_state.cluster.choose_content_kind(self.id, size) {
+            Some(QueuedContentKind::Staged) if call == ContentQueuedAt::Fsync => return Ok(false),
+            Some(kind) => kind,
+            None => return Ok(false),
+        };
         let queued = self.fs_state.cluster.try_queue_change(self.id, |core, now| {
             let mut state = self.state();
-            if !state.can_inline() {
+            if !state.can_queue_content() || state.size() > kind.bytes_max() as u64 {
                 return QueueChangeOutcome::SendToLeader;
             }
             let has_data = is_last_close || !state.buffer.is_empty();
-            let data = || has_data.then(|| InlineData(state.buffer.unsent_data_from_offset_zero()));
-            let decided = core.try_queue_inline_data(
+            let data = || has_data.then(|| (kind, state.buffer.unsent_data_from_offset_zero()));
+            let decided = core.try_queue_content(
                 self.id,
                 DelegatedInodeAttrs::from(&state.effective_attr()),
                 data,
@@ -106,10 +128,10 @@ impl OpenInode {
                 self.release_buffer(state.buffer.discard_dirty_segments());
                 // Record whether the file's content is still to come. If only the attributes were
                 // queued, a later close may queue the content. The loop changes at most one entry,
-                // because `can_inline` requires that the file has a single open.
+                // because a file is reopened locally only after its content is queued.
                 for registration in state.registrations_by_file_handle.values_mut() {
-                    if let OpenFileStateAtLeader::Queued { awaits_inline_data } = registration {
-                        *awaits_inline_data = !has_data;
+                    if let OpenFileStateAtLeader::Queued { awaits_content } = registration {
+                        *awaits_content = !has_data;
                     }
                 }
                 state.batch_number_carrying_content =

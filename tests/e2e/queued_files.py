@@ -1,0 +1,151 @@
+"""Files of up to 1 MiB and renames in a mount's queue: what they cost, and what a crash leaves."""
+
+import os
+import random
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+from harness import (
+    calls_begun,
+    check,
+    cluster,
+    digest,
+    kill_mount,
+    large,
+    mount_stats,
+    same,
+    server_of,
+    slow,
+    wait_for,
+)
+from small_files import round_trips, source_tree, synced_writes
+
+
+def content(n, size):
+    return random.Random(n).randbytes(size)
+
+
+def leader_requests(mount):
+    stats = mount_stats(mount)
+    return stats["leader_queries"]["count"] + stats["leader_changes"]["count"]
+
+
+@large
+def test_files_of_200_kib_share_round_trips_and_syncs_and_stay_out_of_the_log():
+    files, size = 1000, 200 << 10
+    with cluster(s3="any", nodes=1, size="1GiB") as c:
+        m, second = c.mount(), c.mount("second")
+        (m / "d").mkdir()
+        before, trips = c.settle(), leader_requests(m)
+        check(len(before["nodes"][0]["cores"]) == 1, "the node has one core")
+        for n in range(files):
+            (m / f"d/{n}").write_bytes(content(n, size))
+        subprocess.run(["sync", m / "d"], check=True)
+        after, trips = c.settle(), (leader_requests(m) - trips) / files
+        syncs = (synced_writes(after) - synced_writes(before)) / files
+        logged = dict(after["counters"])["log_bytes"] - dict(before["counters"])["log_bytes"]
+        said = f"{trips:.2f} round trips, {syncs:.2f} synced writes, {logged // files} bytes of log"
+        check(trips <= 0.3 and syncs <= 0.3 and logged < files * 2048, said)
+        for n in range(files):
+            check((second / f"d/{n}").read_bytes() == content(n, size), f"the bytes of {n}")
+    return f"for a file: {said}"
+
+
+def test_each_size_at_a_limit_is_whole_for_another_mount():
+    sizes = [limit + more for limit in (1, 32 << 10, 1 << 20) for more in (-1, 0, 1)] * 3
+    with cluster(s3="any", nodes=1) as c:
+        m, second = c.mount(), c.mount("second")
+        (m / "d").mkdir()
+        for n, size in enumerate(sizes):
+            (m / "d/tmp").write_bytes(content(n, size))
+            (m / "d/tmp").rename(m / f"d/{n}")
+        for n, size in enumerate(sizes):
+            check((second / f"d/{n}").read_bytes() == content(n, size), f"{size} bytes")
+        c.ebb("flush", "/", "--wait")
+        c.ebb("fsck")
+
+
+@large
+def test_rsync_takes_three_round_trips_for_ten_files():
+    files = 600
+    with cluster(s3="any", nodes=1) as c:
+        source, m = source_tree(c.dir.parent / "tree", files), c.mount()
+        before = round_trips(c, m)
+        subprocess.run(["rsync", "-a", source, m], check=True)
+        subprocess.run(["sync", m], check=True)
+        each = (round_trips(c, m) - before) / files
+        check(each <= 0.3, f"{each:.2f} round trips for a file")
+        same(digest(source), digest(c.mount("second") / "tree"), "the second mount")
+    return f"{each:.2f} round trips for a file"
+
+
+@large
+def test_pip_makes_one_change_at_the_leader_for_five_renames():
+    """pip installs its own wheel, which comes with Python. Each compiled module is renamed."""
+    with cluster(s3="any", nodes=1) as c:
+        m = c.mount()
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", m / "env"], check=True)
+        before = mount_stats(m)["leader_changes"]["count"]
+        subprocess.run([m / "env/bin/python", "-Im", "ensurepip"], check=True, capture_output=True)
+        changes = mount_stats(m)["leader_changes"]["count"] - before
+        said = f"{changes} changes at the leader for {calls_begun(m, 'rename')} renames"
+        check(changes <= 0.2 * calls_begun(m, "rename"), said)
+    return said
+
+
+def size_of(n):
+    return [100, 50_000, 300_000][n % 3]
+
+
+def install(top, n):
+    """Renames a new file into place from another directory, and then over `latest`."""
+    for name, data in (str(n), content(n, size_of(n))), ("latest", str(n).encode()):
+        (top / "tmp/new").write_bytes(data)
+        (top / "tmp/new").rename(top / name)
+
+
+def check_installed(top):
+    """Checks that the files are a whole beginning of what was installed. Returns their number."""
+    found = sorted(int(name) for name in os.listdir(top) if name not in ("tmp", "latest"))
+    check(found == list(range(len(found))), f"a gap in {found}")
+    for n in found:
+        check((top / str(n)).read_bytes() == content(n, size_of(n)), f"the bytes of {n}")
+    check(len(found) - int((top / "latest").read_text()) in (1, 2), "`latest` is out of order")
+    return len(found)
+
+
+@slow
+def test_renames_notice_no_kill_of_the_mounts_server():
+    with cluster(nodes=1, size="1GiB") as c, ThreadPoolExecutor() as pool:
+        m, second, kills, progress = c.mount(), c.mount("second"), 0, []
+        (m / "d/tmp").mkdir(parents=True)
+        program = pool.submit(lambda: [progress.append(install(m / "d", n)) for n in range(900)])
+        while not program.done():
+            goal = len(progress) + 45
+            wait_for("more files", lambda: program.done() or len(progress) >= goal, pause=0.003)
+            os.kill(server_of(m), signal.SIGKILL)
+            os.statvfs(m)
+            kills += 1
+        program.result()
+        check(check_installed(second / "d") == 900, "all files are there")
+        c.ebb("fsck")
+    return f"{kills} kills"
+
+
+@slow
+def test_a_dead_mount_leaves_whole_files_in_order_and_with_wsync_all_of_them():
+    with cluster(nodes=1, size="1GiB") as c:
+        second = c.mount("second")
+        for name, options in ("queued", []), ("wsync", ["-o", "wsync"]):
+            m = c.mount(name, *options)
+            (m / name / "tmp").mkdir(parents=True)
+            for n in range(150):
+                install(m / name, n)
+            check(not options or not mount_stats(m)["queued_batches"], "wsync queues nothing")
+            kill_mount(m)
+        wait_for("the end of their sessions", lambda: len(c.status()["sessions"]) == 1)
+        check(check_installed(second / "wsync") == 150, "wsync has lost a file")
+        c.ebb("fsck")
+        return f"{check_installed(second / 'queued')} of 150 queued files are left"

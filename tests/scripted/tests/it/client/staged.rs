@@ -1,0 +1,240 @@
+//! Queued files whose bytes go to the data nodes, and queued renames (PROTOCOL R251 to R255).
+
+use super::cluster::{TestCluster, queueing, until};
+use super::inline_data::{bytes, check, flush, put};
+use super::lost_node::{abandon, group, node_of};
+use super::queued::{OWNER, at_once, close, delegate, make, names};
+use super::relay::Relay;
+use ebb_client::{Attr, FileSystem, InodeId, OpenFlags, OpenResult, SetAttr};
+use ebb_dataplane_protocol::{CoreId, CoreRef};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+const SIZE: usize = 50_000;
+const FILES: usize = 9;
+
+/// Makes a delegated directory. The client has a cluster map afterwards.
+pub(super) async fn held_dir(fs: &FileSystem, name: &str) -> Attr {
+    let dir = fs.mkdir(InodeId::ROOT, name.as_bytes(), 0o755, OWNER).await.expect("made");
+    put(fs, &dir, 0, SIZE).await;
+    fs.unlink(dir.inode, b"0").await.expect("removed");
+    delegate(fs, &dir).await;
+    dir
+}
+
+/// Creates the file `0`, and waits until the log has it.
+async fn open_manifest(fs: &FileSystem, dir: &Attr) -> OpenResult {
+    let manifest = make(fs, dir.inode, "0").await;
+    fs.sync_queued_changes().await.expect("synced");
+    manifest
+}
+
+/// Queues the other files as an installer does, and then the manifest's close.
+async fn queue_files(fs: &FileSystem, dir: &Attr, manifest: &OpenResult) {
+    let program = async {
+        for n in 1..FILES {
+            let (file, name) = (make(fs, dir.inode, "tmp").await, n.to_string());
+            fs.write(file.handle, 0, &bytes(n, SIZE)).await.expect("buffered");
+            fs.flush(file.handle).await.expect("closed");
+            fs.rename(dir.inode, b"tmp", dir.inode, name.as_bytes(), 0).await.expect("renamed");
+            fs.release(file.handle).await.expect("released");
+        }
+        fs.write(manifest.handle, 0, &bytes(0, SIZE)).await.expect("buffered");
+        close(fs, manifest).await;
+    };
+    assert!(at_once(program).await.1, "the calls join the queue");
+}
+
+async fn check_files(cluster: &TestCluster, fs: &FileSystem, dir: &str) {
+    fs.sync_queued_changes().await.expect("no change is lost");
+    let reader = cluster.fs("reader").await;
+    check(&reader, dir, FILES, SIZE).await;
+    let inode = reader.resolve(dir.as_bytes()).await.expect("there").inode;
+    assert_eq!(names(&reader, inode).await.len(), FILES);
+    flush(&reader).await;
+    check(fs, dir, FILES, SIZE).await;
+}
+
+#[test]
+fn ten_puts_of_50_kb_take_at_most_one_request_to_the_leader() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (fs, files) = (cluster.leased_fs("writer").await, 300);
+        let dir = held_dir(&fs, "d").await;
+        let before = fs.stats();
+        for n in 0..files {
+            put(&fs, &dir, n, SIZE).await;
+        }
+        fs.sync_all().await.expect("synced");
+        let sent = fs.stats().delta_since(&before);
+        assert!(sent.leader_queries.count + sent.leader_changes.count <= 30, "{sent:?}");
+        assert_eq!(sent.node_writes.count, files as u64);
+        check(&cluster.leased_fs("reader").await, "d", files, SIZE).await;
+    });
+}
+
+#[test]
+fn staged_files_arrive_whichever_message_is_lost() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        for n in 1..=6 {
+            let ((relay, fs), name) = (Relay::client(&cluster, queueing()).await, format!("d{n}"));
+            let dir = held_dir(&fs, &name).await;
+            queue_files(&fs, &dir, &open_manifest(&fs, &dir).await).await;
+            relay.lose_message(n);
+            check_files(&cluster, &fs, &name).await;
+        }
+    });
+}
+
+#[test]
+fn staged_bytes_end_with_their_session_and_are_written_again() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start_behind_proxies(1).await;
+        let (fs, other) = (cluster.queueing_fs("writer").await, cluster.fs("other").await);
+        let (dir, session) = (held_dir(&fs, "d").await, fs.cluster().session_id());
+        let manifest = open_manifest(&fs, &dir).await;
+        cluster.rules.lose_next_write_of(session);
+        queue_files(&fs, &dir, &manifest).await;
+        cluster.rules.lost(session).await;
+        cluster.end_session(session).await;
+        assert_eq!(other.read_file(b"d/0").await.expect("read").len(), 0);
+        cluster.rules.release(session);
+        check_files(&cluster, &fs, "d").await;
+    });
+}
+
+#[test]
+fn a_group_moves_although_it_has_staged_bytes() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start_behind_proxies(2).await;
+        let (fs, map) = (cluster.queueing_fs("writer").await, cluster.status().await.map);
+        let (dir, session) = (held_dir(&fs, "d").await, fs.cluster().session_id());
+        let file = open_manifest(&fs, &dir).await;
+        cluster.rules.lose_next_write_of(session);
+        fs.write(file.handle, 0, &bytes(0, SIZE)).await.expect("buffered");
+        assert!(at_once(close(&fs, &file)).await.1);
+        cluster.rules.lost(session).await;
+        let inode = file.attr.inode;
+        let node = map.nodes.iter().find(|node| node.id != node_of(&map, inode)).expect("two").id;
+        cluster.move_group(group(inode, &map), Some(CoreRef { node, core: CoreId(0) })).await;
+        cluster.rules.release(session);
+        fs.sync_queued_changes().await.expect("no change is lost");
+        assert!(fs.read_file_by_inode(&fs.getattr(inode).await.expect("it stays")).await.is_ok());
+        check(&cluster.fs("reader").await, "d", 1, SIZE).await;
+    });
+}
+
+/// The queue also removes a file of the lost node, and renames over another.
+async fn lose_a_node_under_a_queue(does_session_end: bool) {
+    let mut cluster = TestCluster::start(2).await;
+    let (fs, other) = (cluster.queueing_fs("writer").await, cluster.fs("other").await);
+    let beside = other.mkdir(InodeId::ROOT, b"beside", 0o755, OWNER).await.expect("made");
+    put(&other, &beside, 0, 10).await;
+    let (dir, map) = (held_dir(&fs, "d").await, cluster.status().await.map);
+    let manifest = open_manifest(&fs, &dir).await;
+    let lost = node_of(&map, manifest.attr.inode);
+    for n in [1, 99] {
+        while node_of(&map, put(&fs, &dir, n, SIZE + 1).await.inode) != lost {
+            fs.unlink(dir.inode, n.to_string().as_bytes()).await.expect("removed");
+        }
+    }
+    fs.sync_queued_changes().await.expect("synced");
+    let _node = cluster.lose_node(lost).await;
+    queue_files(&fs, &dir, &manifest).await;
+    assert!(at_once(fs.unlink(dir.inode, b"99")).await.1);
+    sleep(Duration::from_secs(2)).await;
+
+    let soon = Duration::from_secs(2);
+    timeout(soon, check(&fs, "beside", 1, 10)).await.expect("other reads pass the queue");
+    assert!(timeout(soon, fs.read_file(b"d/0")).await.is_err(), "it would find an empty file");
+    assert!(timeout(soon, other.list(dir.inode)).await.is_err(), "the recall must wait");
+    if does_session_end {
+        cluster.end_session(fs.cluster().session_id()).await;
+    }
+
+    let left = map.nodes.iter().find(|node| node.id != lost).expect("two").id;
+    cluster.replace_node(lost, left).await;
+    until("the node is given up", || async { abandon(&cluster, lost, true).await.ok() }).await;
+    for (pg, _) in map.pgs_of_node(lost) {
+        cluster.move_group(pg, Some(CoreRef { node: left, core: CoreId(0) })).await;
+    }
+    check_files(&cluster, &fs, "d").await;
+}
+
+#[test]
+fn a_queue_waits_for_a_lost_node_and_loses_nothing_when_that_is_given_up() {
+    ebb_sim::test(|| lose_a_node_under_a_queue(false));
+}
+
+#[test]
+fn a_late_queue_loses_nothing_when_its_node_is_given_up() {
+    ebb_sim::test(|| lose_a_node_under_a_queue(true));
+}
+
+#[test]
+fn a_release_after_a_rename_into_another_directory_lets_both_delegations_end() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let fs = cluster.queueing_fs("writer").await;
+        let dir = held_dir(&fs, "d").await.inode;
+        let program = async {
+            let sub = fs.mkdir(dir, b"sub", 0o755, OWNER).await.expect("made").inode;
+            let file = make(&fs, dir, "tmp").await;
+            fs.flush(file.handle).await.expect("closed");
+            fs.rename(dir, b"tmp", sub, b"0", 0).await.expect("renamed");
+            // Through another descriptor.
+            fs.write(file.handle, 0, &bytes(0, SIZE)).await.expect("buffered");
+            close(&fs, &file).await;
+        };
+        assert!(at_once(program).await.1);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(fs.delegated_dir_count(), 0);
+        check(&cluster.fs("reader").await, "d/sub", 1, SIZE).await;
+    });
+}
+
+#[test]
+fn a_read_passes_the_queue_and_misses_none_of_its_changes() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (fs, other) = (cluster.queueing_fs("writer").await, cluster.fs("other").await);
+        let beside = other.mkdir(InodeId::ROOT, b"beside", 0o755, OWNER).await.expect("made");
+        put(&other, &beside, 0, 10).await;
+        let dir = held_dir(&fs, "d").await.inode;
+        fs.mkdir(dir, b"sub", 0o755, OWNER).await.expect("made");
+        check(&fs, "beside", 1, 10).await;
+        assert_eq!(fs.stats().queued_batches, 1, "the read has sent the queue");
+        let listing = fs.list(InodeId::ROOT).await.expect("listed");
+        let own = listing.iter().find(|entry| entry.name == b"d").expect("there");
+        assert_eq!(own.attr.nlink, 3, "the listing lacks the mkdir");
+    });
+}
+
+#[test]
+fn a_new_file_that_is_opened_again_needs_no_request_and_outlives_its_name() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (fs, other) = (cluster.queueing_fs("writer").await, cluster.fs("other").await);
+        for (name, size, reads_first) in [("a", 9, true), ("b", SIZE, true), ("c", SIZE, false)] {
+            let dir = held_dir(&fs, name).await.inode;
+            let program = async {
+                let new = make(&fs, dir, "tmp").await;
+                fs.write(new.handle, 0, &bytes(0, size)).await.expect("buffered");
+                fs.flush(new.handle).await.expect("closed");
+                let again = fs.open(new.attr.inode, OpenFlags::default()).await.expect("opened");
+                let chmod = SetAttr { mode: Some(0o400), ..SetAttr::default() };
+                fs.setattr(new.attr.inode, chmod).await.expect("changed");
+                fs.release(new.handle).await.expect("released");
+                fs.rename(dir, b"tmp", dir, b"0", 0).await.expect("renamed");
+                again.handle
+            };
+            let (file, is_local) = at_once(program).await;
+            let read = async || fs.read(file, 0, 1 << 20).await.expect("read") == bytes(0, size);
+            assert!(is_local && (!reads_first || read().await));
+            other.unlink(dir, b"0").await.expect("removed");
+            sleep(Duration::from_secs(5)).await;
+            assert!(read().await, "{name}");
+        }
+    });
+}
