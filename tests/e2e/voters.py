@@ -354,9 +354,9 @@ def test_a_leader_that_its_voters_do_not_hear_serves_no_client():
 
 
 def write_small_files(directory, count, kept):
-    """Writes files of 100 kB, which go into the log. Removes them whenever there are `kept`."""
+    """Writes files of 25 kB, which go into the log. Removes them whenever there are `kept`."""
     directory.mkdir()
-    block = os.urandom(100_000)
+    block = os.urandom(25_000)
     for n in range(count):
         (directory / str(n % kept)).write_bytes(block)
         if n % kept == kept - 1:
@@ -412,7 +412,7 @@ def test_a_follower_that_was_away_costs_the_leader_little_memory_and_disk():
         pid = c.pid(name)
         away = next(process(v) for v in voters(c) if v["role"] == "follower")
         with paused_process(c.pid(away)):
-            write_small_files(m / "scratch", 3000, 100)
+            write_small_files(m / "scratch", 12_000, 400)
             log = sum(file.stat().st_size for file in (c.dir / name / "log").glob("*.log"))
             check(log < 200 << 20, f"the log has {log >> 20} MiB")
             before = proc_counter("io", "rchar")

@@ -1,7 +1,7 @@
 //! A voter is added to a large state, while clients fill the log (PROTOCOL R145, R228).
 
 use super::slow_links::{
-    FAST, FILE_BYTES, SLOW, all_agree, beside, group_with_tuning, load, simulate_seeds, wait_for,
+    CLIENT_BYTES, FAST, SLOW, all_agree, beside, group_with_tuning, load, simulate_seeds, wait_for,
 };
 use super::world::{Process, World, address};
 use crate::raft::environment::RaftTuning;
@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-const FILE_COUNT: u128 = 40;
-const STATE_BYTES: u64 = FILE_COUNT as u64 * FILE_BYTES as u64;
+const CLIENT_COUNT: u128 = 40;
+const STATE_BYTES: u64 = CLIENT_COUNT as u64 * CLIENT_BYTES;
 const NEW_VOTER: u64 = 4;
 
 /// Each run writes tens of megabytes, so there are few seeds.
@@ -24,7 +24,7 @@ fn simulate<F: Future<Output = ()>>(play: impl Fn(u64) -> F) {
 /// Three voters whose snapshots have all files. Returns their leader.
 async fn group_with_files(seed: u64, tuning: &RaftTuning) -> (Arc<World>, Arc<Process>) {
     let (world, leader) = group_with_tuning(seed, FAST, tuning).await;
-    load(&leader, 0..FILE_COUNT, 4).await;
+    load(&leader, 0..CLIENT_COUNT, 4).await;
     all_agree(&world).await;
     // Lets the last snapshot and purge end.
     sleep(Duration::from_secs(3)).await;
@@ -56,7 +56,7 @@ async fn wait_for_snapshot(leader: &Process) {
 
 /// Appends this many times the state's size to the log, as fast as the old voters take it.
 async fn fill_log(leader: &Process, times: u64) {
-    load(leader, 100..104, times * FILE_COUNT as u64 / 4).await;
+    load(leader, 100..104, times * CLIENT_COUNT as u64 / 4).await;
 }
 
 fn log_bytes(leader: &Process) -> u64 {

@@ -24,7 +24,10 @@ use tokio::time::{Instant, sleep, timeout};
 /// 20 Mbit/s, and 30 ms in each direction.
 pub(super) const SLOW: Link = Link { bytes_per_ms: 2_500, latency_ms: 30 };
 pub(super) const FAST: Link = Link { bytes_per_ms: 125_000, latency_ms: 0 };
-pub(super) const FILE_BYTES: usize = 100_000;
+const FILE_BYTES: usize = 25_000;
+/// Each client of [`load`] has so many files, and a session for each.
+const FILES_PER_CLIENT: usize = 4;
+pub(super) const CLIENT_BYTES: u64 = (FILES_PER_CLIENT * FILE_BYTES) as u64;
 /// The least bytes of log between two snapshots.
 const INTERVAL: u64 = 2 << 20;
 
@@ -99,7 +102,7 @@ async fn open_session(leader: &Process, client: u128) -> SessionId {
     }
 }
 
-/// A client's put of its one file.
+/// A session's put of its one file.
 fn put(session: SessionId, sequence: u64) -> Command {
     let op = Op::Publish(AtomicFilePublishRequest {
         replace_condition: FileReplaceCondition::Any,
@@ -123,7 +126,7 @@ fn put(session: SessionId, sequence: u64) -> Command {
     }
 }
 
-/// Each client replaces its file so many times. Returns the bytes of all files.
+/// Each client replaces its files so many times. Returns the bytes of all files.
 pub(super) async fn load(leader: &Process, clients: std::ops::Range<u128>, rounds: u64) -> u64 {
     let client = async |client| {
         let session = open_session(leader, client).await;
@@ -133,6 +136,7 @@ pub(super) async fn load(leader: &Process, clients: std::ops::Range<u128>, round
         }
         rounds * FILE_BYTES as u64
     };
+    let clients = clients.flat_map(|id| (0..FILES_PER_CLIENT as u128).map(move |n| n << 64 | id));
     let all = timeout(Duration::from_secs(120), join_all(clients.map(client))).await;
     all.expect("the files are committed").into_iter().sum()
 }
@@ -166,7 +170,7 @@ fn files_on_a_slow_link_are_sent_once_and_hold_up_no_small_command() {
             leader.voter.submit(Command::FlushAbort(Vec::new())).await.expect("committed");
             assert!(begun.elapsed() < Duration::from_secs(5), "a command: {:?}", begun.elapsed());
         };
-        // One file of each client takes the link eight seconds.
+        // The files of all clients take the link eight seconds.
         let bytes = beside(load(&leader, 0..100, 1), probe).await;
         all_agree(&world).await;
         assert_eq!(leader.leads(), term);
@@ -192,7 +196,7 @@ fn a_leader_is_elected_over_slow_links_and_its_snapshot_arrives() {
         wait_for("the first piece", 30, || world.tally().contains_key("snapshots begun")).await;
         let before = world.net.sent_by(leader.id);
         let sent = || world.net.sent_by(leader.id) - before;
-        wait_for("a third of the snapshot", 30, || sent() > 10 * FILE_BYTES as u64).await;
+        wait_for("a third of the snapshot", 30, || sent() > 10 * CLIENT_BYTES).await;
         // A piece is lost, and with it the connection.
         world.net.faults().cut.insert((leader.id, away));
         sleep(Duration::from_millis(300)).await;
@@ -243,9 +247,9 @@ fn large_commands_that_wait_are_bounded_in_bytes() {
         let submit = |number| {
             timeout(Duration::from_millis(10), leader.voter.submit(put(SessionId(number), 1)))
         };
-        let replies = join_all((0..400).map(submit)).await;
+        let replies = join_all((0..1_600).map(submit)).await;
         let refused = replies.iter().filter(|r| matches!(r, Ok(Err(ProposeError::Busy)))).count();
-        assert_eq!(400 - refused, (32usize << 20).div_ceil(FILE_BYTES));
+        assert_eq!(1_600 - refused, (32usize << 20).div_ceil(FILE_BYTES));
         // The callers are gone, and their bytes no longer count against the limit.
         load(&leader, 0..30, 1).await;
     });

@@ -362,8 +362,8 @@ async fn create_and_close(fs: &FileSystem, dir: &Attr, n: usize, data: &[u8]) ->
 #[test]
 fn queued_files_go_to_the_nodes_after_a_batch_reports_congestion() {
     ebb_sim::test(|| async {
-        const FILES_PER_BATCH: usize = 7;
-        let content = |n: usize| vec![n as u8 + 1; 100 << 10];
+        const FILES_PER_BATCH: usize = 21;
+        let content = |n: usize| vec![n as u8 + 1; InlineData::BYTES_MAX];
         let cluster = TestCluster::start(1).await;
         let connect_writer = async |writer: usize| {
             let fs = cluster.queueing_fs(&format!("writer {writer}")).await;
@@ -390,12 +390,13 @@ fn queued_files_go_to_the_nodes_after_a_batch_reports_congestion() {
                 } else {
                     create_and_close(fs, dir, files, &data).await
                 };
-                if counts && fs.stats().node_writes.count > before {
-                    has_bypassed[kind].store(true, Ordering::Relaxed);
-                }
                 files += 1;
                 if files.is_multiple_of(FILES_PER_BATCH) {
+                    // This writes the batch's staged files.
                     fs.sync_queued_changes().await.expect("synced");
+                }
+                if counts && fs.stats().node_writes.count > before {
+                    has_bypassed[kind].store(true, Ordering::Relaxed);
                 }
             }
             fs.sync_queued_changes().await.expect("synced");
@@ -418,7 +419,7 @@ fn queued_files_go_to_the_nodes_after_a_batch_reports_congestion() {
 #[test]
 fn files_go_to_the_nodes_while_the_log_is_congested() {
     ebb_sim::test(|| async {
-        let (cluster, files) = (TestCluster::start(1).await, 32);
+        let (cluster, files) = (TestCluster::start(1).await, 128);
         let mut writers = Vec::new();
         for n in 0..8 {
             let fs = cluster.fs(&format!("writer {n}")).await;
