@@ -350,11 +350,12 @@ pub async fn redis_hash(dir: &Path, connections: u32) -> Result<(Sample, Sample)
     result
 }
 
-/// SETs and GETs of values of `size` bytes by a Redis server that doesn't wait for its log in
-/// `dir`. Each connection has one request in flight. They are timed as our own calls are, to the
-/// last byte of the reply: `redis-benchmark` stops its clock at the first.
+/// SETs and GETs of values of `size` bytes by a Redis server that has its log in `dir`, and syncs
+/// it as `appendfsync` says. Each connection has one request in flight. They are timed as our own
+/// calls are, to the last byte of the reply: `redis-benchmark` stops its clock at the first.
 pub(crate) async fn redis_values(
     dir: &Path,
+    appendfsync: &str,
     size: u64,
     connections: u32,
     seconds: u64,
@@ -364,7 +365,8 @@ pub(crate) async fn redis_values(
     let result = async {
         let place = log.to_string_lossy();
         let redis =
-            Redis::start(&["--appendonly", "yes", "--appendfsync", "no", "--dir", &place]).await?;
+            Redis::start(&["--appendonly", "yes", "--appendfsync", appendfsync, "--dir", &place])
+                .await?;
         let keys =
             ((REDIS_VALUES_BYTES / size.max(1)).min(REDIS_KEYS) / u64::from(connections)).max(1);
         let calls = |own: u32, keys: u64, value: Option<Vec<u8>>| {

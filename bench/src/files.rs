@@ -6,6 +6,9 @@
 //! 32 KiB returns when it is in the client's queue, which is bounded. A larger one returns when a
 //! data node has the bytes on its device, or in its memory for a latency-sensitive job. The Redis
 //! server doesn't wait for its disk (`appendfsync no`).
+//!
+//! A SET always waits for the server, and a queued put doesn't. So small files also have the row
+//! "synced put": a put with `WriteOptions::sync`, beside a SET with `appendfsync always`.
 
 use crate::BenchError;
 use crate::baseline;
@@ -14,7 +17,7 @@ use crate::report::{Bar, Limit, Report, Row, ToReport, median};
 use ebb_dataplane_protocol::StorageMedium;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_rpc::MetaClient;
-use ebbtide::{Client, Config, JobHints};
+use ebbtide::{Client, Config, JobHints, WriteOptions};
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -41,7 +44,7 @@ pub struct Plan {
 /// The results of one kind of call: medians of all runs.
 #[derive(Clone, Debug, Serialize)]
 pub struct Record {
-    /// "put", "first get" or "get".
+    /// "put", "synced put", "first get" or "get".
     pub call: &'static str,
     /// "device", "memory" or "redis".
     pub by: &'static str,
@@ -77,7 +80,9 @@ const BYTES_MAX: u64 = 384 << 20;
 /// The number of files that all clients together get repeatedly: few enough that each is read again
 /// soon.
 const KNOWN_MAX: u64 = 1_000;
-const CALLS: [&str; 3] = ["put", "first get", "get"];
+/// Larger files have no row "synced put", because each put of them waits.
+const SYNCED_SIZE_MAX: u64 = 1 << 20;
+const CALLS: [&str; 4] = ["put", "first get", "get", "synced put"];
 /// How long a measurement waits for a memory node, and for the removal of earlier files.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -107,14 +112,21 @@ pub async fn run(plan: &Plan, progress: impl Fn(&str)) -> Result<Outcome, BenchE
                 }
             }
             let Some(dir) = redis else { continue };
-            let [set, get] = baseline::redis_values(dir, size, clients, plan.seconds).await?;
+            let [set, get] = baseline::redis_values(dir, "no", size, clients, plan.seconds).await?;
             for (call, sample) in [("put", set), ("get", get)] {
                 all.push(((size, clients, call, "redis"), sample));
+            }
+            if size <= SYNCED_SIZE_MAX {
+                let [set, _] =
+                    baseline::redis_values(dir, "always", size, clients, plan.seconds).await?;
+                all.push(((size, clients, "synced put", "redis"), set));
             }
         }
     }
     let mut keys: Vec<Key> = all.iter().map(|(key, _)| *key).collect();
-    keys.sort_by_key(|(size, clients, call, by)| (*size, *clients, *call != "put", *call, *by));
+    keys.sort_by_key(|(size, clients, call, by)| {
+        (*size, *clients, call.ends_with("get"), *call, *by)
+    });
     outcome.notes.dedup();
     keys.dedup();
     outcome.rows = keys.into_iter().map(|key| row(key, &all)).collect();
@@ -126,7 +138,7 @@ fn row(key: Key, all: &[(Key, Sample)]) -> Record {
     let value = |f: fn(&Sample) -> f64| median(&of.iter().map(f).collect::<Vec<_>>());
     let ((size, clients, call, by), per_s) = (key, value(|s| s.per_s));
     let p50_us = value(|s| s.p50_us);
-    let is_small = size <= 1024 && clients == 1 && by != "redis" && call != "first get";
+    let is_small = size <= 1024 && clients == 1 && by != "redis" && matches!(call, "put" | "get");
     Record {
         call,
         by,
@@ -166,7 +178,7 @@ async fn ours(
     medium: StorageMedium,
     size: u64,
     clients: u32,
-) -> Result<Option<[Sample; 3]>, BenchError> {
+) -> Result<Option<Vec<Sample>>, BenchError> {
     let mut open = Vec::new();
     for _ in 0..clients {
         open.push(Client::connect(plan.cluster.clone()).await?);
@@ -196,12 +208,12 @@ async fn calls(
     dir: &str,
     size: u64,
     time: Duration,
-) -> Result<[Sample; 3], BenchError> {
+) -> Result<Vec<Sample>, BenchError> {
     let clients = open.len() as u64;
     let each = || open.iter().cloned().zip((0..).map(|n| format!("{dir}/{n}")));
     let most = (BYTES_MAX / clients / size.max(1)).max(1);
     let (put, counts) =
-        together(each().map(|(client, dir)| puts(client, dir, size, most, time))).await?;
+        together(each().map(|(client, dir)| puts(client, dir, size, most, time, false))).await?;
     futures::future::try_join_all(open.iter().map(Client::sync)).await?;
     let files = || each().zip(counts.iter().map(|count| (*count).max(1)));
     let shuffled = |count: u64| move |n: u64| n * 1_000_003 % count;
@@ -212,7 +224,16 @@ async fn calls(
         let known = read - read.min(KNOWN_MAX / clients).max(1)..read;
         gets(client, dir, known.cycle().map(shuffled(count)), time)
     });
-    Ok([put, first, together(again).await?.0])
+    let again = together(again).await?.0;
+    let mut samples = vec![put, first, again];
+    if size <= SYNCED_SIZE_MAX {
+        // The files of the first puts are still there, so there is less room for these.
+        let most = most.div_ceil(4);
+        let synced = each()
+            .map(|(client, dir)| puts(client, format!("{dir}-synced"), size, most, time, true));
+        samples.push(together(synced).await?.0);
+    }
+    Ok(samples)
 }
 
 async fn puts(
@@ -221,14 +242,16 @@ async fn puts(
     size: u64,
     most: u64,
     time: Duration,
+    sync: bool,
 ) -> Result<Latencies, BenchError> {
     let data = bytes::Bytes::from(vec![0x5a; size as usize]);
+    let options = WriteOptions { sync, ..WriteOptions::default() };
     // The first put makes the directory.
     client.put(&format!("{dir}/0"), data.clone()).await?;
     let (begun, mut latencies) = (Instant::now(), histogram());
     while begun.elapsed() < time && latencies.len() < most {
         let at = Instant::now();
-        client.put(&format!("{dir}/{}", latencies.len()), data.clone()).await?;
+        client.put_with(&format!("{dir}/{}", latencies.len()), data.clone(), options).await?;
         latencies.saturating_record(at.elapsed().as_nanos() as u64);
     }
     Ok(latencies)
