@@ -79,10 +79,11 @@ except OSError as e: print(e.errno, os.pread(fd, 6, 0).decode())
 """
 
 
-def work_under_kills(c, kills, more=()):
+def work_under_kills(c, kills, more=(), options=()):
     seed = int(os.environ.get("EBB_SEED", random.randrange(1 << 30)))
     print(f"EBB_SEED={seed}")
-    rng, stop, a, b = random.Random(seed), c.dir.parent / "stop", c.mount("a"), c.mount("b")
+    rng, stop = random.Random(seed), c.dir.parent / "stop"
+    a, b = c.mount("a", *options), c.mount("b", *options)
     directory(a / "w")
     (a / "w/counter").write_bytes(bytes(8))
     (a / "w/mapped").write_bytes(bytes(supervisor_work.PAGE * supervisor_work.PAGES))
@@ -437,8 +438,8 @@ def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():
             command = [*before, program, "mount", "--upgrade", m]
             return subprocess.run(command, env=c.env(), text=True, capture_output=True)
 
-        other = copy_of_ebb(c, "other", b"ebb-journal-5", b"ebb-journal-6")
-        refused(upgrade(other), 1, "ebb-journal-6", "the old program goes on")
+        other = copy_of_ebb(c, "other", b"ebb-journal-6", b"ebb-journal-0")
+        refused(upgrade(other), 1, "ebb-journal-0", "the old program goes on")
         other.unlink()
         new = copy_of_ebb(c, "new")
         for above in c.dir.parents[:2]:

@@ -3,12 +3,15 @@
 //! supervisor process holds the file open, and passes it to the server process that it starts next.
 //! The journal doesn't survive a reboot.
 //!
-//! The journal is a set of records, not a log. Each record has a *record slot* inside one memory
-//! page, so it is written whole or not at all, even if the process is killed. Longer data is in a
+//! The journal is a set of records, not a log. Each record has a *record slot*, which `slots.rs`
+//! writes whole or not at all, even if the process is killed. Longer data is in a
 //! *payload slot*, a 1 MiB area that is written before the record that refers to it. Dropping a
 //! [`JournalRecordGuard`] erases its record.
 
 use crate::journal::saved::ClientJournalRecord;
+use crate::journal::slots::{
+    FIRST_RECORD_SLOT, MappedSlots, RECORD_SLOT_BYTES, finish_interrupted_write,
+};
 use ebb_dataplane_protocol::codec;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -23,9 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The first bytes of a journal file, which name its format version. The version must change
 /// whenever the encoding of any record changes.
-pub const JOURNAL_FORMAT_MAGIC: &str = "ebb-journal-5";
-/// Size of the slot that holds one journal record: the record's length (4 bytes), then the record.
-const RECORD_SLOT_BYTES: usize = 1 << 10;
+pub const JOURNAL_FORMAT_MAGIC: &str = "ebb-journal-6";
 /// Size in bytes of a payload slot, an area of the journal for data that doesn't fit into a record.
 /// Only the pages that were written take memory.
 pub(crate) const PAYLOAD_SLOT_BYTES: usize = 1 << 20;
@@ -81,7 +82,9 @@ struct FreeSpace {
 /// buffered writes and queued metadata changes. If the mount's server process dies, the process
 /// that replaces it restores this state from the journal.
 pub struct Journal {
-    file: File,
+    file: Arc<File>,
+    /// `None` after the journal has failed.
+    record_slots: Mutex<Option<MappedSlots>>,
     space: Mutex<FreeSpace>,
     /// Number of further writes that reach the journal file; 0 if the journal is read-only. Tests
     /// set this to simulate a crash at any write.
@@ -119,7 +122,7 @@ impl Journal {
     /// may still write to the file. A damaged journal, or one of another version, is logged and
     /// replaced by an empty journal. Fails if the file holds something other than a journal.
     pub fn open(file: OwnedFd) -> io::Result<InheritedJournal> {
-        let file = File::from(file);
+        let file = Arc::new(File::from(file));
         let records = match read_records_and_their_indexes(&file)? {
             Some(records) => records,
             None => {
@@ -132,7 +135,7 @@ impl Journal {
         let payload_slots =
             records.iter().filter_map(|(record, _)| record.payload_slot_index()).collect();
         let space = FreeSpace {
-            record_slot_allocator: SlotAllocator::with_used_slots(1, &slots),
+            record_slot_allocator: SlotAllocator::with_used_slots(FIRST_RECORD_SLOT, &slots),
             payload_slot_allocator: SlotAllocator::with_used_slots(
                 RESIDENT_PAYLOAD_SLOT_COUNT,
                 &payload_slots,
@@ -142,7 +145,9 @@ impl Journal {
                 .collect(),
             ticks_since_resident_slot_use: Some(0),
         };
+        let record_slots = MappedSlots::new(&file, PAYLOAD_AREA_FILE_OFFSET as usize)?;
         let journal = Arc::new(Self {
+            record_slots: Mutex::new(Some(record_slots)),
             file,
             space: Mutex::new(space),
             writes_left_before_read_only: u64::MAX.into(),
@@ -199,10 +204,26 @@ impl Journal {
         }
     }
 
+    fn record_slots(&self) -> MutexGuard<'_, Option<MappedSlots>> {
+        self.record_slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write_slot(&self, slot_index: u32, bytes: &[u8]) {
+        if !self.count_write_if_not_read_only() {
+            return;
+        }
+        let offset = slot_index as usize * RECORD_SLOT_BYTES;
+        let written = self.record_slots().as_mut().map(|slots| slots.write(offset, bytes));
+        if let Some(Err(e)) = written {
+            self.disable(&e.to_string());
+        }
+    }
+
     /// Turns the journal off after a failed write, and empties its file. The mount's next server
     /// process must not trust a journal that lacks a record.
     fn disable(&self, why: &str) {
         self.set_read_only();
+        *self.record_slots() = None;
         let _ = self.file.set_len(0);
         tracing::error!(
             why,
@@ -328,6 +349,9 @@ fn read_records_and_their_indexes(
     }
     let mut slots = vec![0; end as usize];
     file.read_exact_at(&mut slots, 0)?;
+    if slots.starts_with(JOURNAL_FORMAT_MAGIC.as_bytes()) {
+        finish_interrupted_write(file, &mut slots)?;
+    }
     let mut slots = slots.chunks(RECORD_SLOT_BYTES);
     let format = slots.next().and_then(|head| head.split(|b| *b == 0).next()).unwrap_or_default();
     if !format.starts_with(b"ebb-journal-") {
@@ -340,7 +364,7 @@ fn read_records_and_their_indexes(
             len => Some(Some((codec::decode(rest.get(..len)?).ok()?, number))),
         }
     };
-    let records: Option<Vec<_>> = slots.zip(1..).map(decode).collect();
+    let records: Option<Vec<_>> = slots.skip(1).zip(FIRST_RECORD_SLOT..).map(decode).collect();
     let records = records.filter(|_| format == JOURNAL_FORMAT_MAGIC.as_bytes());
     if records.is_none() {
         let found = String::from_utf8_lossy(format);
@@ -402,25 +426,17 @@ pub(crate) struct JournalRecordGuard {
 }
 
 impl JournalRecordGuard {
-    fn slot_file_offset(&self) -> u64 {
-        u64::from(self.slot_index) * RECORD_SLOT_BYTES as u64
-    }
-
     /// Replaces the content of this guard's slot in the mount's journal by `record`.
     pub(crate) fn overwrite(&self, record: &ClientJournalRecord) {
         let bytes = codec::encode(record);
         let slot = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
-        match slot.len() <= RECORD_SLOT_BYTES && self.slot_file_offset() < PAYLOAD_AREA_FILE_OFFSET
-        {
-            true => self.journal.write(self.slot_file_offset(), &slot),
-            false => self.journal.disable("a record doesn't fit"),
-        }
+        self.journal.write_slot(self.slot_index, &slot);
     }
 }
 
 impl Drop for JournalRecordGuard {
     fn drop(&mut self) {
-        self.journal.write(self.slot_file_offset(), &[0; 4]);
+        self.journal.write_slot(self.slot_index, &[0; 4]);
         self.journal.space().record_slot_allocator.free_slots.insert(self.slot_index);
     }
 }

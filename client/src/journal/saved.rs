@@ -245,7 +245,7 @@ mod tests {
                 crate::journal::file::JOURNAL_FORMAT_MAGIC,
                 crc32c(&[encoded.concat(), change].concat())
             ),
-            ("ebb-journal-5", 3_630_260_628)
+            ("ebb-journal-6", 3_630_260_628)
         );
         let change = DelegatedChange::new_return_with_kernel_cache(
             InodeId(40),
