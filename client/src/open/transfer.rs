@@ -364,6 +364,10 @@ impl<'a> ChunkTransfer<'a> {
                 return Ok((reply, grant));
             }
             let Some(primary) = entry.primary() else {
+                // The reader may find all that it needs in its local cache (R248).
+                if self.header_flags & FLAG_PREFETCH != 0 && self.cluster.local_cache.is_some() {
+                    return Err(self.transfer_error("a prefetch starts no data node".into()));
+                }
                 // The placement group has no primary, because the cluster is scaled to zero. This
                 // request for the cluster map makes the cluster start data nodes.
                 self.fetch_newer_cluster_map(&map, true).await?;
