@@ -344,6 +344,13 @@ impl FileSystem {
             .await
     }
 
+    /// Reads exactly `len` bytes from the local cache, if that needs no request. Blocks this thread
+    /// for the cache's disk, so a tokio task must not call it. `None`: use [`Self::read`].
+    pub fn try_read_local_cache(&self, handle: FileHandle, offset: u64, len: u64) -> Option<Bytes> {
+        self.state.cluster.local_cache.as_ref()?;
+        self.file(handle).ok()?.try_read_local_cache(offset, len)
+    }
+
     /// Returns the open file for a write. Fails if the handle is read-only, or if an earlier write
     /// has failed and no fsync has reported that yet.
     pub(crate) fn writable_file(&self, handle: FileHandle) -> Result<Arc<OpenFile>> {
@@ -564,6 +571,16 @@ impl FileSystem {
     /// The inode of an open file.
     pub fn inode_of(&self, handle: FileHandle) -> Result<InodeId> {
         Ok(self.file(handle)?.inode.id)
+    }
+
+    /// Whether this client has the file of `handle` open through another handle, too.
+    pub fn has_other_opens(&self, handle: FileHandle) -> bool {
+        self.file(handle).is_ok_and(|file| file.inode.state().open_file_count > 1)
+    }
+
+    /// The size of an open file as this client last knew it, including its own writes.
+    pub fn last_known_size(&self, handle: FileHandle) -> Result<u64> {
+        Ok(self.file(handle)?.inode.state().size())
     }
 
     /// Grows a file to at least `end` bytes (fallocate without flags).

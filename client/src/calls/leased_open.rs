@@ -9,13 +9,13 @@ use crate::calls::fs::FileSystem;
 use crate::known::contents::CachedFileContent;
 use crate::known::leased::{OpenFileLease, OpenForReadPlan};
 use crate::lease::FileOpenedUnderLease;
-use crate::open::file::OpenResult;
+use crate::open::file::{FileHandle, OpenResult};
 use crate::open::grant::CachedAccessGrant;
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::prefetch::prefetch_small_files;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::{FsError, Query, QueryReply};
+use ebb_metaplane_protocol::{Attr, FsError, Query, QueryReply};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -119,6 +119,21 @@ impl FileSystem {
         })??;
         self.state.open_count_since_last_read.store(0, Relaxed);
         Some(bytes)
+    }
+
+    /// All bytes of an open small file in the version of `attr`, if they came with the open or were
+    /// prefetched. Waits for a running prefetch, but sends no request. Counts as a read.
+    pub async fn prefetched_content(&self, handle: FileHandle, attr: &Attr) -> Option<Bytes> {
+        let content = self.file(handle).ok()?.inode.state().cached_content.clone();
+        let bytes = content.filter(|c| c.matches_version(attr))?.bytes.lock().await.clone()?;
+        self.state.open_count_since_last_read.store(0, Relaxed);
+        Some(bytes).filter(|bytes| bytes.len() as u64 == attr.size)
+    }
+
+    /// Whether a read would now return the result of [`Self::prefetched_content`] (R170).
+    pub fn is_prefetched_content_current(&self, handle: FileHandle, attr: &Attr) -> bool {
+        let content = self.file(handle).ok().and_then(|file| file.inode.current_cached_content());
+        content.is_some_and(|content| content.matches_version(attr))
     }
 
     /// Adds a read-only open to the client's table of open files. The open has no handle at the

@@ -179,7 +179,7 @@ impl LockedDirectory<'_> {
         let range = offset..offset + blocks.len() as u64;
         // This open also keeps the file from the eviction below.
         let existing = self.directory.open_to_read(key);
-        if existing.as_ref().is_ok_and(|file| file.read(&range).is_ok()) {
+        if existing.as_ref().is_ok_and(|file| file.read(&range, &Default::default()).is_ok()) {
             return Ok(());
         }
         // Beyond `ulimit -f`, the kernel would kill this process.

@@ -9,8 +9,11 @@
 //! file's key and the block's number. So its upper half says whether the block was stored, and its
 //! lower half whether the block is intact (I10). Nothing is synced, and readers take no lock.
 
+use super::buffers::BufferPool;
 use bytes::Bytes;
-use ebb_dataplane_protocol::{BLOCK_BYTES, FileAccessGrant, crc32c};
+// The same checksum as in the protocol, by a library that is faster for blocks.
+use crc_fast::crc32_iscsi as crc32c;
+use ebb_dataplane_protocol::{BLOCK_BYTES, FileAccessGrant};
 use ebb_metaplane_protocol::attr::Attr;
 use sha2::{Digest, Sha256};
 use std::fs::File;
@@ -23,6 +26,8 @@ const CHECKSUM_BYTES: usize = 8;
 /// Transfers of at least this size bypass the page cache. Otherwise a large file that is read
 /// through a mount would be in memory twice.
 const DIRECT_IO_BYTES_MIN: u64 = 256 << 10;
+/// Maximum size of the checksums that the kernel reads ahead for an open file: those of 2 GiB.
+const PREFETCHED_CHECKSUM_BYTES_MAX: u64 = 4 << 20;
 
 /// Names bytes that never change: one version of one S3 object (R247).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -146,6 +151,21 @@ impl CacheFile {
         bytes.as_chunks().0.iter().zip(blocks).map(crc).collect()
     }
 
+    /// Makes the kernel read a large file's checksums in the background. Otherwise the first hit in
+    /// each 2 MiB waits for the disk twice.
+    pub(super) fn prefetch_checksums(&self) {
+        let (start, length) =
+            (self.key.checksum_offset(0), PREFETCHED_CHECKSUM_BYTES_MAX.try_into());
+        if self.key.file_bytes() - start > BLOCK {
+            let _ = rustix::fs::fadvise(
+                &self.buffered,
+                start,
+                length.ok(),
+                rustix::fs::Advice::WillNeed,
+            );
+        }
+    }
+
     /// Whether all blocks of `range` were stored. Doesn't verify them.
     pub(super) fn contains(&self, range: &Range<u64>) -> bool {
         self.read_crcs(range).is_ok()
@@ -153,22 +173,27 @@ impl CacheFile {
 
     /// Reads and verifies `range`, which must lie in the object. Fails with `NotFound` if a block
     /// was never stored, with `UnexpectedEof` after an eviction, and with `InvalidData` at damage.
-    pub(super) fn read(&self, range: &Range<u64>) -> io::Result<Bytes> {
+    pub(super) fn read(&self, range: &Range<u64>, buffers: &BufferPool) -> io::Result<Bytes> {
         // The checksums are read first and written last, so a block that is being stored doesn't
         // look damaged.
         let crcs = self.read_crcs(range)?;
         let first = range.start / BLOCK * BLOCK;
         let length = (range.end.next_multiple_of(BLOCK).min(self.key.size) - first) as usize;
-        let alignment = if length as u64 >= DIRECT_IO_BYTES_MIN { BLOCK as usize } else { 1 };
-        let mut buffer = vec![0u8; length + alignment - 1];
-        let padding = buffer.as_ptr().align_offset(alignment);
-        let blocks = &mut buffer[padding..padding + length];
-        self.transfer(length, |file| file.read_exact_at(blocks, first))?;
+        let read =
+            |blocks: &mut [u8]| self.transfer(length, |file| file.read_exact_at(blocks, first));
+        let blocks = if length as u64 >= DIRECT_IO_BYTES_MIN {
+            let mut buffer = buffers.take(length);
+            read(buffer.as_mut())?;
+            Bytes::from_owner(buffer)
+        } else {
+            let mut buffer = vec![0; length];
+            read(&mut buffer)?;
+            Bytes::from(buffer)
+        };
         if !blocks.chunks(BLOCK as usize).map(crc32c).eq(crcs) {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let position = |offset: u64| padding + (offset - first) as usize;
-        Ok(Bytes::from(buffer).slice(position(range.start)..position(range.end)))
+        Ok(blocks.slice((range.start - first) as usize..(range.end - first) as usize))
     }
 
     /// Stores whole blocks. Only the object's last block may be short.

@@ -4,11 +4,12 @@
 //! A read names an object's bytes by a [`CacheKey`]. [`LocalCache::read`] has `directory.rs` open
 //! that key's file, and `file.rs` reads and verifies the blocks (I10). After a miss, the caller
 //! gives the data node's reply to [`LocalCache::fill`]. `fill.rs` queues it, and a thread stores it
-//! when `directory.rs` has made room (I9).
+//! when `directory.rs` has made room (I9). `buffers.rs` has the memory for large reads.
 //!
 //! No failure of the cache fails a read: it is a miss, and is logged once. This folder doesn't know
 //! whether a key is still a file's content. `open/cached_read.rs` decides that.
 
+mod buffers;
 mod directory;
 mod file;
 mod fill;
@@ -47,6 +48,7 @@ pub(crate) struct LocalCache {
     /// Never held during I/O.
     state: Mutex<CacheState>,
     read_permits: Arc<tokio::sync::Semaphore>,
+    buffers: buffers::BufferPool,
 }
 
 #[derive(Default)]
@@ -79,7 +81,12 @@ impl LocalCache {
     /// Does no I/O. The first read opens the directory.
     pub(crate) fn new(config: LocalCacheConfig) -> Arc<Self> {
         let read_permits = Arc::new(tokio::sync::Semaphore::new(CACHE_READ_THREADS_MAX));
-        Arc::new(Self { config, state: Mutex::default(), read_permits })
+        Arc::new(Self {
+            config,
+            state: Mutex::default(),
+            read_permits,
+            buffers: Default::default(),
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, CacheState> {
@@ -96,6 +103,13 @@ impl LocalCache {
             return self.read_blocking(&directory, key, &range);
         }
         self.on_thread(move |cache, directory| cache.read_blocking(directory, key, &range)).await?
+    }
+
+    /// Like [`Self::read`], but blocks this thread, and only if the key's file is open already.
+    /// Reports no problem: after `None`, the caller must use [`Self::read`].
+    pub(crate) fn try_read_blocking(&self, key: CacheKey, range: &Range<u64>) -> Option<Bytes> {
+        let file = Arc::clone(self.state().open_files.get(&key)?);
+        (range.end <= key.size).then(|| file.read(range, &self.buffers).ok())?
     }
 
     /// Like [`Self::read`] for whole small files. The result is empty if the cache is unusable.
@@ -146,10 +160,11 @@ impl LocalCache {
         if range.is_empty() || range.end > key.size {
             return None;
         }
-        let error = match self.open_file(directory, key).and_then(|file| file.read(range)) {
-            Ok(bytes) => return Some(bytes),
-            Err(error) => error,
-        };
+        let error =
+            match self.open_file(directory, key).and_then(|file| file.read(range, &self.buffers)) {
+                Ok(bytes) => return Some(bytes),
+                Err(error) => error,
+            };
         match error.kind() {
             ErrorKind::NotFound | ErrorKind::UnexpectedEof => {}
             kind @ ErrorKind::InvalidData => self.report(kind, "damaged blocks are fetched again"),
@@ -181,6 +196,8 @@ impl LocalCache {
         let mut state = self.state();
         if state.open_files.len() < OPEN_CACHE_FILES_MAX {
             state.open_files.entry(key).or_insert_with(|| Arc::clone(&file));
+            drop(state);
+            file.prefetch_checksums();
         }
         Ok(file)
     }
@@ -189,7 +206,9 @@ impl LocalCache {
     /// is in use.
     pub(crate) fn close_files(&self) {
         let files = std::mem::take(&mut self.state().open_files);
-        if !files.is_empty() {
+        if files.is_empty() {
+            self.buffers.clear();
+        } else {
             // The last close of a removed file frees its blocks, which takes time.
             drop(run_blocking(move || drop(files)));
         }

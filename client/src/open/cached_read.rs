@@ -3,17 +3,18 @@
 
 use crate::Result;
 use crate::local_cache::{CacheKey, LocalCache, PieceFetch};
+use crate::open::file::OpenFile;
 use crate::open::grant::CachedAccessGrant;
 use crate::open::inode::OpenInode;
 use crate::open::transfer;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
-use ebb_dataplane_protocol::header::FLAG_RANDOM_READ;
+use ebb_dataplane_protocol::header::{FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::{Query, QueryReply};
 use ebb_rpc::awake::timeout_excluding_stalls;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a read without a lease waits for the leader. Then it goes to a data node.
@@ -26,6 +27,29 @@ pub(crate) struct VersionCheck {
     sent_at: Instant,
     /// `None`: the request has failed.
     reply: Option<Attr>,
+}
+
+impl OpenFile {
+    /// Answers a random read from the local cache on this thread, if that needs no request.
+    pub(crate) fn try_read_local_cache(&self, offset: u64, len: u64) -> Option<Bytes> {
+        let (inode, cluster) = (&self.inode, &self.inode.fs_state.cluster);
+        let cache = cluster.local_cache.as_ref()?;
+        let detector = || self.read_pattern_detector.lock().unwrap_or_else(PoisonError::into_inner);
+        if detector().read_hint_flags() == FLAG_SEQUENTIAL_READ {
+            return None;
+        }
+        let (key, grant) = inode.cache_key_and_grant()?;
+        // The attributes are current at a moment during the read, and the key's bytes never change.
+        if !inode.has_leased_content_of(&grant) || !inode.is_of_current_session(&grant) {
+            return None;
+        }
+        let bytes = cache.try_read_blocking(key, &(offset..offset.checked_add(len)?))?;
+        let (block, window) =
+            (cluster.config.readahead_request_bytes, cluster.config.readahead_window_bytes);
+        detector().update_readahead_window(offset, len, block, window);
+        cache.record_hit(&bytes);
+        Some(bytes)
+    }
 }
 
 impl OpenInode {
@@ -120,18 +144,32 @@ impl OpenInode {
     fn cache_key_and_grant(&self) -> Option<(CacheKey, Arc<CachedAccessGrant>)> {
         let state = self.state();
         let grant = state.access_grant.as_ref().filter(|_| state.may_use_cached_content())?;
-        Some((CacheKey::of(state.last_known_attr(), &grant.decoded_grant)?, Arc::clone(grant)))
+        let (attr, decoded) = (state.last_known_attr(), &grant.decoded_grant);
+        // All attributes that pass this check give the same key.
+        if !CacheKey::is_clean_content(attr, decoded) {
+            return None;
+        }
+        let key = *grant.local_cache_key.get_or_init(|| CacheKey::of(attr, decoded));
+        Some((key?, Arc::clone(grant)))
     }
 
     /// Whether the file is clean now, and has the content that `grant` names.
     async fn has_content_of(&self, grant: &CachedAccessGrant) -> bool {
         let is_same = |attr: &Attr| CacheKey::is_clean_content(attr, &grant.decoded_grant);
-        let cluster = &self.fs_state.cluster;
         // A flush recalls no lease, so the leased attributes may be older than the grant.
-        let is_confirmed = cluster.metadata_cache.is_leased_attr(self.id, is_same)
+        let is_confirmed = self.has_leased_content_of(grant)
             || self.ask_leader_for_version().await.is_some_and(|attr| is_same(&attr));
-        // A new session may be one of a new cluster, whose content ids mean other bytes.
-        is_confirmed && grant.session_epoch == cluster.session.id_and_epoch().1
+        is_confirmed && self.is_of_current_session(grant)
+    }
+
+    fn has_leased_content_of(&self, grant: &CachedAccessGrant) -> bool {
+        let is_same = |attr: &Attr| CacheKey::is_clean_content(attr, &grant.decoded_grant);
+        self.fs_state.cluster.metadata_cache.is_leased_attr(self.id, is_same)
+    }
+
+    /// A new session may be one of a new cluster, whose content ids mean other bytes.
+    fn is_of_current_session(&self, grant: &CachedAccessGrant) -> bool {
+        grant.session_epoch == self.fs_state.cluster.session.id_and_epoch().1
     }
 
     /// Returns attributes that the file has had during this call. Concurrent reads share a request.

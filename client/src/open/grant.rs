@@ -4,6 +4,7 @@
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
+use crate::local_cache::CacheKey;
 use crate::open::inode::{OpenInode, ServerSideFileHandle};
 use crate::open::phase::OpenFileStateAtLeader;
 use async_recursion::async_recursion as boxed;
@@ -11,7 +12,7 @@ use ebb_dataplane_protocol::{AccessGrantMode, FileAccessGrant, HandleId, SignedG
 use ebb_metaplane_protocol::op::{OpenFileReply, OpenMode};
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use ebb_rpc::awake::Instant;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// A grant (the leader's signed permission to read or write a file on the data nodes), in its
 /// signed and its decoded form.
@@ -22,13 +23,15 @@ pub(crate) struct CachedAccessGrant {
     /// counter that rises each time the client replaces an expired session. A grant from an earlier
     /// session is not used.
     pub(crate) session_epoch: u64,
+    /// The key of the grant's object in the local cache, once a read has computed it.
+    pub(crate) local_cache_key: OnceLock<Option<CacheKey>>,
 }
 
 impl CachedAccessGrant {
     pub(crate) fn new(signed_grant: SignedGrant, session_epoch: u64) -> Result<Self> {
         let decoded_grant =
             signed_grant.decode_unverified().map_err(|e| ClientError::Metadata(e.to_string()))?;
-        Ok(Self { signed_grant, decoded_grant, session_epoch })
+        Ok(Self { signed_grant, decoded_grant, session_epoch, local_cache_key: OnceLock::new() })
     }
 
     /// Whether the grant allows a write up to the end offset `write_end`. For `None`, whether it

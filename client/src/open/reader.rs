@@ -134,7 +134,7 @@ impl OpenInode {
 
     /// The cached bytes of a small file, if they are current, and this client has neither changed
     /// nor locked the file.
-    fn current_cached_content(&self) -> Option<CachedFileContent> {
+    pub(crate) fn current_cached_content(&self) -> Option<CachedFileContent> {
         let content = {
             let state = self.state();
             let is_plain = state.may_use_cached_content();

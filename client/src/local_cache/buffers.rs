@@ -1,0 +1,68 @@
+//! Reuses the buffers of large reads. A new buffer must be zeroed, and often takes page faults,
+//! which costs as much as the read itself.
+
+use super::file::BLOCK;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// The size of a reused buffer: that of a readahead block, and of the kernel's largest read.
+const POOLED_BUFFER_BYTES: usize = 1 << 20;
+/// Maximum number of buffers that wait for their next use.
+const FREE_BUFFERS_MAX: usize = 16;
+
+/// Clones share the buffers.
+#[derive(Clone, Default)]
+pub(super) struct BufferPool(Arc<Mutex<Vec<Vec<u8>>>>);
+
+/// Memory at an address that O_DIRECT accepts.
+pub(super) struct AlignedBuffer {
+    memory: Vec<u8>,
+    length: usize,
+    pool: Option<BufferPool>,
+}
+
+impl BufferPool {
+    fn free_buffers(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a buffer with arbitrary content.
+    pub(super) fn take(&self, length: usize) -> AlignedBuffer {
+        let pool = (length == POOLED_BUFFER_BYTES).then(|| self.clone());
+        let reused = pool.as_ref().and_then(|pool| pool.free_buffers().pop());
+        let memory = reused.unwrap_or_else(|| vec![0; length + BLOCK as usize]);
+        AlignedBuffer { memory, length, pool }
+    }
+
+    pub(super) fn clear(&self) {
+        self.free_buffers().clear();
+    }
+}
+
+impl AlignedBuffer {
+    fn range(&self) -> std::ops::Range<usize> {
+        let padding = self.memory.as_ptr().align_offset(BLOCK as usize);
+        padding..padding + self.length
+    }
+}
+
+impl AsRef<[u8]> for AlignedBuffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.memory[self.range()]
+    }
+}
+
+impl AsMut<[u8]> for AlignedBuffer {
+    fn as_mut(&mut self) -> &mut [u8] {
+        let range = self.range();
+        &mut self.memory[range]
+    }
+}
+
+impl Drop for AlignedBuffer {
+    fn drop(&mut self) {
+        let free = self.pool.as_ref().map(BufferPool::free_buffers);
+        if let Some(mut free) = free.filter(|free| free.len() < FREE_BUFFERS_MAX) {
+            free.push(std::mem::take(&mut self.memory));
+        }
+    }
+}
