@@ -7,6 +7,7 @@ use crate::kernel::{FuseEntryOut, ReplyBody, open};
 use crate::nodes::current_fuse_node_id;
 use crate::shim::MountState;
 use ebb_client::{Attr, ClientError, FileHandle, FileKind, InodeId, OpenResult, Result};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 impl MountState {
@@ -89,11 +90,12 @@ impl MountState {
         flags: i32,
         reply: Reply,
     ) {
-        let OpenResult { handle, attr, .. } = match file {
+        let file = match file {
             Ok(file) => file,
             Err(e) => return reply.log_and_send_error(request_name, &e),
         };
-        let fopen_flags = self.prepare_kernel_cache_for_open(&attr, handle, flags).await;
+        let fopen_flags = self.prepare_kernel_cache_for_open(&file, None, flags).await;
+        let OpenResult { handle, attr, .. } = file;
         self.record_attrs_sent_to_kernel(&attr);
         let is_reply_accepted = {
             let sending = self.kernel_cache.block_invalidations_and_get_attr_ttl(&attr);
@@ -164,19 +166,42 @@ impl MountState {
     /// Computes the FOPEN flags for the reply to an open: whether the kernel bypasses its page
     /// cache, and whether it may keep the file's cached pages. Also invalidates the kernel's
     /// attributes if they are outdated.
+    ///
+    /// `node` is the FUSE node id that the kernel opens. It is `None` for a CREATE.
     pub(crate) async fn prepare_kernel_cache_for_open(
         &self,
-        a: &Attr,
-        file: FileHandle,
+        opened: &OpenResult,
+        node: Option<u64>,
         flags: i32,
     ) -> u32 {
-        let write = parse_open_flags(flags).write;
+        let (a, file, write) = (&opened.attr, opened.handle, parse_open_flags(flags).write);
         let cache_state = self.kernel_file_versions.record_open(a, Some(file), write);
         self.preloader.record_open(a, file, write, cache_state.keep_cache).await;
         if cache_state.are_attrs_outdated {
             self.kernel_cache.invalidate_attrs(a.inode);
         }
-        fopen_reply_flags(flags) | if cache_state.keep_cache { open::KEEP_CACHE } else { 0 }
+        let (mut reply_flags, mode) =
+            (fopen_reply_flags(flags), flags & (libc::O_ACCMODE | libc::O_DIRECT));
+        // Through the page cache, the kernel splits a write that begins inside a page, and first
+        // asks for `security.capability`. The next open would drop these pages anyway.
+        if opened.created
+            && mode == libc::O_WRONLY
+            && self.kernel_cache.connection.has_coherent_direct_io.load(Relaxed)
+        {
+            reply_flags |= open::DIRECT_IO;
+        } else if self.kernel_file_versions.record_page_cache_use(a.inode)
+            && mode == libc::O_RDONLY
+            && node == Some(current_fuse_node_id(a))
+            && self.store_small_file(a, file).await
+            || cache_state.keep_cache
+        {
+            reply_flags |= open::KEEP_CACHE;
+        }
+        // A reader's close only has to end its locks (R74).
+        if !write && self.has_local_locks {
+            reply_flags |= open::NOFLUSH;
+        }
+        reply_flags
     }
 }
 

@@ -13,6 +13,7 @@ use crate::convert::{fopen_reply_flags, log_and_get_errno};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use ebb_client::{ClientError, Syscall};
 use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -75,6 +76,8 @@ struct PendingRequest {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) device: Device,
+    /// Whether the kernel writes back and drops the cached pages that a direct write covers.
+    pub(crate) has_coherent_direct_io: AtomicBool,
     pending_requests_by_id: Mutex<HashMap<u64, PendingRequest>>,
 }
 
@@ -90,7 +93,11 @@ pub(crate) struct Reply {
 
 impl Connection {
     pub(crate) fn new(device: Device) -> Arc<Self> {
-        Arc::new(Self { device, pending_requests_by_id: Mutex::default() })
+        Arc::new(Self {
+            device,
+            has_coherent_direct_io: false.into(),
+            pending_requests_by_id: Mutex::default(),
+        })
     }
 
     fn lock_pending_requests(&self) -> MutexGuard<'_, HashMap<u64, PendingRequest>> {
@@ -123,6 +130,11 @@ impl Connection {
         };
         self.lock_pending_requests().insert(unique, pending);
         Reply { connection: Arc::clone(self), unique, syscall: call, is_sent: false }
+    }
+
+    /// Whether the request with the id `unique` has no reply yet.
+    pub(crate) fn is_pending(&self, unique: u64) -> bool {
+        self.lock_pending_requests().contains_key(&unique)
     }
 
     /// The unique id and the system call of each kernel request that has no reply yet.
@@ -176,7 +188,7 @@ impl Connection {
             self.lock_pending_requests().get(&unique)?.clone();
         let (connection, call) = (Arc::clone(self), Arc::downgrade(&call));
         Some(async move {
-            let is_pending = || connection.lock_pending_requests().contains_key(&unique);
+            let is_pending = || connection.is_pending(unique);
             let mut is_ended = syscall_kind == SyscallKind::Lock;
             while !is_ended {
                 tokio::time::sleep(SIGNAL_POLL_INTERVAL).await;

@@ -4,6 +4,7 @@ use crate::answer::estale_if_unlinked;
 use crate::connection::Reply;
 use crate::convert::{is_append_mode, parse_open_flags, special_file_kind};
 use crate::kernel::{Operation, ReadWriteArgs, ReplyBody, Request};
+use crate::models::may_start_preload;
 use crate::shim::MountState;
 use crate::stats::RequestKind;
 use ebb_client::{ClientError, FileKind, FileOwner, InodeId, OpenFlags, Result, SetAttr};
@@ -124,9 +125,8 @@ impl MountState {
                         .await;
                     match s.clear_setid_bits_after_open(opened, clears_setid_bits).await {
                         Ok(file) => {
-                            let fopen_flags = s
-                                .prepare_kernel_cache_for_open(&file.attr, file.handle, flags)
-                                .await;
+                            let fopen_flags =
+                                s.prepare_kernel_cache_for_open(&file, Some(node), flags).await;
                             let is_reply_accepted = reply.try_send_ok(
                                 &ReplyBody::default().put_open_out(file.handle.0, fopen_flags),
                             );
@@ -165,13 +165,8 @@ impl MountState {
                     .await;
                 });
             }
-            Operation::Read(io) => {
-                self.start_request(RequestKind::Read, reply, async move |s, reply| {
-                    s.kernel_file_versions.confirm_page_drop_by_read(inode, io.file_handle);
-                    reply.send_result("read", s.read_file(node, io, caller_thread_id).await);
-                })
-            }
-            Operation::Write(io, data) => self.write(inode, io, data, reply),
+            Operation::Read(io) => self.read(node, io, caller_thread_id, reply),
+            Operation::Write(io, data) => self.write(node, io, data, reply),
             Operation::Flush(file, owner) => {
                 self.start_request(RequestKind::Flush, reply, async move |s, reply| {
                     reply.send_empty_result("flush", s.flush_and_unlock(file, owner).await);
@@ -418,19 +413,42 @@ impl MountState {
         }
     }
 
+    fn read(self: &Arc<Self>, node: u64, io: ReadWriteArgs, thread: u32, reply: Reply) {
+        let call = self.request_meter.begin_request(RequestKind::Read);
+        self.kernel_file_versions
+            .confirm_page_drop_by_read(InodeId::from_st_ino(node), io.file_handle);
+        // Fast path: a FUSE thread answers a small hit of the local cache without a future.
+        if !may_start_preload(&io)
+            && tokio::task::try_id().is_none()
+            && let Some(bytes) =
+                self.fs.try_read_local_cache(io.file_handle, io.offset, io.size_bytes.into())
+        {
+            reply.try_send_ok(&bytes);
+            return self.request_meter.end_request(call);
+        }
+        self.continue_request_async(call, reply, async move |s, reply| {
+            reply.send_result("read", s.read_file(node, io, thread).await);
+        });
+    }
+
     /// Handles a FUSE write: copies the data into the client's write buffer.
     ///
     /// For an O_SYNC write, the kernel usually sends a separate FSYNC. In the cases where the
     /// kernel doesn't, this function syncs the file before it replies.
     ///
     /// For an append, `io.offset` is the file size that the kernel knows, which may be out of date.
-    fn write(self: &Arc<Self>, inode: InodeId, io: ReadWriteArgs, data: &[u8], reply: Reply) {
+    fn write(self: &Arc<Self>, node: u64, io: ReadWriteArgs, data: &[u8], reply: Reply) {
+        let inode = InodeId::from_st_ino(node);
         let call = self.request_meter.begin_request(RequestKind::Write);
         // The writeback of a mapping's pages must go to the given offset, even if the file is open
         // with O_APPEND.
         let is_append = is_append_mode(io.open_flags) && !io.is_mmap_writeback;
         let clears_setid_bits =
             io.clears_setid_bits && self.fs.has_setid_bits(io.file_handle).unwrap_or(false);
+        let is_direct = io.bypasses_page_cache && !is_append && !io.is_mmap_writeback;
+        let old_size = is_direct.then(|| self.fs.last_known_size(io.file_handle).unwrap_or(0));
+        // This is checked after the copy, so that a later open reads the new bytes.
+        let has_old_pages = move |s: &Self| is_direct && s.fs.has_other_opens(io.file_handle);
         let copy = || match is_append {
             _ if clears_setid_bits || io.needs_sync_before_reply() => Ok(None),
             true => {
@@ -446,7 +464,8 @@ impl MountState {
         // replies, without a tokio task.
         let copied: Option<Result<_>> =
             Arc::clone(&reply.syscall).call_as_current_syscall(copy).transpose();
-        if let Some(copied) = copied {
+        let is_copied = matches!(copied, Some(Ok(_)));
+        if let Some(copied) = copied.filter(|_| !(is_copied && has_old_pages(self))) {
             reply.send_result(
                 "write",
                 copied
@@ -475,11 +494,15 @@ impl MountState {
                     s.fs.clear_setid_bits(s.fs.getattr(inode).await?).await?;
                 }
                 match is_append {
+                    _ if is_copied => Ok(io.offset),
                     true => s.fs.append_returning_offset(io.file_handle, &data).await,
                     false => s.fs.write(io.file_handle, io.offset, &data).await.map(|()| io.offset),
                 }
             };
             let written = written.await;
+            if let Some(old_size) = old_size.filter(|_| written.is_ok() && has_old_pages(&s)) {
+                s.update_pages_after_direct_write(node, io.offset, data, old_size).await;
+            }
             let was_elsewhere = written.as_ref().is_ok_and(|at| *at != io.offset);
             let done = match written {
                 Ok(_) if io.needs_sync_before_reply() => s.fs.fsync(io.file_handle).await,

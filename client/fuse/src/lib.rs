@@ -6,13 +6,13 @@
 //!
 //! A look-up takes these steps:
 //!
-//! 1. A thread of `session.rs` reads the request, and `kernel/` parses it.
+//! 1. A thread of `session.rs` reads the request, when `readers.rs` lets it. `kernel/` parses it.
 //! 2. `connection.rs` records the request, so that a signal can interrupt it.
 //! 3. `filesystem.rs` picks the library's call. `shim.rs` starts the call, and counts it in
 //!    `stats.rs`.
 //! 4. `answer.rs` builds the reply. `nodes.rs` gives the inode its FUSE node id, `versions.rs`
 //!    records which version of the file the kernel gets, and `kernel_cache.rs` decides how long the
-//!    kernel may cache the reply.
+//!    kernel may cache the reply. For an open, `pages.rs` may also fill the page cache.
 //!
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.
@@ -35,8 +35,10 @@ mod mount;
 mod mountinfo;
 mod nodes;
 mod notes;
+mod pages;
 mod privileges;
 mod processes;
+mod readers;
 mod session;
 mod shim;
 mod stale;

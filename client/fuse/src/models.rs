@@ -221,6 +221,11 @@ impl PageCachePreloader {
         }
     }
 
+    /// Registers another store into the file's page cache, for which [`Self::stop_preload`] waits.
+    pub(crate) async fn begin_page_cache_write(&self, inode: InodeId) -> OwnedRwLockReadGuard<()> {
+        self.in_flight_stores.begin_page_cache_write(inode).await
+    }
+
     /// Stops preloading the file. After this returns, no bytes that were fetched earlier reach the
     /// kernel's page cache.
     pub(crate) async fn stop_preload(&self, inode: InodeId) {
@@ -349,7 +354,7 @@ impl MountState {
     ///
     /// Does nothing if the file is open for writing, because a mapping may have changed that byte.
     pub(crate) async fn extend_kernel_file_size(&self, file: &Attr, last_byte: u8) {
-        let _storing = self.preloader.in_flight_stores.begin_page_cache_write(file.inode).await;
+        let _storing = self.preloader.begin_page_cache_write(file.inode).await;
         if !self.fs.has_local_writer(file.inode) {
             let connection = Arc::clone(&self.kernel_cache.connection);
             let (node, at) = (current_fuse_node_id(file), file.size - 1);
@@ -503,6 +508,11 @@ impl FilePageCachePreload {
                 && self.reader.is_same_size_without_local_writer(self.file_size))
         .then_some(bytes)
     }
+}
+
+/// Whether [`MountState::read_file`] must see this read: it is of a file's header, or large.
+pub(crate) fn may_start_preload(io: &crate::kernel::ReadWriteArgs) -> bool {
+    io.offset == 0 || io.size_bytes >= LARGE_RANDOM_READ_BYTES_MIN
 }
 
 /// The parts of a range that are in none of the others.

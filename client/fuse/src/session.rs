@@ -10,10 +10,12 @@ use crate::connection::{Connection, Reply};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use crate::mount::MountConfig;
 use crate::notes::{MountJournalRecord, MountJournalWriter};
+use crate::readers::DeviceReaders;
 use crate::shim::MountState;
 use ebb_client::{FileSystem, InodeId, Syscall, TakeoverNote};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -24,6 +26,8 @@ use tokio::sync::{SetOnce, mpsc};
 /// have grown by this much. After a crash, the mount's next server process uses the saved ids to
 /// fail those requests. This is done only if the kernel can't resend requests.
 const REQUEST_IDS_PER_JOURNAL_WRITE: u64 = 1 << 14;
+/// While a thread copies a larger request, other threads take the next requests.
+const QUICK_REQUEST_BYTES_MAX: usize = 32 << 10;
 /// The environment variable with which tests make the mount behave as if the kernel couldn't resend
 /// requests.
 const NO_KERNEL_RESEND_ENV_VAR: &str = "EBB_FUSE_NO_RESEND";
@@ -98,16 +102,25 @@ impl FuseSession {
             &dispatcher.connection,
         )));
         let device = &dispatcher.connection.device;
-        device.set_blocking(false)?;
-        match dispatcher.read_requests() {
+        // A server that takes over gets no INIT. The resend is the newer one of the two features.
+        dispatcher.connection.has_coherent_direct_io.store(can_resend, Relaxed);
+        device.set_nonblocking()?;
+        match dispatcher.read_queued_requests() {
             Err(e) if e.kind() != io::ErrorKind::WouldBlock => return Err(e),
-            _ => device.set_blocking(true)?,
+            _ => {}
         }
         let threads = config.request_thread_count.clamp(1, 16);
+        let readers = Arc::new(DeviceReaders::new(device, threads)?);
         let (end, thread_results) = mpsc::channel(threads);
         for _ in 0..threads {
-            let (dispatcher, end) = (Arc::clone(&dispatcher), end.clone());
-            let serve = move || drop(end.try_send(dispatcher.read_requests()));
+            let (dispatcher, readers, end) =
+                (Arc::clone(&dispatcher), Arc::clone(&readers), end.clone());
+            let serve = move || {
+                let result = dispatcher.read_requests(&readers);
+                // The next thread wakes, and finds the end of the mount, too.
+                let woken = readers.become_unavailable(&dispatcher.connection.device);
+                drop(end.try_send(result.and(woken)));
+            };
             std::thread::Builder::new().name("ebb-fuse".to_owned()).spawn(serve)?;
         }
         Ok(Self { dispatcher, inherited_takeover_notes: takeover_notes, thread_results })
@@ -159,14 +172,46 @@ fn fail_unanswered_requests(device: &Device, requests: Option<MountJournalRecord
     );
 }
 
+fn parse_request(bytes: &[u8]) -> io::Result<Request<'_>> {
+    Request::parse(bytes).ok_or_else(|| io::Error::other("the descriptor is not one of /dev/fuse"))
+}
+
 impl RequestDispatcher {
-    fn read_requests(self: &Arc<Self>) -> io::Result<()> {
+    /// Reads requests until the device has none, and then fails with `WouldBlock`.
+    fn read_queued_requests(self: &Arc<Self>) -> io::Result<()> {
         let mut buffer = Device::alloc_request_buffer();
-        while let Some(bytes) = self.connection.device.read_request(&mut buffer)? {
-            let Some(request) = Request::parse(bytes) else {
-                return Err(io::Error::other("the descriptor is not one of /dev/fuse"));
+        while let Some(length) = self.connection.device.read_request(&mut buffer)? {
+            self.dispatch_request(&buffer[..length], parse_request(&buffer[..length])?);
+        }
+        Ok(())
+    }
+
+    fn read_requests(self: &Arc<Self>, readers: &DeviceReaders) -> io::Result<()> {
+        let (device, mut buffer) = (&self.connection.device, Device::alloc_request_buffer());
+        let (mut last_caller, mut may_poll) = (0, false);
+        while let Some(length) = readers.read_request(device, &mut buffer, may_poll)? {
+            let bytes = &buffer[..length];
+            let request = parse_request(bytes)?;
+            let (unique, caller) = (request.unique, request.caller_thread_id);
+            let lets_others_read = match request.operation {
+                // No program waits for these, so its next request follows at once.
+                Operation::Release(_) | Operation::Releasedir(_) | Operation::Forget(_) => false,
+                // These may wait for the local cache's disk or for a page, or copy much.
+                Operation::Read(_) | Operation::Open { .. } => true,
+                _ if length > QUICK_REQUEST_BYTES_MAX => true,
+                // Several programs get several threads. Those of another PID namespace all have 0.
+                _ => std::mem::replace(&mut last_caller, caller) != caller || caller == 0,
             };
-            self.dispatch_request(bytes, request);
+            // After a panic the request has got EIO. The thread must go on, because it may be the
+            // only one that reads.
+            let dispatch = AssertUnwindSafe(|| self.dispatch_request(bytes, request));
+            let dispatch = || drop(catch_unwind(dispatch));
+            if lets_others_read {
+                readers.run_slow_work(device, dispatch)?
+            } else {
+                dispatch()
+            }
+            may_poll = !self.connection.is_pending(unique);
         }
         Ok(())
     }
@@ -183,6 +228,9 @@ impl RequestDispatcher {
                         && std::env::var_os(NO_KERNEL_RESEND_ENV_VAR).is_none(),
                     Relaxed,
                 );
+                self.connection
+                    .has_coherent_direct_io
+                    .store(init.has_coherent_direct_io(), Relaxed);
                 let reply = init.negotiate_init_reply(!self.config.local_locks);
                 if reply.is_none() {
                     tracing::error!(version = ?init.version, "this kernel's FUSE is too old: a mount needs Linux 4.20");

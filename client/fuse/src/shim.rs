@@ -44,6 +44,8 @@ pub(crate) struct MountState {
     /// one such reopen runs at a time.
     pub(crate) file_reopen_lock: tokio::sync::Mutex<()>,
     pub(crate) runtime: Handle,
+    /// Whether the kernel keeps all file locks by itself.
+    pub(crate) has_local_locks: bool,
 }
 
 impl MountState {
@@ -68,6 +70,7 @@ impl MountState {
             mount_journal: mount_journal.clone(),
             file_reopen_lock: tokio::sync::Mutex::default(),
             runtime: runtime.clone(),
+            has_local_locks: config.local_locks,
         }
     }
 

@@ -44,6 +44,8 @@ struct KernelCachedFileVersions {
     /// The kernel drops the pages only after it gets the reply to such an open. Until that is
     /// confirmed, no other open may tell the kernel to keep its pages.
     version_awaiting_page_drop: Option<(FileVersion, Vec<FileHandle>)>,
+    /// Whether an open has used the page cache.
+    may_have_pages: bool,
 }
 
 /// Whether the kernel's cached pages and attributes of a file are still valid when the file is
@@ -118,6 +120,20 @@ impl KernelFileVersionTable {
                 opens.drain(..opens.len().saturating_sub(RECORDED_OPENS_PER_FILE_MAX));
             }
             KernelCacheValidity { keep_cache, are_attrs_outdated }
+        })
+    }
+
+    /// Records an open that uses the page cache. Returns whether it is the file's first one.
+    pub(crate) fn record_page_cache_use(&self, inode: InodeId) -> bool {
+        self.with_inode_entry(inode, |e| !std::mem::replace(&mut e.may_have_pages, true))
+    }
+
+    /// Whether the kernel has the attributes `a`, and no open or truncate has followed the open of
+    /// `file` for reading.
+    pub(crate) fn is_only_open_of_version(&self, a: &Attr, file: FileHandle) -> bool {
+        self.with_inode_entry(a.inode, |e| {
+            e.cached_attrs_version == Some(file_version(a))
+                && e.version_awaiting_page_drop.as_ref().is_some_and(|(_, opens)| *opens == [file])
         })
     }
 

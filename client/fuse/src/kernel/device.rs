@@ -5,7 +5,7 @@ use super::reply::ReplyBody;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::fs::File;
 use std::io::{self, IoSlice, Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 const NOTIFY_INVAL_INODE: i32 = 2;
 const NOTIFY_STORE: i32 = 4;
@@ -14,6 +14,12 @@ const NOTIFY_RESEND: i32 = 7;
 /// An open /dev/fuse. Threads may share it.
 #[derive(Debug)]
 pub(crate) struct Device(File);
+
+impl AsFd for Device {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
 
 impl Device {
     pub(crate) fn new(device: OwnedFd) -> Self {
@@ -30,18 +36,17 @@ impl Device {
         vec![1; IO_BYTES_MAX as usize + 4096]
     }
 
-    /// Sets whether [`Self::read_request`] waits for a request, or fails with `WouldBlock`.
-    pub(crate) fn set_blocking(&self, is_blocking: bool) -> io::Result<()> {
-        let flags = if is_blocking { OFlag::empty() } else { OFlag::O_NONBLOCK };
-        Ok(fcntl(&self.0, FcntlArg::F_SETFL(flags)).map(drop)?)
+    /// Makes [`Self::read_request`] fail with `WouldBlock` if there is no request.
+    pub(crate) fn set_nonblocking(&self) -> io::Result<()> {
+        Ok(fcntl(&self.0, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map(drop)?)
     }
 
-    /// The next request. `None`: the file system is not mounted any more.
-    pub(crate) fn read_request<'b>(&self, buffer: &'b mut [u8]) -> io::Result<Option<&'b [u8]>> {
+    /// Reads a request, and returns its length. `None`: the file system is not mounted any more.
+    pub(crate) fn read_request(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         loop {
             match (&self.0).read(buffer) {
                 Ok(0) => return Ok(None),
-                Ok(len) => return Ok(Some(&buffer[..len])),
+                Ok(len) => return Ok(Some(len)),
                 Err(e) => match e.raw_os_error() {
                     // ENOENT: the request was interrupted before it was read.
                     Some(libc::EINTR | libc::ENOENT) => {}
@@ -100,7 +105,13 @@ impl Device {
     /// writes. Returns whether the kernel has this node.
     pub(crate) fn invalidate_inode_cache(&self, node: u64, drops_pages: bool) -> bool {
         let from: i64 = if drops_pages { 0 } else { -1 };
-        let body = ReplyBody::default().put_u64(node).put_u64(from as u64).put_u64(0);
+        self.invalidate_page_range(node, from as u64, 0)
+    }
+
+    /// Like [`Self::invalidate_inode_cache`], for the pages of a byte range. A `length` of 0 means
+    /// up to the end of the file.
+    pub(crate) fn invalidate_page_range(&self, node: u64, offset: u64, length: u64) -> bool {
+        let body = ReplyBody::default().put_u64(node).put_u64(offset).put_u64(length);
         self.write_message(0, NOTIFY_INVAL_INODE, &body, &[])
             .inspect_err(|e| tracing::debug!(node, error = %e, "the kernel has no such node"))
             .is_ok()
