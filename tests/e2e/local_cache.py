@@ -9,16 +9,19 @@ import re
 import shutil
 import subprocess
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import gateway
 from browser import browser
 from full import small_disk
-from harness import Skipped, check, cluster, free_port, mount_stats, server_of, slow, wait_for
+from harness import check, cluster, free_port, mount_stats, slow, wait_for
+from kernel_requests import traced
 from metrics import scrape
 from models import model
 from suites import FSX, suite
+from supervisor import replace_server, work_under_kills
 
 MIB = 1 << 20
 OWN = f"ebb-cache-v1-{os.geteuid()}"
@@ -77,21 +80,38 @@ def test_a_locally_cached_model_loads_without_data_nodes_and_wakes_none():
 
 
 @slow
+def test_a_mount_with_a_local_cache_and_an_old_map_wakes_no_node_by_a_hint():
+    """Only the start of the file is cached. The hints are for bytes far ahead of the reader."""
+    with cluster(nodes=1) as c:
+        store(c, {"f": (data := os.urandom(MIB)) * 80})
+        m = mount(c, "cached")
+
+        def read_mibs(numbers):
+            with open(os.open(m / "f", os.O_DIRECT), "rb", 0) as file, mmap.mmap(-1, MIB) as buffer:
+                for n in numbers:
+                    os.preadv(file.fileno(), [buffer], n * MIB)
+                    check(buffer[:] == data, "wrong bytes")
+
+        read_mibs(reversed(range(30)))
+        misses = stats(m)["misses"]
+        c.ebb("scale", 0, "--wait")
+        read_mibs(range(8))
+        time.sleep(3)  # The time in which a hint would start a node.
+        check(stats(m)["misses"] == misses, "a read has missed the cache")
+        check(not c.status()["map"]["nodes"], "a node has started")
+
+
+@slow
 def test_a_local_hit_takes_two_reads_and_one_reply():
-    if not shutil.which("strace"):
-        raise Skipped("strace is missing")
     with cluster(nodes=1) as c:
         store(c, {"f": os.urandom(8 * MIB)})
         m, log = mount(c, "cached"), c.dir.parent / "calls"
         read(m / "f")
         stats(m)
         with open(os.open(m / "f", os.O_DIRECT), "rb", 0) as file, mmap.mmap(-1, 4096) as buffer:
-            command = ["strace", "-fy", "-o", log, "-p", str(server_of(m))]
-            with subprocess.Popen(command, stderr=subprocess.PIPE) as tracer:
-                check(b"attached" in tracer.stderr.readline(), "strace has failed")
+            with traced(m, log):
                 for n in range(1, 501):
                     os.preadv(file.fileno(), [buffer], n * 997 % 2048 * 4096)
-                tracer.terminate()
         calls = re.findall(rf"(pread64|writev?)\(\d+<[^>]*(?:{OWN}|/dev/fuse)", log.read_text())
         counts = collections.Counter(name.removesuffix("v") for name in calls)
         check(counts["pread64"] == 1000 and 499 <= counts["write"] <= 550, counts)
@@ -266,3 +286,33 @@ def test_no_read_of_two_mounts_with_a_local_cache_is_older_than_the_last_close()
             is_over.set()
         reads = sum(reader.result() for reader in readers)
         return f"{reads} reads, {sum(stats(m)['hits'] for m in mounts)} hits"
+
+
+@slow
+def test_programs_notice_no_kill_of_a_server_with_a_local_cache():
+    """First the programs that write. Then a reader, whose servers die in hits and in fills."""
+    data, is_over = os.urandom(8 * MIB), threading.Event()
+    with cluster(flush_after_ms=200) as c, ThreadPoolExecutor() as pool:
+        cache = c.dir.parent / "cache"
+        said = work_under_kills(c, 10, options=("-o", f"cache_dir={cache}"))
+        store(c, {"f": data})
+        m = mount(c, "cached")
+
+        def keep_reading():
+            with open(os.open(m / "f", os.O_DIRECT), "rb", 0) as file, mmap.mmap(-1, 4096) as page:
+                at = 0
+                while not is_over.is_set():
+                    os.preadv(file.fileno(), [page], at := (at + 997 * 4096) % len(data))
+                    check(page[:] == data[at : at + 4096], f"wrong bytes at {at}")
+
+        reader = pool.submit(keep_reading)
+        try:
+            for kill in range(12):
+                wait_for("hits", lambda: reader.done() or mount_stats(m)["local_cache"]["hits"])
+                if kill % 2:
+                    c.ebb("cache", "clear", "--local", cache)
+                replace_server(m)
+        finally:
+            is_over.set()
+        reader.result()
+        return said

@@ -57,6 +57,7 @@ MODULES = [
     "costs",
     "evictions",
     "small_files",
+    "kernel_requests",
     "guest",
     "other_servers",
     "clouds",

@@ -1,0 +1,208 @@
+"""What a small file costs between the kernel and a mount, and that the savings show no wrong
+byte."""
+
+import collections
+import contextlib
+import fcntl
+import mmap
+import os
+import re
+import shutil
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from harness import (
+    Skipped,
+    calls_begun,
+    check,
+    cluster,
+    large,
+    mount_stats,
+    paused_process,
+    server_of,
+    slow,
+    wait_for,
+)
+from small_files import archive, grep
+
+MIB, PAGE = 1 << 20, mmap.PAGESIZE
+
+
+def requests(m):
+    return collections.Counter({k: v["count"] for k, v in mount_stats(m)["calls"].items()})
+
+
+@contextlib.contextmanager
+def traced(m, log, *options):
+    """Writes the system calls of a mount's server to `log`."""
+    if not shutil.which("strace"):
+        raise Skipped("strace is missing")
+    command = ["strace", "-fy", *options, "-o", log, "-p", str(server_of(m))]
+    with subprocess.Popen(command, stderr=subprocess.PIPE) as tracer:
+        try:
+            check(b"attached" in tracer.stderr.readline(), "strace has failed")
+            yield
+        finally:
+            tracer.terminate()
+
+
+def count_requests(repeats_per_s):
+    """The kernel asks for the names and attributes of a path again after 20 and 30 ms. So a slow
+    machine sends more requests. Up to `repeats_per_s` of these don't count."""
+    files, said = 2000, []
+    with cluster(nodes=1) as c:
+        source, untar = archive(c, files)
+
+        def counted(what, m, limit, work):
+            before, began = requests(m), time.monotonic()
+            result = work()
+            sent, seconds = requests(m) - before, time.monotonic() - began
+            repeats = sent["lookup"] + sent["getattr"] - sent["create"] - sent["mkdir"]
+            each = (sent.total() - min(repeats, seconds * repeats_per_s)) / files
+            check(each <= limit, f"{what}: {each:.2f} for a file in {seconds:.1f} s: {sent}")
+            said.append(f"{what} {each:.2f}")
+            return result
+
+        m = c.mount()
+        counted("untar", m, 11, lambda: subprocess.run(untar, cwd=m, check=True))
+        c.ebb("flush", "--wait")
+        for name, limit, options in ("grep", 3.9, ()), ("local_locks", 2.9, ("-o", "local_locks")):
+            m = c.mount(name, *options)
+            lines = counted(name, m, limit, lambda m=m: grep(m / "tree"))
+            check(lines == grep(source), "grep finds other lines")
+    return "requests for a file: " + ", ".join(said)
+
+
+@large
+def test_untar_takes_11_fuse_requests_for_a_file_and_a_first_grep_under_4():
+    return count_requests(0)
+
+
+@slow
+def test_a_slow_machine_adds_only_repeated_lookups_to_the_fuse_requests():
+    """A path has fewer than ten names on average."""
+    return count_requests(10 / 0.02)
+
+
+@slow
+def test_untar_takes_at_most_12_writes_of_the_journal_for_a_file():
+    files = 500
+    with cluster(nodes=1) as c:
+        (_, untar), m, log = archive(c, files), c.mount(), c.dir.parent / "calls"
+        with traced(m, log, "-e", "trace=/write"):
+            subprocess.run(untar, cwd=m, check=True)
+        each = len(re.findall(r"write\w*\(\d+<[^>]*ebb-journal", log.read_text())) / files
+        check(1 < each <= 12, f"{each:.1f} writes for a file")
+    return f"{each:.1f} writes for a file"
+
+
+def test_one_thread_answers_the_quick_requests_of_one_program():
+    with cluster(nodes=1) as c:
+        m = c.mount()
+        threads = Path(f"/proc/{server_of(m)}/task").iterdir()
+        threads = [thread for thread in threads if (thread / "comm").read_text() == "ebb-fuse\n"]
+
+        def replies():
+            return [int(re.search(r"syscw: (\d+)", (t / "io").read_text())[1]) for t in threads]
+
+        before = replies()
+        for _ in range(1000):
+            mount_stats(m)
+        counts = [new - old for new, old in zip(replies(), before, strict=True)]
+        check(max(counts) > 0.9 * sum(counts), f"the replies of each thread: {counts}")
+
+
+def test_a_reader_and_a_mapping_see_each_write_to_a_new_write_only_file():
+    """Such writes bypass the page cache. Another process changes a write's last page through a
+    mapping, and so reads that page again while the kernel sends the write's first parts."""
+    with cluster(nodes=1) as c:
+        m, rounds, size = c.mount(), 20, 3 * MIB
+        with open(m / "f", "xb", 0) as writer, open(m / "f", "r+b", 0) as reader:
+            writer.write(bytes(size))
+            with mmap.mmap(reader.fileno(), size) as pages, mmap.mmap(-1, 1) as is_over:
+                pages.madvise(mmap.MADV_RANDOM)
+                if not (child := os.fork()):
+                    count = 0
+                    while not is_over[0] and pages[-1] == count:
+                        pages[-1] = count = (count + 1) % 256
+                    os._exit(not is_over[0])
+                try:
+                    for n in range(1, rounds + 1):
+                        os.pwrite(writer.fileno(), bytes([n]) * (size - 1), 0)
+                        seen = os.pread(reader.fileno(), 1, size - 2)[0], pages[-2]
+                        check(seen == (n, n), f"write {n} is read as {seen}")
+                        writer.write(b"y")
+                        check(os.pread(reader.fileno(), PAGE, size) == b"y" * n, f"end {n}")
+                finally:
+                    is_over[0] = 1
+                    status = os.waitpid(child, 0)[1]
+        check(status == 0, "a change of the mapping is lost")
+        data = (c.mount("other") / "f").read_bytes()
+        check(data[: size - 1] == bytes([rounds]) * (size - 1), "a write is lost")
+
+
+def test_an_open_stores_a_small_file_in_the_kernel_unless_it_is_open_already():
+    """With other opens, a store would overwrite a changed page, or wait for a page's read."""
+    old = b"o" * 5000
+    with cluster(nodes=1, flush_after_ms=600_000) as c, ThreadPoolExecutor() as pool:
+        first, m = c.mount("first"), c.mount()
+        (first / "d").mkdir()
+        for name in *range(50), "alone", "twice", "mapped", "waiting":
+            (first / f"d/{name}").write_bytes(old)
+        check((m / "d/alone").read_bytes() == old, "wrong bytes")
+        check(calls_begun(m, "read") == 0, "the file was not stored")
+        for new in b"n" * 5000, b"short":
+            (first / "d/alone").write_bytes(new)
+            check((m / "d/alone").read_bytes() == new, "stored bytes hide a close")
+
+        with open(os.open(m / "d/twice", os.O_DIRECT), "rb", 0):
+            reads = calls_begun(m, "read")
+            check((m / "d/twice").read_bytes() == old, "wrong bytes")
+            check(calls_begun(m, "read") > reads, "the file was stored beside another open")
+
+        with open(m / "d/mapped", "r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
+            pages[:3] = b"new"
+            check((m / "d/mapped").read_bytes() == b"new" + old[3:], "a changed page is lost")
+
+        with open(m / "d/waiting", "r+b", 0) as file:
+            # Under a lock, a read goes to the node.
+            fcntl.flock(file, fcntl.LOCK_SH)
+            with paused_process(c.pid("node-1")):
+                before, waiting = requests(m), pool.submit(file.read)
+                wait_for("the read", lambda: calls_begun(m, "read") > before["read"])
+                second = pool.submit((m / "d/waiting").read_bytes)
+                wait_for(
+                    "the reply to the second open",
+                    lambda: sum(mount_stats(m)["calls"]["open"]["buckets"]) > before["open"],
+                )
+            check(waiting.result() == second.result() == old, "wrong bytes")
+
+
+@slow
+def test_512_large_reads_that_wait_keep_a_mount_within_256_mib():
+    """That is the chart's memory for a mount. All replies come at once."""
+    with cluster(nodes=1, size="1GiB") as c, ThreadPoolExecutor(512) as pool:
+        data, said = os.urandom(MIB), []
+        with open(c.mount("writer") / "f", "wb") as file:
+            file.writelines([data] * 520)
+        c.ebb("flush", "--wait")
+
+        def read(file, offset):
+            with mmap.mmap(-1, MIB) as buffer:
+                os.preadv(file.fileno(), [buffer], offset)
+                return buffer[:] == data[offset % MIB :] + data[: offset % MIB]
+
+        for name, *options in ("plain",), ("cached", "-o", f"cache_dir={c.dir.parent}/cache"):
+            m = c.mount(name, *options)
+            with open(os.open(m / "f", os.O_DIRECT), "rb", 0) as file:
+                with paused_process(c.pid("node-1")):
+                    # A quarter of the reads have parts in two chunks.
+                    reads = [pool.submit(read, file, n * 37 % 512 * MIB + PAGE) for n in range(512)]
+                    wait_for("all reads", lambda m=m: calls_begun(m, "read") >= 512)
+                check(all(read.result() for read in reads), "wrong bytes")
+            peak = mount_stats(m)["resident_bytes_max"] // MIB
+            said.append(f"{name} {peak} MiB")
+            check(peak <= 256, said[-1])
+    return ", ".join(said)
