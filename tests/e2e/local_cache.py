@@ -121,6 +121,24 @@ def test_a_local_hit_takes_two_reads_and_one_reply():
         return str(dict(counts))
 
 
+def test_small_hits_of_an_open_file_end_with_another_mounts_close():
+    """A FUSE thread answers these hits on a path of its own."""
+    with cluster(nodes=1) as c:
+        plain, m = store(c, {"f": bytes(MIB)}), mount(c, "cached")
+        with open(os.open(m / "f", os.O_DIRECT), "rb", 0) as file, mmap.mmap(-1, 4096) as page:
+
+            def is_hit(version):
+                before = stats(m)["hits"]
+                os.preadv(file.fileno(), [page], 8192)
+                check(page[0] == version, f"version {page[0]} after close {version}")
+                return stats(m)["hits"] > before
+
+            wait_for("a hit", lambda: is_hit(0))
+            with open(plain / "f", "r+b") as writer:
+                os.pwrite(writer.fileno(), b"\1", 8192)
+            check(not is_hit(1), "a dirty file has a hit")
+
+
 @slow
 def test_a_bad_cache_directory_costs_no_read_and_one_line_says_why():
     data, small = os.urandom(12 * MIB), os.urandom(100_000)
