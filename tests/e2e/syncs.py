@@ -13,7 +13,7 @@ import resource
 import struct
 import threading
 import time
-from os import O_APPEND, O_DIRECT, O_DSYNC, O_SYNC
+from os import O_APPEND, O_DIRECT, O_DSYNC, O_SYNC, O_WRONLY
 
 from harness import check, cluster, kill_mount, slow, wait_for
 from supervisor import replace_server
@@ -130,6 +130,7 @@ WAYS = {
     "O_DSYNC": (O_DSYNC, write()),
     "RWF_SYNC": (0, write(os.RWF_SYNC)),
     "RWF_DSYNC": (0, write(os.RWF_DSYNC)),
+    "write-only-O_DSYNC": (O_WRONLY | O_DSYNC, write()),
     "append-fsync": (O_APPEND, write(), fsync),
     "append-O_SYNC": (O_APPEND | O_SYNC, write()),
     "append-O_DSYNC": (O_APPEND | O_DSYNC, write()),
@@ -183,7 +184,8 @@ class Cell(threading.Thread):
         previous = None
         if self.fd is None or not self.is_old:
             self.path = self.name if self.is_old else f"{self.name}-{self.rounds}"
-            previous, self.fd = self.fd, os.open(self.path, os.O_RDWR | os.O_CREAT | self.flags)
+            access = self.flags & O_WRONLY or os.O_RDWR
+            previous, self.fd = self.fd, os.open(self.path, access | os.O_CREAT | self.flags)
         parts = self.synced.get(self.path, [])
         record = Record(self, sum(map(len, parts)), self.rounds % 200 * PAGE, self.size())
         for step in self.steps:
