@@ -58,6 +58,7 @@ MODULES = [
     "evictions",
     "small_files",
     "queued_files",
+    "kernel_requests",
     "guest",
     "other_servers",
     "clouds",

@@ -3,9 +3,10 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::connection::cluster::ClusterClientState;
+use crate::local_cache::CacheKey;
 use ebb_dataplane_protocol::{AccessGrantMode, FileAccessGrant, InodeId, SignedGrant};
 use ebb_rpc::awake::Instant;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// A grant (the leader's signed permission to read or write a file on the data nodes), in its
 /// signed and its decoded form.
@@ -16,13 +17,15 @@ pub(crate) struct CachedAccessGrant {
     /// counter that rises each time the client replaces an expired session. A grant from an earlier
     /// session is not used.
     pub(crate) session_epoch: u64,
+    /// The key of the grant's object in the local cache, once a read has computed it.
+    pub(crate) local_cache_key: OnceLock<Option<CacheKey>>,
 }
 
 impl CachedAccessGrant {
     pub(crate) fn new(signed_grant: SignedGrant, session_epoch: u64) -> Result<Self> {
         let decoded_grant =
             signed_grant.decode_unverified().map_err(|e| ClientError::Metadata(e.to_string()))?;
-        Ok(Self { signed_grant, decoded_grant, session_epoch })
+        Ok(Self { signed_grant, decoded_grant, session_epoch, local_cache_key: OnceLock::new() })
     }
 
     /// Whether the grant allows a write up to the end offset `write_end`. For `None`, whether it

@@ -159,8 +159,8 @@ pub(crate) struct ChangeQueueState {
     pub(crate) inline_data_disabled_until: [Option<Instant>; 2],
     /// Until this time, the metadata log counts as congested (R220).
     pub(crate) log_congested_until: Option<Instant>,
-    /// Whether the last batch's reply said that a data node is short of space (R254).
-    pub(crate) is_node_space_low: bool,
+    /// Whether the last batch's reply said that a data node is short of space or silent (R254).
+    pub(crate) may_writes_wait: bool,
     /// Whether the leader has recalled a delegation that is not returned yet. Another client may be
     /// waiting, so the return is sent without delay.
     pub(crate) has_pending_delegation_recall: bool,
@@ -294,7 +294,7 @@ impl MetadataChangeQueue {
             in_flight_batch_sent_at,
             inline_data_disabled_until,
             log_congested_until: None,
-            is_node_space_low: false,
+            may_writes_wait: false,
             has_pending_delegation_recall,
             lost_changes,
             dirs_with_write_back_error,

@@ -176,7 +176,7 @@ impl ClusterClientState {
         if reply.as_ref().is_some_and(|reply| reply.is_log_congested) {
             state.log_congested_until = Some(now + LOG_CONGESTION_BACKOFF);
         }
-        state.is_node_space_low = reply.as_ref().is_some_and(|reply| reply.is_node_space_low);
+        state.may_writes_wait = reply.as_ref().is_some_and(|reply| reply.may_writes_wait);
         state.delegations.handle_batch_reply(taken, reply, sent, now);
         if let Err(error) = result {
             // The change batch has failed. Drop all batches that are queued behind it, too, because

@@ -80,8 +80,8 @@ impl ClusterClientState {
         let map = self.cluster_map_cache.get();
         let has_primary =
             map.pg_of(inode, ChunkIndex(0)).is_some_and(|(_, group)| group.primary().is_some());
-        let has_space = !self.lock_change_queue().is_node_space_low;
-        (size <= STAGED_FILE_BYTES_MAX as u64 && has_primary && has_space)
+        let are_nodes_ready = !self.lock_change_queue().may_writes_wait;
+        (size <= STAGED_FILE_BYTES_MAX as u64 && has_primary && are_nodes_ready)
             .then_some(QueuedContentKind::Staged)
     }
 

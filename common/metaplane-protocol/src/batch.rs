@@ -438,9 +438,9 @@ pub struct BatchReply {
     /// Whether many large commands wait for the log. The client then writes files above
     /// [`InlineData::BYTES_MAX_WHILE_CONGESTED`] to the data nodes for a while (R220).
     pub is_log_congested: bool,
-    /// Whether a data node is short of space. The client then stages no more files, so that a close
-    /// can report ENOSPC, and the queue needn't wait for space (R254).
-    pub is_node_space_low: bool,
+    /// Whether a data node is short of space, or silent. The client then stages no more files, so
+    /// that a close can report ENOSPC, and the queue needn't wait for the node (R254).
+    pub may_writes_wait: bool,
 }
 
 /// Returns the upper 12 bits of the inode id for a new file in `dir`, such that the file's data

@@ -56,7 +56,7 @@ fn publish() -> Op {
     })
 }
 
-fn batch() -> Op {
+fn batch() -> batch::ChangeBatch {
     let (name, inline_data) =
         (b"name".to_vec(), ebb_dataplane_protocol::InlineData(b"bytes".to_vec()));
     let (kind, stat) = (attr::FileKind::File, batch::DelegatedInodeAttrs::default());
@@ -68,8 +68,18 @@ fn batch() -> Op {
         inline_data: Some(inline_data),
     };
     let made = batch::DelegatedChange { dir: InodeId(2), inode: InodeId(7), kind: act };
+    let commit = batch::DelegatedChangeKind::Commit { lineage: Default::default(), stat, size: 9 };
+    let rename = batch::DelegatedChangeKind::Rename(batch::DelegatedRename {
+        name: b"name".to_vec(),
+        new_dir: InodeId(3),
+        new_name: b"other".to_vec(),
+        at: UnixNanos(6),
+        replaced: Some((InodeId(8), Default::default())),
+    });
     let changes = vec![
-        made,
+        made.clone(),
+        batch::DelegatedChange { kind: commit, ..made },
+        batch::DelegatedChange { kind: rename, ..made },
         batch::DelegatedChange::new_return_with_kernel_cache(InodeId(2), vec![InodeId(3)]),
     ];
     let delegation_request = batch::DelegationRequest {
@@ -77,12 +87,7 @@ fn batch() -> Op {
         includes_subdirs: true,
         total_dir_entries_max: 9,
     };
-    Op::Batch(batch::ChangeBatch {
-        batch_number: 8,
-        changes,
-        delegation_request,
-        ..Default::default()
-    })
+    batch::ChangeBatch { batch_number: 8, changes, delegation_request, ..Default::default() }
 }
 
 fn commit() -> Op {
@@ -138,7 +143,8 @@ fn requests() -> Vec<Vec<u8>> {
         mutate(create()),
         mutate(commit()),
         mutate(publish()),
-        mutate(batch()),
+        mutate(Op::Batch(batch())),
+        mutate(Op::Stage(batch().stage_request())),
         mutate(Op::CreateTmpfile {
             purpose: crate::job::TmpfileTargetDirKind::Job,
             shard: 1,

@@ -252,7 +252,7 @@ impl MetadataShardService {
             is_s3_delete_denied,
             is_memory_node_space_low: self.flusher.is_memory_node_space_low(),
             is_log_congested: self.voter.is_log_congested(),
-            is_node_space_low: self.flusher.may_writes_wait(),
+            may_writes_wait: self.flusher.may_writes_wait(),
         }
     }
 
