@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from ctypes import CDLL, c_int64
 from pathlib import Path
 
 from harness import (
@@ -116,9 +117,11 @@ def test_one_thread_answers_the_quick_requests_of_one_program():
 
 def test_a_reader_and_a_mapping_see_each_write_to_a_new_write_only_file():
     """Such writes bypass the page cache. Another process changes a write's last page through a
-    mapping, and so reads that page again while the kernel sends the write's first parts."""
+    mapping, and so reads that page again while the kernel sends the write's first parts. It also
+    has that page written back all the time."""
     with cluster(nodes=1) as c:
         m, rounds, size = c.mount(), 20, 3 * MIB
+        sync_file_range, start_writeback = CDLL(None).sync_file_range, 2
         with open(m / "f", "xb", 0) as writer, open(m / "f", "r+b", 0) as reader:
             writer.write(bytes(size))
             with mmap.mmap(reader.fileno(), size) as pages, mmap.mmap(-1, 1) as is_over:
@@ -127,6 +130,8 @@ def test_a_reader_and_a_mapping_see_each_write_to_a_new_write_only_file():
                     count = 0
                     while not is_over[0] and pages[-1] == count:
                         pages[-1] = count = (count + 1) % 256
+                        # Unlike msync, this doesn't wait for the lock that the write holds.
+                        sync_file_range(reader.fileno(), c_int64(0), c_int64(0), start_writeback)
                     os._exit(not is_over[0])
                 try:
                     for n in range(1, rounds + 1):

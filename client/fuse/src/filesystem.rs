@@ -440,6 +440,9 @@ impl MountState {
     fn write(self: &Arc<Self>, node: u64, io: ReadWriteArgs, data: &[u8], reply: Reply) {
         let inode = InodeId::from_st_ino(node);
         let call = self.request_meter.begin_request(RequestKind::Write);
+        let pages =
+            io.is_mmap_writeback.then(|| self.direct_overwrites.apply_to(node, io.offset, data));
+        let data = pages.as_deref().unwrap_or(data);
         // The writeback of a mapping's pages must go to the given offset, even if the file is open
         // with O_APPEND.
         let is_append = is_append_mode(io.open_flags) && !io.is_mmap_writeback;
@@ -499,9 +502,10 @@ impl MountState {
                     false => s.fs.write(io.file_handle, io.offset, &data).await.map(|()| io.offset),
                 }
             };
-            let written = written.await;
+            let mut written = written.await;
             if let Some(old_size) = old_size.filter(|_| written.is_ok() && has_old_pages(&s)) {
-                s.update_pages_after_direct_write(node, io.offset, data, old_size).await;
+                written =
+                    s.update_pages_after_direct_write(node, &io, data, old_size).await.and(written);
             }
             let was_elsewhere = written.as_ref().is_ok_and(|at| *at != io.offset);
             let done = match written {
