@@ -193,14 +193,20 @@ impl RequestDispatcher {
             let bytes = &buffer[..length];
             let request = parse_request(bytes)?;
             let (unique, caller) = (request.unique, request.caller_thread_id);
+            // No program waits for these requests, so its next one follows at once.
+            let is_background = matches!(
+                request.operation,
+                Operation::Release(_) | Operation::Releasedir(_) | Operation::Forget(_)
+            );
+            let is_new_caller =
+                !is_background && std::mem::replace(&mut last_caller, caller) != caller;
             let lets_others_read = match request.operation {
-                // No program waits for these, so its next request follows at once.
-                Operation::Release(_) | Operation::Releasedir(_) | Operation::Forget(_) => false,
+                _ if is_background => false,
                 // These may wait for the local cache's disk or for a page, or copy much.
                 Operation::Read(_) | Operation::Open { .. } => true,
                 _ if length > QUICK_REQUEST_BYTES_MAX => true,
                 // Several programs get several threads. Those of another PID namespace all have 0.
-                _ => std::mem::replace(&mut last_caller, caller) != caller || caller == 0,
+                _ => is_new_caller || caller == 0,
             };
             // After a panic the request has got EIO. The thread must go on, because it may be the
             // only one that reads.
@@ -211,7 +217,8 @@ impl RequestDispatcher {
             } else {
                 dispatch()
             }
-            may_poll = !self.connection.is_pending(unique);
+            // With several programs, a poll would give the processor away while requests wait.
+            may_poll = !is_new_caller && !self.connection.is_pending(unique);
         }
         Ok(())
     }
