@@ -107,11 +107,15 @@ def test_one_thread_answers_the_quick_requests_of_one_program():
         def replies():
             return [int(re.search(r"syscw: (\d+)", (t / "io").read_text())[1]) for t in threads]
 
-        before = replies()
-        for _ in range(1000):
-            mount_stats(m)
-        counts = [new - old for new, old in zip(replies(), before, strict=True)]
-        check(max(counts) > 0.9 * sum(counts), f"the replies of each thread: {counts}")
+        def count_replying_threads():
+            before = replies()
+            for _ in range(20):
+                mount_stats(m)
+            return sum(new > old for new, old in zip(replies(), before, strict=True))
+
+        # Another thread takes over if the first one loses its processor just before it sleeps.
+        counts = [count_replying_threads() for _ in range(50)]
+        check(counts.count(1) >= 40, f"the threads that have replied in each round: {counts}")
 
 
 def test_a_reader_and_a_mapping_see_each_write_to_a_new_write_only_file():
