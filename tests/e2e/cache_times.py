@@ -4,8 +4,7 @@
 tests/e2e/cache_times.py target/release/ebb [MIB] [RUNS]
 
 It needs fio. The figures are medians. Random reads use O_DIRECT, and read no block twice. Before
-each run the file and the cache leave the kernel's pages, so each read goes to the disk. Only in
-the rows "in memory" are the cache's files in those pages. The local side still reads its disk.
+each run the file and the cache leave the kernel's pages, so each read goes to the disk.
 """
 
 import json
@@ -43,8 +42,6 @@ ROWS = {
     "random 4 KiB reads a second, 1 thread": lambda path: random_reads(path, 1),
     "the same, 32 threads": lambda path: random_reads(path, 32),
     "sequential read, ms": lambda path: fio(path, "--rw=read", "--bs=1m")["runtime"],
-    "cache in memory: random, 1 thread": lambda path: random_reads(path, 1),
-    "cache in memory: random, 32 threads": lambda path: random_reads(path, 32),
 }
 
 
@@ -72,10 +69,7 @@ def main(ebb, mib=1024, runs=3):
         for name, measure in ROWS.items():
             figures = {side: [] for side in sides}
             for side, path in list(sides.items()) * int(runs):
-                if "in memory" not in name:
-                    drop_pages(path, *cache.glob("*/*"))
-                elif side == "cached":
-                    subprocess.check_call(["cat", *cache.glob("*/*")], stdout=subprocess.DEVNULL)
+                drop_pages(path, *cache.glob("*/*"))
                 figures[side].append(measure(path))
             medians = [statistics.median(values) for values in figures.values()]
             cells = "".join(f"{median:10.0f}" for median in medians)

@@ -125,10 +125,10 @@ impl CacheFile {
     fn transfer(
         &self,
         length: usize,
+        direct_bytes_min: u64,
         mut io: impl FnMut(&File) -> io::Result<()>,
     ) -> io::Result<()> {
-        let is_direct =
-            length as u64 >= DIRECT_IO_BYTES_MIN && (length as u64).is_multiple_of(BLOCK);
+        let is_direct = length as u64 >= direct_bytes_min && (length as u64).is_multiple_of(BLOCK);
         match self.direct.as_ref().filter(|_| is_direct).map(&mut io) {
             // A file system may need a larger alignment.
             Some(Err(e)) if e.kind() == io::ErrorKind::InvalidInput => io(&self.buffered),
@@ -174,14 +174,25 @@ impl CacheFile {
     /// Reads and verifies `range`, which must lie in the object. Fails with `NotFound` if a block
     /// was never stored, with `UnexpectedEof` after an eviction, and with `InvalidData` at damage.
     pub(super) fn read(&self, range: &Range<u64>, buffers: &BufferPool) -> io::Result<Bytes> {
+        self.read_with_direct_io(range, buffers, DIRECT_IO_BYTES_MIN)
+    }
+
+    /// Like [`Self::read`], but bypasses the page cache from `direct_bytes_min` bytes on.
+    pub(super) fn read_with_direct_io(
+        &self,
+        range: &Range<u64>,
+        buffers: &BufferPool,
+        direct_bytes_min: u64,
+    ) -> io::Result<Bytes> {
         // The checksums are read first and written last, so a block that is being stored doesn't
         // look damaged.
         let crcs = self.read_crcs(range)?;
         let first = range.start / BLOCK * BLOCK;
         let length = (range.end.next_multiple_of(BLOCK).min(self.key.size) - first) as usize;
-        let read =
-            |blocks: &mut [u8]| self.transfer(length, |file| file.read_exact_at(blocks, first));
-        let blocks = if length as u64 >= DIRECT_IO_BYTES_MIN {
+        let read = |blocks: &mut [u8]| {
+            self.transfer(length, direct_bytes_min, |file| file.read_exact_at(blocks, first))
+        };
+        let blocks = if length as u64 >= direct_bytes_min {
             let mut buffer = buffers.take(length);
             read(buffer.as_mut())?;
             Bytes::from_owner(buffer)
@@ -204,7 +215,7 @@ impl CacheFile {
         let checksum = |(bytes, block)| u64::from(crc32c(bytes)) ^ self.key.tag(block);
         let checksums = blocks.chunks(BLOCK as usize).zip(offset / BLOCK..).map(checksum);
         let checksums = Vec::from_iter(checksums.flat_map(u64::to_le_bytes));
-        self.transfer(blocks.len(), |file| file.write_all_at(blocks, offset))?;
+        self.transfer(blocks.len(), DIRECT_IO_BYTES_MIN, |file| file.write_all_at(blocks, offset))?;
         self.buffered.write_all_at(&checksums, self.key.checksum_offset(offset / BLOCK))
     }
 }

@@ -109,7 +109,8 @@ impl LocalCache {
     /// Reports no problem: after `None`, the caller must use [`Self::read`].
     pub(crate) fn try_read_blocking(&self, key: CacheKey, range: &Range<u64>) -> Option<Bytes> {
         let file = Arc::clone(self.state().open_files.get(&key)?);
-        (range.end <= key.size).then(|| file.read(range, &self.buffers).ok())?
+        // The caller is a mount, whose kernel caches the bytes if the program wants that.
+        (range.end <= key.size).then(|| file.read_with_direct_io(range, &self.buffers, 0).ok())?
     }
 
     /// Like [`Self::read`] for whole small files. The result is empty if the cache is unusable.
