@@ -5,6 +5,7 @@ import collections
 import contextlib
 import fcntl
 import mmap
+import multiprocessing
 import os
 import re
 import shutil
@@ -67,7 +68,8 @@ def count_requests(repeats_per_s):
             return result
 
         m = c.mount()
-        counted("untar", m, 11, lambda: subprocess.run(untar, cwd=m, check=True))
+        # The goal is 11. Direct writes reach it, but show wrong bytes (ADR 0005).
+        counted("untar", m, 13.5, lambda: subprocess.run(untar, cwd=m, check=True))
         c.ebb("flush", "--wait")
         for name, limit, options in ("grep", 3.9, ()), ("local_locks", 2.9, ("-o", "local_locks")):
             m = c.mount(name, *options)
@@ -77,7 +79,7 @@ def count_requests(repeats_per_s):
 
 
 @large
-def test_untar_takes_11_fuse_requests_for_a_file_and_a_first_grep_under_4():
+def test_untar_takes_13_fuse_requests_for_a_file_and_a_first_grep_under_4():
     return count_requests(0)
 
 
@@ -120,9 +122,8 @@ def test_one_thread_answers_the_quick_requests_of_one_program():
 
 
 def test_a_reader_and_a_mapping_see_each_write_to_a_new_write_only_file():
-    """Such writes bypass the page cache. Another process changes a write's last page through a
-    mapping, and so reads that page again while the kernel sends the write's first parts. It also
-    has that page written back all the time."""
+    """Fails if such writes bypass the page cache. Another process changes a write's last page
+    through a mapping, and has that page written back all the time."""
     with cluster(nodes=1) as c:
         m, rounds, size = c.mount(), 20, 3 * MIB
         sync_file_range, start_writeback = CDLL(None).sync_file_range, 2
@@ -150,6 +151,54 @@ def test_a_reader_and_a_mapping_see_each_write_to_a_new_write_only_file():
         check(status == 0, "a change of the mapping is lost")
         data = (c.mount("other") / "f").read_bytes()
         check(data[: size - 1] == bytes([rounds]) * (size - 1), "a write is lost")
+
+
+@contextlib.contextmanager
+def repeated(*steps):
+    """Repeats each function in a process of its own. Fails if one of them raises an exception."""
+    with mmap.mmap(-1, 1) as is_over:
+
+        def repeat(step):
+            while not is_over[0]:
+                step()
+
+        fork = multiprocessing.get_context("fork")
+        children = [fork.Process(target=repeat, args=[step]) for step in steps]
+        for child in children:
+            child.start()
+        try:
+            yield
+        finally:
+            is_over[0] = 1
+            for child in children:
+                child.join()
+    check(not any(child.exitcode for child in children), "a process beside the writer has failed")
+
+
+def grow_beside_readers(path, writes):
+    with open(path, "xb", 0) as writer, open(path, "r+b", 0) as other:
+        writer.write(b"x")
+        with mmap.mmap(other.fileno(), 1) as page:
+
+            def change_page():
+                page[:1] = b"x"
+                os.sched_yield()
+
+            def read():
+                check(0 not in os.pread(other.fileno(), PAGE, 0), "a read has zeros")
+
+            with repeated(change_page, read, read, path.stat, lambda: os.listdir(path.parent)):
+                for _ in range(writes):
+                    writer.write(b"x")
+
+
+@slow
+def test_a_growing_file_shows_no_zeros_and_a_mapping_writes_none_back():
+    """Fails if the writes bypass the page cache: the new size then uncovers an old page's end."""
+    with cluster(nodes=1) as c:
+        m, second, writes = c.mount(), c.mount("second"), 4000
+        grow_beside_readers(m / "f", writes)
+        check((second / "f").read_bytes() == b"x" * (writes + 1), "a write is lost")
 
 
 def test_an_open_stores_a_small_file_in_the_kernel_unless_it_is_open_already():

@@ -72,6 +72,10 @@ def test_rsync_takes_three_round_trips_for_ten_files():
     files = 600
     with cluster(s3="any", nodes=1) as c:
         source, m = source_tree(c.dir.parent / "tree", files), c.mount()
+        # rsync doesn't set a time that is right to the second.
+        subprocess.run(
+            ["find", source, "-exec", "touch", "-hd", "yesterday", "{}", "+"], check=True
+        )
         before = round_trips(c, m)
         subprocess.run(["rsync", "-a", source, m], check=True)
         subprocess.run(["sync", m], check=True)

@@ -7,7 +7,6 @@ use crate::kernel::{FuseEntryOut, ReplyBody, open};
 use crate::nodes::current_fuse_node_id;
 use crate::shim::MountState;
 use ebb_client::{Attr, ClientError, FileHandle, FileKind, InodeId, OpenResult, Result};
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 impl MountState {
@@ -182,14 +181,7 @@ impl MountState {
         }
         let (mut reply_flags, mode) =
             (fopen_reply_flags(flags), flags & (libc::O_ACCMODE | libc::O_DIRECT));
-        // Through the page cache, the kernel splits a write that begins inside a page, and first
-        // asks for `security.capability`. The next open would drop these pages anyway.
-        if opened.created
-            && mode == libc::O_WRONLY
-            && self.kernel_cache.connection.has_coherent_direct_io.load(Relaxed)
-        {
-            reply_flags |= open::DIRECT_IO;
-        } else if self.kernel_file_versions.record_page_cache_use(a.inode)
+        if self.kernel_file_versions.record_page_cache_use(a.inode)
             && mode == libc::O_RDONLY
             && node == Some(current_fuse_node_id(a))
             && self.store_small_file(a, file).await

@@ -166,7 +166,7 @@ impl MountState {
                 });
             }
             Operation::Read(io) => self.read(node, io, caller_thread_id, reply),
-            Operation::Write(io, data) => self.write(node, io, data, reply),
+            Operation::Write(io, data) => self.write(inode, io, data, reply),
             Operation::Flush(file, owner) => {
                 self.start_request(RequestKind::Flush, reply, async move |s, reply| {
                     reply.send_empty_result("flush", s.flush_and_unlock(file, owner).await);
@@ -437,21 +437,13 @@ impl MountState {
     /// kernel doesn't, this function syncs the file before it replies.
     ///
     /// For an append, `io.offset` is the file size that the kernel knows, which may be out of date.
-    fn write(self: &Arc<Self>, node: u64, io: ReadWriteArgs, data: &[u8], reply: Reply) {
-        let inode = InodeId::from_st_ino(node);
+    fn write(self: &Arc<Self>, inode: InodeId, io: ReadWriteArgs, data: &[u8], reply: Reply) {
         let call = self.request_meter.begin_request(RequestKind::Write);
-        let pages =
-            io.is_mmap_writeback.then(|| self.direct_overwrites.apply_to(node, io.offset, data));
-        let data = pages.as_deref().unwrap_or(data);
         // The writeback of a mapping's pages must go to the given offset, even if the file is open
         // with O_APPEND.
         let is_append = is_append_mode(io.open_flags) && !io.is_mmap_writeback;
         let clears_setid_bits =
             io.clears_setid_bits && self.fs.has_setid_bits(io.file_handle).unwrap_or(false);
-        let is_direct = io.bypasses_page_cache && !is_append && !io.is_mmap_writeback;
-        let old_size = is_direct.then(|| self.fs.last_known_size(io.file_handle).unwrap_or(0));
-        // This is checked after the copy, so that a later open reads the new bytes.
-        let has_old_pages = move |s: &Self| is_direct && s.fs.has_other_opens(io.file_handle);
         let copy = || match is_append {
             _ if clears_setid_bits || io.needs_sync_before_reply() => Ok(None),
             true => {
@@ -467,8 +459,7 @@ impl MountState {
         // replies, without a tokio task.
         let copied: Option<Result<_>> =
             Arc::clone(&reply.syscall).call_as_current_syscall(copy).transpose();
-        let is_copied = matches!(copied, Some(Ok(_)));
-        if let Some(copied) = copied.filter(|_| !(is_copied && has_old_pages(self))) {
+        if let Some(copied) = copied {
             reply.send_result(
                 "write",
                 copied
@@ -497,16 +488,11 @@ impl MountState {
                     s.fs.clear_setid_bits(s.fs.getattr(inode).await?).await?;
                 }
                 match is_append {
-                    _ if is_copied => Ok(io.offset),
                     true => s.fs.append_returning_offset(io.file_handle, &data).await,
                     false => s.fs.write(io.file_handle, io.offset, &data).await.map(|()| io.offset),
                 }
             };
-            let mut written = written.await;
-            if let Some(old_size) = old_size.filter(|_| written.is_ok() && has_old_pages(&s)) {
-                written =
-                    s.update_pages_after_direct_write(node, &io, data, old_size).await.and(written);
-            }
+            let written = written.await;
             let was_elsewhere = written.as_ref().is_ok_and(|at| *at != io.offset);
             let done = match written {
                 Ok(_) if io.needs_sync_before_reply() => s.fs.fsync(io.file_handle).await,

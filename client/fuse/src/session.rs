@@ -102,8 +102,6 @@ impl FuseSession {
             &dispatcher.connection,
         )));
         let device = &dispatcher.connection.device;
-        // A server that takes over gets no INIT. The resend is the newer one of the two features.
-        dispatcher.connection.has_coherent_direct_io.store(can_resend, Relaxed);
         device.set_nonblocking()?;
         match dispatcher.read_queued_requests() {
             Err(e) if e.kind() != io::ErrorKind::WouldBlock => return Err(e),
@@ -235,9 +233,6 @@ impl RequestDispatcher {
                         && std::env::var_os(NO_KERNEL_RESEND_ENV_VAR).is_none(),
                     Relaxed,
                 );
-                self.connection
-                    .has_coherent_direct_io
-                    .store(init.has_coherent_direct_io(), Relaxed);
                 let reply = init.negotiate_init_reply(!self.config.local_locks);
                 if reply.is_none() {
                     tracing::error!(version = ?init.version, "this kernel's FUSE is too old: a mount needs Linux 4.20");

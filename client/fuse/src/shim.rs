@@ -8,7 +8,6 @@ use crate::models::PageCachePreloader;
 use crate::mount::MountConfig;
 use crate::nodes::FuseNodeTable;
 use crate::notes::{MountJournalRecord, MountJournalWriter};
-use crate::pages::DirectOverwrites;
 use crate::stats::{FuseRequestMeter, FuseRequestTimer, RequestKind};
 use crate::versions::KernelFileVersionTable;
 use ebb_client::{FileSystem, InodeId, TakeoverNote};
@@ -29,7 +28,6 @@ pub(crate) struct MountState {
     pub(crate) fs: FileSystem,
     pub(crate) kernel_file_versions: KernelFileVersionTable,
     pub(crate) preloader: PageCachePreloader,
-    pub(crate) direct_overwrites: DirectOverwrites,
     pub(crate) fuse_nodes: Arc<FuseNodeTable>,
     /// For each thread id, the inode whose open or truncate the mount has just failed with ESTALE.
     ///
@@ -63,7 +61,6 @@ impl MountState {
             fs: fs.clone(),
             kernel_file_versions: KernelFileVersionTable::default(),
             preloader: PageCachePreloader::default(),
-            direct_overwrites: DirectOverwrites::default(),
             last_estale_inode_by_thread: Mutex::default(),
             dir_streams: Mutex::default(),
             next_dir_handle: AtomicU64::new(ebb_client::first_unused_id_since_boot()),

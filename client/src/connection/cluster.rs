@@ -352,12 +352,12 @@ impl ClusterClientState {
         deadline: Instant,
     ) -> Result<Option<QueryReply>> {
         if let Some(queued) = self.queue_snapshot()
-            && let Some(query) = queued.passing_query(query)
+            && let Some(passing) = queued.passing_query(query)
         {
-            let request = Request::Query { session, query };
+            let request = Request::Query { session, query: passing };
             let sent = Box::pin(self.send_query_request(session, &request, deadline)).await?;
             let Some(reply) = sent else { return Ok(None) };
-            if let Some(reply) = queued.current_reply(reply) {
+            if let Some(reply) = queued.current_reply(query, reply) {
                 return Ok(Some(reply));
             }
         }

@@ -89,10 +89,18 @@ impl QueueSnapshot {
 
     /// Checks the reply to a query that has passed the queue. Removes what was fetched ahead and is
     /// out of date. Returns `None` if the answer itself is out of date.
-    pub(crate) fn current_reply(&self, mut reply: QueryReply) -> Option<QueryReply> {
+    pub(crate) fn current_reply(&self, query: &Query, mut reply: QueryReply) -> Option<QueryReply> {
         let is_outdated = match &mut reply {
             QueryReply::Attr(attr) | QueryReply::Leased(Some(attr), _) => self.affects(attr.inode),
             QueryReply::Page { entries, .. } => self.affects_any(entries),
+            QueryReply::LeasedPage(page) if matches!(query, Query::Lookup { .. }) => {
+                let outdated = page.entries.iter().position(|entry| self.affects(entry.attr.inode));
+                if let Some(index) = outdated {
+                    page.entries.truncate(index);
+                    page.is_last_page = false;
+                }
+                outdated == Some(0)
+            }
             QueryReply::LeasedPage(page) => self.affects_any(&page.entries),
             QueryReply::Fetched(Some(fetched)) => {
                 fetched.prefetched_files.retain(|file| !self.affects(file.attr.inode));

@@ -87,6 +87,11 @@ impl MountOptions {
                     )));
                 }
                 let names: Vec<&str> = MOUNT_OPTION_SETTERS.iter().map(|(name, _)| *name).collect();
+                if let Some(form) =
+                    names.iter().find(|form| form.starts_with(&format!("{option}=")))
+                {
+                    return Err(CliError::usage(format!("{option} needs a value: write {form}")));
+                }
                 let names = names.join(", ");
                 return Err(CliError::usage(format!(
                     "unknown mount option {option:?}; the known options are {names}"

@@ -212,6 +212,25 @@ fn a_read_passes_the_queue_and_misses_none_of_its_changes() {
 }
 
 #[test]
+fn a_lookup_passes_the_queue_without_the_changed_entries_behind_it() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (fs, other) = (cluster.queueing_fs("writer").await, cluster.fs("other").await);
+        let (root, names) = (InodeId::ROOT, b'a'..b'm');
+        for name in names.clone() {
+            other.symlink(root, &[name], b"target", OWNER).await.expect("made");
+        }
+        let dir = held_dir(&fs, "z").await.inode;
+        fs.mkdir(dir, b"sub", 0o755, OWNER).await.expect("made");
+        for name in names {
+            fs.lookup(root, &[name]).await.expect("there");
+        }
+        assert_eq!(fs.stats().queued_batches, 1, "a lookup has sent the queue");
+        assert_eq!(fs.lookup(root, b"z").await.expect("there").nlink, 3);
+    });
+}
+
+#[test]
 fn a_new_file_that_is_opened_again_needs_no_request_and_outlives_its_name() {
     ebb_sim::test(|| async {
         let cluster = TestCluster::start(1).await;
