@@ -107,6 +107,7 @@ fn a_directory_that_is_recalled_during_a_request_is_returned_at_once() {
             inodes.insert(attr.inode);
             let valid_attr_fields = AttrCompleteness::Attrs;
             core.cache_inode(CachedInode {
+                name_if_new: None,
                 parent_dir: dir,
                 attr,
                 valid_attr_fields,
