@@ -571,11 +571,6 @@ impl FileSystem {
         self.file(handle).is_ok_and(|file| file.inode.state().open_file_count > 1)
     }
 
-    /// The size of an open file as this client last knew it, including its own writes.
-    pub fn last_known_size(&self, handle: FileHandle) -> Result<u64> {
-        Ok(self.file(handle)?.inode.state().size())
-    }
-
     /// Grows a file to at least `end` bytes (fallocate without flags).
     pub async fn grow_file_to(&self, handle: FileHandle, end: u64) -> Result<()> {
         let file = self.file(handle)?;
