@@ -68,8 +68,7 @@ def count_requests(repeats_per_s):
             return result
 
         m = c.mount()
-        # The goal is 11. Direct writes reach it, but show wrong bytes (ADR 0005).
-        counted("untar", m, 13.5, lambda: subprocess.run(untar, cwd=m, check=True))
+        counted("untar", m, 11, lambda: subprocess.run(untar, cwd=m, check=True))
         c.ebb("flush", "--wait")
         for name, limit, options in ("grep", 3.9, ()), ("local_locks", 2.9, ("-o", "local_locks")):
             m = c.mount(name, *options)
@@ -79,7 +78,7 @@ def count_requests(repeats_per_s):
 
 
 @large
-def test_untar_takes_13_fuse_requests_for_a_file_and_a_first_grep_under_4():
+def test_untar_takes_11_fuse_requests_for_a_file_and_a_first_grep_under_4():
     return count_requests(0)
 
 
@@ -122,8 +121,8 @@ def test_one_thread_answers_the_quick_requests_of_one_program():
 
 
 def test_a_reader_and_a_mapping_see_each_write_to_a_new_write_only_file():
-    """Fails if such writes bypass the page cache. Another process changes a write's last page
-    through a mapping, and has that page written back all the time."""
+    """Such writes bypass the page cache. Another process changes a write's last page through a
+    mapping, and has that page written back all the time."""
     with cluster(nodes=1) as c:
         m, rounds, size = c.mount(), 20, 3 * MIB
         sync_file_range, start_writeback = CDLL(None).sync_file_range, 2
@@ -175,30 +174,52 @@ def repeated(*steps):
     check(not any(child.exitcode for child in children), "a process beside the writer has failed")
 
 
-def grow_beside_readers(path, writes):
-    with open(path, "xb", 0) as writer, open(path, "r+b", 0) as other:
-        writer.write(b"x")
-        with mmap.mmap(other.fileno(), 1) as page:
+def grow_beside_readers(writer, path, size, is_remote):
+    """Makes `path` longer through `writer`, a byte at a time, while other processes use its only
+    page in each way. Their descriptor is older than most of the bytes."""
+    sync_file_range, start_writeback = CDLL(None).sync_file_range, 2
+    writer.write(b"x")
+    os.fsync(writer.fileno())
+    with open(path, "r+b", 0) as other, mmap.mmap(other.fileno(), 1) as page:
+        # The size that a refused call has asked for must not count as the kernel's.
+        for extend in lambda fd, end: os.posix_fallocate(fd, 0, end), os.ftruncate:
+            with contextlib.suppress(OSError):
+                extend(other.fileno(), 6 << 40)
 
-            def change_page():
-                page[:1] = b"x"
-                os.sched_yield()
+        def change_page():
+            page[:1] = b"x"
+            sync_file_range(other.fileno(), c_int64(0), c_int64(0), start_writeback)
+            os.sched_yield()
 
-            def read():
-                check(0 not in os.pread(other.fileno(), PAGE, 0), "a read has zeros")
+        def read():
+            check(0 not in os.pread(other.fileno(), PAGE, 0), "a read has zeros")
 
-            with repeated(change_page, read, read, path.stat, lambda: os.listdir(path.parent)):
-                for _ in range(writes):
-                    writer.write(b"x")
+        with repeated(change_page, read, read, path.stat, lambda: os.listdir(path.parent)):
+            for _ in range(size - 1):
+                writer.write(b"x")
+                if is_remote:
+                    os.fsync(writer.fileno())
+
+
+def check_growing_files(local_bytes, remote_bytes):
+    with cluster(nodes=1) as c:
+        m, second, third = c.mount(), c.mount("second"), c.mount("third")
+        for name, mount, mode in ("new", m, "xb"), ("appended", m, "ab"), ("remote", second, "ab"):
+            size = local_bytes if mount == m else remote_bytes
+            with open(mount / name, mode, 0) as writer:
+                grow_beside_readers(writer, m / name, size, mount != m)
+            check((third / name).read_bytes() == b"x" * size, f"{name}: a write is lost")
+
+
+def test_a_growing_file_shows_no_zeros_and_a_mapping_writes_none_back():
+    """The bytes come past the page cache: by direct writes, and from another mount. The new size
+    must not uncover the end of an old page."""
+    check_growing_files(300, 100)
 
 
 @slow
-def test_a_growing_file_shows_no_zeros_and_a_mapping_writes_none_back():
-    """Fails if the writes bypass the page cache: the new size then uncovers an old page's end."""
-    with cluster(nodes=1) as c:
-        m, second, writes = c.mount(), c.mount("second"), 4000
-        grow_beside_readers(m / "f", writes)
-        check((second / "f").read_bytes() == b"x" * (writes + 1), "a write is lost")
+def test_thousands_of_growths_show_no_zeros():
+    check_growing_files(4000, 1000)
 
 
 def test_an_open_stores_a_small_file_in_the_kernel_unless_it_is_open_already():

@@ -5,8 +5,11 @@ use crate::connection::Reply;
 use crate::convert::{fopen_reply_flags, parse_open_flags};
 use crate::kernel::{FuseEntryOut, ReplyBody, open};
 use crate::nodes::current_fuse_node_id;
+use crate::open_files::{KernelOpen, UNKNOWN_THREAD};
 use crate::shim::MountState;
 use ebb_client::{Attr, ClientError, FileHandle, FileKind, InodeId, OpenResult, Result};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 impl MountState {
@@ -36,7 +39,8 @@ impl MountState {
         if a.kind == FileKind::Directory {
             self.fuse_nodes.record_dir_attr(a)
         } else {
-            self.kernel_file_versions.record_sent_attrs(a)
+            self.kernel_file_versions.record_sent_attrs(a);
+            self.kernel_cache.open_files.record_sent_size(current_fuse_node_id(a), a.size);
         }
     }
 
@@ -79,21 +83,25 @@ impl MountState {
         }
     }
 
-    /// Replies to CREATE or TMPFILE with the new file, which was opened with `flags`. `name` is
-    /// `None` for O_TMPFILE.
+    /// Replies to CREATE or TMPFILE with the new file, which `thread` has opened with `flags`.
+    /// `name` is `None` for O_TMPFILE.
     pub(crate) async fn reply_with_created_file(
-        &self,
+        self: &Arc<Self>,
         request_name: &str,
         name: Option<(InodeId, &[u8])>,
         file: Result<OpenResult>,
         flags: i32,
+        thread: u32,
         reply: Reply,
     ) {
         let file = match file {
             Ok(file) => file,
             Err(e) => return reply.log_and_send_error(request_name, &e),
         };
-        let fopen_flags = self.prepare_kernel_cache_for_open(&file, None, flags).await;
+        if !file.created {
+            self.prepare_kernel_for_size(&file.attr).await;
+        }
+        let fopen_flags = self.prepare_kernel_cache_for_open(&file, None, flags, thread).await;
         let OpenResult { handle, attr, .. } = file;
         self.record_attrs_sent_to_kernel(&attr);
         let is_reply_accepted = {
@@ -114,7 +122,8 @@ impl MountState {
             self.kernel_cache.unblock_invalidations_after_reply(sending, attr.inode);
             is_reply_accepted
         };
-        self.close_file_if_reply_rejected(is_reply_accepted, attr.inode, handle).await;
+        self.close_file_if_reply_rejected(is_reply_accepted, current_fuse_node_id(&attr), handle)
+            .await;
     }
 
     /// Closes a newly opened file if the kernel did not accept the reply to the open
@@ -123,15 +132,24 @@ impl MountState {
     pub(crate) async fn close_file_if_reply_rejected(
         &self,
         is_reply_accepted: bool,
-        inode: InodeId,
+        node: u64,
         file: FileHandle,
     ) {
         if !is_reply_accepted {
-            self.preloader.record_close(inode, file).await;
             // Ignore an error from closing the file: no program has written through this handle, so
             // no data can be lost.
-            let _ = self.fs.release(file).await;
+            let _ = self.close_file(node, file).await;
         }
+    }
+
+    /// Ends the kernel's open `file` of the FUSE node `node`.
+    pub(crate) async fn close_file(&self, node: u64, file: FileHandle) -> Result<()> {
+        let inode = InodeId::from_st_ino(node);
+        if let Some(size) = self.kernel_cache.open_files.record_close(node, file) {
+            self.kernel_file_versions.record_size(inode, size);
+        }
+        self.preloader.record_close(inode, file).await;
+        self.fs.release(file).await
     }
 
     /// Clears the set-user-ID and set-group-ID bits of a file that was just opened, if
@@ -172,6 +190,7 @@ impl MountState {
         opened: &OpenResult,
         node: Option<u64>,
         flags: i32,
+        thread: u32,
     ) -> u32 {
         let (a, file, write) = (&opened.attr, opened.handle, parse_open_flags(flags).write);
         let cache_state = self.kernel_file_versions.record_open(a, Some(file), write);
@@ -179,11 +198,33 @@ impl MountState {
         if cache_state.are_attrs_outdated {
             self.kernel_cache.invalidate_attrs(a.inode);
         }
-        let (mut reply_flags, mode) =
-            (fopen_reply_flags(flags), flags & (libc::O_ACCMODE | libc::O_DIRECT));
-        if self.kernel_file_versions.record_page_cache_use(a.inode)
+        let (files, is_current_node) =
+            (&self.kernel_cache.open_files, node == Some(current_fuse_node_id(a)));
+        let (size, node) = match node {
+            Some(node) => (cache_state.size, node),
+            None => (a.size, current_fuse_node_id(a)),
+        };
+        let mode = flags & (libc::O_ACCMODE | libc::O_DIRECT);
+        let mut reply_flags = fopen_reply_flags(flags);
+        // Through the page cache, the kernel splits a write that begins inside a page, and first
+        // asks for `security.capability`. The next open would drop these pages anyway. But a direct
+        // write must wait for the file's readers, which is slow if their threads are unknown (R256).
+        if opened.created
+            && mode == libc::O_WRONLY
+            && thread != UNKNOWN_THREAD
+            && self.kernel_cache.connection.has_coherent_direct_io.load(Relaxed)
+        {
+            reply_flags |= open::DIRECT_IO;
+        }
+        let kernel_open = KernelOpen::new(flags, reply_flags & open::DIRECT_IO != 0);
+        files.record_open(node, file, kernel_open, size);
+        if flags & libc::O_TRUNC != 0 {
+            files.record_resize(node, a.size);
+        }
+        if (kernel_open.may_read || !kernel_open.is_direct)
+            && self.kernel_file_versions.record_page_cache_use(a.inode)
             && mode == libc::O_RDONLY
-            && node == Some(current_fuse_node_id(a))
+            && is_current_node
             && self.store_small_file(a, file).await
             || cache_state.keep_cache
         {

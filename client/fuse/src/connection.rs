@@ -13,6 +13,7 @@ use crate::convert::{fopen_reply_flags, log_and_get_errno};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use ebb_client::{ClientError, Syscall};
 use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -75,6 +76,8 @@ struct PendingRequest {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) device: Device,
+    /// Whether the kernel writes back and drops the cached pages that a direct write covers.
+    pub(crate) has_coherent_direct_io: AtomicBool,
     pending_requests_by_id: Mutex<HashMap<u64, PendingRequest>>,
 }
 
@@ -90,7 +93,11 @@ pub(crate) struct Reply {
 
 impl Connection {
     pub(crate) fn new(device: Device) -> Arc<Self> {
-        Arc::new(Self { device, pending_requests_by_id: Mutex::default() })
+        Arc::new(Self {
+            device,
+            has_coherent_direct_io: false.into(),
+            pending_requests_by_id: Mutex::default(),
+        })
     }
 
     fn lock_pending_requests(&self) -> MutexGuard<'_, HashMap<u64, PendingRequest>> {

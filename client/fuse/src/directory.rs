@@ -6,6 +6,7 @@
 
 use crate::connection::Reply;
 use crate::kernel::{FuseEntryOut, ReaddirReply};
+use crate::nodes::current_fuse_node_id;
 use crate::notes::MountJournalRecord;
 use crate::shim::MountState;
 use crate::stats::RequestKind;
@@ -222,8 +223,10 @@ impl MountState {
             // file type are unknown. The kernel then gets only the name.
             let kind = (*attr_completeness != AttrCompleteness::Name).then_some(attr.kind);
             let entry = || {
-                let node = (*attr_completeness == AttrCompleteness::Attrs)
-                    .then(|| self.record_lookup(attr, node, name))?;
+                // An open file gets no attributes here, because its size may have changed (R256).
+                let has_attrs = *attr_completeness == AttrCompleteness::Attrs
+                    && !self.kernel_cache.open_files.may_use_pages(current_fuse_node_id(attr));
+                let node = has_attrs.then(|| self.record_lookup(attr, node, name))?;
                 let mut ttl = reply_guard.attr_ttl(attr);
                 if !ttl.is_zero() {
                     ttl = ttl.min(reply_guard.dentry_ttl(dir, name, attr.inode));

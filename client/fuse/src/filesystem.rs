@@ -1,6 +1,7 @@
-//! Answers the kernel's requests.
+//! Answers the kernel's requests. `write.rs` has the writes.
 
 use crate::answer::estale_if_unlinked;
+use crate::coherence::wait_at_read_barrier;
 use crate::connection::Reply;
 use crate::convert::{is_append_mode, parse_open_flags, special_file_kind};
 use crate::kernel::{Operation, ReadWriteArgs, ReplyBody, Request};
@@ -38,12 +39,16 @@ impl MountState {
                         }
                         _ => Ok(attr),
                     });
+                    let found = s.after_growth_in_kernel(found).await;
+                    if let Some(file) = file {
+                        s.record_read_at_end(node, file, caller_thread_id);
+                    }
                     s.reply_with_attrs("getattr", found, reply);
                 })
             }
             Operation::Setattr { set, is_by_path, clears_setid_bits } => {
                 self.setattr(
-                    inode,
+                    node,
                     set,
                     is_by_path.then_some(caller_thread_id),
                     clears_setid_bits,
@@ -89,6 +94,7 @@ impl MountState {
                     let made =
                         s.fs.enoent_if_dir_removed(&[inode], s.fs.link(file, inode, &name).await)
                             .await;
+                    let made = s.after_growth_in_kernel(made).await;
                     s.reply_with_entry("link", node, &name, made, reply);
                 });
             }
@@ -125,12 +131,18 @@ impl MountState {
                         .await;
                     match s.clear_setid_bits_after_open(opened, clears_setid_bits).await {
                         Ok(file) => {
-                            let fopen_flags =
-                                s.prepare_kernel_cache_for_open(&file, Some(node), flags).await;
+                            let fopen_flags = s
+                                .prepare_kernel_cache_for_open(
+                                    &file,
+                                    Some(node),
+                                    flags,
+                                    caller_thread_id,
+                                )
+                                .await;
                             let is_reply_accepted = reply.try_send_ok(
                                 &ReplyBody::default().put_open_out(file.handle.0, fopen_flags),
                             );
-                            s.close_file_if_reply_rejected(is_reply_accepted, inode, file.handle)
+                            s.close_file_if_reply_rejected(is_reply_accepted, node, file.handle)
                                 .await;
                         }
                         Err(e) => reply.log_and_send_error("open", &e),
@@ -148,8 +160,15 @@ impl MountState {
                             clears_setid_bits,
                         )
                         .await;
-                    s.reply_with_created_file("create", Some((inode, &name)), made, flags, reply)
-                        .await;
+                    s.reply_with_created_file(
+                        "create",
+                        Some((inode, &name)),
+                        made,
+                        flags,
+                        caller_thread_id,
+                        reply,
+                    )
+                    .await;
                 });
             }
             Operation::Create { flags, mode, name: None, .. } => {
@@ -160,13 +179,14 @@ impl MountState {
                         None,
                         s.fs.enoent_if_dir_removed(&[inode], made).await,
                         flags,
+                        caller_thread_id,
                         reply,
                     )
                     .await;
                 });
             }
             Operation::Read(io) => self.read(node, io, caller_thread_id, reply),
-            Operation::Write(io, data) => self.write(inode, io, data, reply),
+            Operation::Write(io, data) => self.write(node, io, data, reply),
             Operation::Flush(file, owner) => {
                 self.start_request(RequestKind::Flush, reply, async move |s, reply| {
                     reply.send_empty_result("flush", s.flush_and_unlock(file, owner).await);
@@ -179,8 +199,7 @@ impl MountState {
             }
             Operation::Release(file) => {
                 self.start_request(RequestKind::Release, reply, async move |s, reply| {
-                    s.preloader.record_close(inode, file).await;
-                    reply.send_empty_result("release", s.fs.release(file).await);
+                    reply.send_empty_result("release", s.close_file(node, file).await);
                 })
             }
             Operation::Fallocate { file, offset, length, mode } => {
@@ -189,14 +208,16 @@ impl MountState {
                 let (0, Some(end)) = (mode, offset.checked_add(length)) else {
                     return reply.send_errno(libc::EOPNOTSUPP);
                 };
+                let former_size = self.kernel_cache.open_files.record_extension(node, end);
                 // Clear the set-user-ID and set-group-ID bits unless the caller is root, which is
                 // assumed to have CAP_FSETID. The mount must decide this itself, because FALLOCATE,
                 // unlike WRITE, has no flag with which the kernel asks for it.
                 self.start_request(RequestKind::Fallocate, reply, async move |s, reply| {
-                    reply.send_empty_result(
-                        "fallocate",
-                        s.fallocate(inode, file, end, owner.uid != 0).await,
-                    );
+                    let result = s.fallocate(inode, file, end, owner.uid != 0).await;
+                    if result.is_err() {
+                        s.kernel_cache.open_files.lower_size(node, former_size);
+                    }
+                    reply.send_empty_result("fallocate", result);
                 });
             }
             Operation::Getlk(file, lock) => {
@@ -274,6 +295,7 @@ impl MountState {
                     s.fs.enoent_if_dir_removed(&[parent], s.fs.lookup(parent, name).await).await
                 }
             };
+            let found = s.after_growth_in_kernel(found).await;
             s.reply_with_entry("lookup", node, &name, found, reply);
         });
     }
@@ -282,15 +304,17 @@ impl MountState {
     /// id if the system call names a path, and `None` if the call uses an open file.
     fn setattr(
         self: &Arc<Self>,
-        inode: InodeId,
+        node: u64,
         set: SetAttr,
         path_caller_thread_id: Option<u32>,
         clears_setid_bits: bool,
         reply: Reply,
     ) {
-        if set.size.is_some() {
+        let inode = InodeId::from_st_ino(node);
+        let former_size = set.size.map(|size| {
             self.kernel_file_versions.record_write(inode);
-        }
+            self.kernel_cache.open_files.record_extension(node, size)
+        });
         // Only a truncate clears the set-user-ID and set-group-ID bits here. For a chown, the
         // metadata plane clears them.
         let clears_setid_bits = set.size.is_some() && clears_setid_bits;
@@ -302,9 +326,18 @@ impl MountState {
                 };
                 if clears_setid_bits { s.fs.clear_setid_bits(attr).await } else { Ok(attr) }
             };
-            let result = result.await;
+            let mut result = result.await;
             if set.size.is_some() {
                 s.preloader.stop_preload(inode).await;
+            } else {
+                // A truncate must not wait for a growth: the kernel holds back the file's
+                // writebacks until it has this reply.
+                result = s.after_growth_in_kernel(result).await;
+            }
+            match (&result, former_size) {
+                (Ok(attr), _) => s.kernel_cache.open_files.record_resize(node, attr.size),
+                (Err(_), Some(size)) => s.kernel_cache.open_files.lower_size(node, size),
+                (Err(_), None) => {}
             }
             s.reply_with_attrs(
                 "setattr",
@@ -417,8 +450,11 @@ impl MountState {
         let call = self.request_meter.begin_request(RequestKind::Read);
         self.kernel_file_versions
             .confirm_page_drop_by_read(InodeId::from_st_ino(node), io.file_handle);
+        let range = io.offset..io.offset.saturating_add(io.size_bytes.into());
+        let barrier = self.kernel_cache.open_files.read_barrier(node, range);
         // Fast path: a FUSE thread answers a small hit of the local cache without a future.
-        if !may_start_preload(&io)
+        if barrier.is_none()
+            && !may_start_preload(&io)
             && tokio::task::try_id().is_none()
             && let Some(bytes) =
                 self.fs.try_read_local_cache(io.file_handle, io.offset, io.size_bytes.into())
@@ -427,88 +463,10 @@ impl MountState {
             return self.request_meter.end_request(call);
         }
         self.continue_request_async(call, reply, async move |s, reply| {
+            if let Some(growth) = barrier {
+                wait_at_read_barrier(growth).await;
+            }
             reply.send_result("read", s.read_file(node, io, thread).await);
-        });
-    }
-
-    /// Handles a FUSE write: copies the data into the client's write buffer.
-    ///
-    /// For an O_SYNC write, the kernel usually sends a separate FSYNC. In the cases where the
-    /// kernel doesn't, this function syncs the file before it replies.
-    ///
-    /// For an append, `io.offset` is the file size that the kernel knows, which may be out of date.
-    fn write(self: &Arc<Self>, inode: InodeId, io: ReadWriteArgs, data: &[u8], reply: Reply) {
-        let call = self.request_meter.begin_request(RequestKind::Write);
-        // The writeback of a mapping's pages must go to the given offset, even if the file is open
-        // with O_APPEND.
-        let is_append = is_append_mode(io.open_flags) && !io.is_mmap_writeback;
-        let clears_setid_bits =
-            io.clears_setid_bits && self.fs.has_setid_bits(io.file_handle).unwrap_or(false);
-        let copy = || match is_append {
-            _ if clears_setid_bits || io.needs_sync_before_reply() => Ok(None),
-            true => {
-                Ok(self.fs.try_append(io.file_handle, data)?.map(|a| (a.offset, a.unsent_segments)))
-            }
-            false => Ok(self
-                .fs
-                .try_write(io.file_handle, io.offset, data)?
-                .map(|unsent| (io.offset, unsent))),
-        };
-        // Fast path: if the client's write buffer has space, and the write needs neither a sync nor
-        // the clearing of set-ID bits, this FUSE thread copies the data into that buffer and
-        // replies, without a tokio task.
-        let copied: Option<Result<_>> =
-            Arc::clone(&reply.syscall).call_as_current_syscall(copy).transpose();
-        if let Some(copied) = copied {
-            reply.send_result(
-                "write",
-                copied
-                    .as_ref()
-                    .map(|_| ReplyBody::from_byte_count(io.size_bytes))
-                    .map_err(Clone::clone),
-            );
-            self.request_meter.end_request(call);
-            // `_unsent` starts sending the buffered bytes to the data nodes when it is dropped.
-            // That happens here, after the kernel has got its reply, so that the program doesn't
-            // wait for the send.
-            //
-            // If an append has landed at another offset than the kernel assumed, also invalidate
-            // the kernel's cached pages of the file.
-            if copied.is_ok_and(|(at, _unsent)| at != io.offset) {
-                self.spawn_background_task(async move |s| {
-                    s.kernel_cache.invalidate_pages(inode).await
-                });
-            }
-            return;
-        }
-        let data = data.to_vec();
-        self.continue_request_async(call, reply, async move |s, reply| {
-            let written = async {
-                if clears_setid_bits {
-                    s.fs.clear_setid_bits(s.fs.getattr(inode).await?).await?;
-                }
-                match is_append {
-                    true => s.fs.append_returning_offset(io.file_handle, &data).await,
-                    false => s.fs.write(io.file_handle, io.offset, &data).await.map(|()| io.offset),
-                }
-            };
-            let written = written.await;
-            let was_elsewhere = written.as_ref().is_ok_and(|at| *at != io.offset);
-            let done = match written {
-                Ok(_) if io.needs_sync_before_reply() => s.fs.fsync(io.file_handle).await,
-                written => written.map(drop),
-            };
-            reply.send_result("write", done.map(|()| ReplyBody::from_byte_count(io.size_bytes)));
-            if was_elsewhere {
-                // The append has landed at another offset than the kernel assumed, so make the
-                // kernel drop the file's cached pages. That is done in a separate task, because the
-                // FUSE write has already been answered.
-                s.spawn_background_task(async move |s| {
-                    s.kernel_cache.invalidate_pages(inode).await
-                });
-            } else if clears_setid_bits {
-                s.kernel_cache.invalidate_attrs(inode);
-            }
         });
     }
 }

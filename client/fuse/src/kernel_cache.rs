@@ -16,6 +16,7 @@
 
 use crate::connection::Connection;
 use crate::nodes::{FuseNodeTable, current_fuse_node_id, fuse_node_ids_used_so_far};
+use crate::open_files::KernelOpenFiles;
 use ebb_client::{Attr, CacheInvalidationCause, FileKind, FileSystem, InodeId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -30,7 +31,7 @@ const DENTRY_TTL: Duration = Duration::from_millis(20);
 /// Assumed upper bound on the delay from sending a FUSE reply until the kernel starts counting the
 /// cache timeouts in that reply. The kernel starts counting only when the calling thread is
 /// scheduled again.
-const REPLY_DELIVERY_DELAY_MAX: Duration = Duration::from_millis(30);
+pub(crate) const REPLY_DELIVERY_DELAY_MAX: Duration = Duration::from_millis(30);
 /// After another client has changed a directory, the kernel may not cache that directory's names
 /// for this long.
 const DENTRY_CACHING_PAUSE_AFTER_DIR_CHANGE: Duration = Duration::from_secs(5);
@@ -175,6 +176,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) struct KernelCache {
     fs: FileSystem,
     pub(crate) connection: Arc<Connection>,
+    pub(crate) open_files: KernelOpenFiles,
     fuse_node_table: Arc<FuseNodeTable>,
     /// Held for reading while a reply is sent, and taken for writing before an invalidation. So no
     /// reply with outdated data reaches the kernel after the invalidation.
@@ -243,6 +245,7 @@ impl KernelCache {
         Self {
             fs: fs.clone(),
             connection,
+            open_files: KernelOpenFiles::default(),
             fuse_node_table: nodes,
             invalidation_barrier,
             dentry_state_by_dir,
@@ -325,6 +328,11 @@ impl KernelCache {
         }
     }
 
+    /// Whether a recent reply has allowed the kernel to cache an inode's attributes.
+    pub(crate) fn may_have_cached_attrs(&self, inode: InodeId) -> bool {
+        lock(&self.recent_attr_replies).expires_at(inode, Instant::now()).is_some()
+    }
+
     /// Makes the kernel drop an inode's attributes.
     pub(crate) fn invalidate_attrs(&self, inode: InodeId) {
         invalidate_kernel_attrs(&self.connection, &self.fuse_node_table, inode);
@@ -354,7 +362,9 @@ impl InvalidationsBlockedGuard<'_> {
             FileKind::Directory => !self.kernel_cache.fuse_node_table.has_several_node_ids(a.inode),
             _ => current_fuse_node_id(a) == a.inode.to_st_ino(),
         };
-        let left = self.kernel_cache.fs.attr_cache_ttl(a).filter(|_| has_one_node);
+        let may_cache =
+            has_one_node && !self.kernel_cache.open_files.has_grown(a.inode.to_st_ino());
+        let left = self.kernel_cache.fs.attr_cache_ttl(a).filter(|_| may_cache);
         let ttl = left.unwrap_or_default().saturating_sub(TTL_ROUNDING_MARGIN).min(ATTR_TTL);
         if !ttl.is_zero() {
             lock(&self.kernel_cache.recent_attr_replies).record(a.inode, Instant::now());

@@ -12,7 +12,8 @@
 //!    `stats.rs`.
 //! 4. `answer.rs` builds the reply. `nodes.rs` gives the inode its FUSE node id, `versions.rs`
 //!    records which version of the file the kernel gets, and `kernel_cache.rs` decides how long the
-//!    kernel may cache the reply. For an open, `pages.rs` may also fill the page cache.
+//!    kernel may cache the reply. For an open, `pages.rs` may also fill the page cache. If an open
+//!    file (`open_files.rs`) has grown, `coherence.rs` first brings its pages up to date.
 //!
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.
@@ -22,6 +23,7 @@
 //! messages through `link.rs`, and `processes.rs` finds them.
 
 mod answer;
+mod coherence;
 mod connection;
 mod convert;
 mod directory;
@@ -35,6 +37,7 @@ mod mount;
 mod mountinfo;
 mod nodes;
 mod notes;
+mod open_files;
 mod pages;
 mod privileges;
 mod processes;
@@ -45,6 +48,7 @@ mod stale;
 mod stats;
 mod supervisor;
 mod versions;
+mod write;
 mod xattr;
 
 pub use mount::{

@@ -13,7 +13,6 @@
 //! S3.
 
 use crate::connection::Connection;
-use crate::nodes::current_fuse_node_id;
 use crate::shim::MountState;
 use bytes::Bytes;
 use ebb_client::{Attr, FileHandle, InodeId, NoReadaheadReader, OpenFlags, Result};
@@ -343,27 +342,6 @@ impl MountState {
                 tracing::debug!(error = %e, "could not fetch a model's next shard");
             }
         });
-    }
-
-    /// Tells the kernel the new size of a file that another client has made longer. Without this, a
-    /// program that maps the file would get SIGBUS in the new bytes, because a page fault doesn't
-    /// refresh the attributes.
-    ///
-    /// The kernel grows its cached file size to cover any data that is stored in the page cache. So
-    /// this function stores the file's last byte; an empty store would be ignored.
-    ///
-    /// Does nothing if the file is open for writing, because a mapping may have changed that byte.
-    pub(crate) async fn extend_kernel_file_size(&self, file: &Attr, last_byte: u8) {
-        let _storing = self.preloader.begin_page_cache_write(file.inode).await;
-        if !self.fs.has_local_writer(file.inode) {
-            let connection = Arc::clone(&self.kernel_cache.connection);
-            let (node, at) = (current_fuse_node_id(file), file.size - 1);
-            // Write into the page cache from a blocking thread, because that write can block. If a
-            // FUSE read of the same page is pending, the kernel waits until this process has
-            // answered that read.
-            let store = move || connection.device.try_store_in_page_cache(node, at, &[last_byte]);
-            let _ = tokio::task::spawn_blocking(store).await;
-        }
     }
 
     /// Makes the data nodes fetch the file `name` from S3 into their caches, unless a preload of

@@ -1,11 +1,14 @@
-//! Finds the processes of a mount through /proc: its supervisor, and servers that have died.
+//! Finds the processes of a mount through /proc: its supervisor, and servers that have died. Also
+//! looks at the threads that use the mount.
 
 use crate::link::SeqpacketSocket;
 use crate::mountinfo;
 use nix::unistd::{Pid, geteuid};
 use rustix::net::SocketAddrUnix;
+use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// Whether a process has exited, or will never run code again. The second case is a killed process
@@ -19,6 +22,53 @@ pub(crate) fn has_process_died(pid: Pid) -> bool {
     let dir = Path::new("/proc").join(pid.to_string());
     let threads = || std::fs::read_dir(dir.join("task")).into_iter().flatten().flatten();
     "ZX".contains(state(&dir)) && threads().all(|thread| "ZXD".contains(state(&thread.path())))
+}
+
+/// What the scheduler knows of a thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ThreadActivity {
+    /// Whether the thread runs, or waits for a processor.
+    pub(crate) is_runnable: bool,
+    /// Whether the thread sleeps and no signal can wake it, as in a wait for a page's lock.
+    pub(crate) is_blocked_in_kernel: bool,
+    /// The thread's processor time so far, in ticks of 10 ms.
+    pub(crate) processor_ticks: u64,
+}
+
+/// A thread's open `stat` file in /proc.
+pub(crate) struct ThreadWatch(File);
+
+impl ThreadWatch {
+    /// `None`: /proc doesn't show the thread with this id.
+    pub(crate) fn of_thread(thread: u32) -> Option<Self> {
+        File::open(format!("/proc/{thread}/task/{thread}/stat")).ok().map(Self)
+    }
+
+    pub(crate) fn of_this_thread() -> Option<Self> {
+        File::open("/proc/thread-self/stat").ok().map(Self)
+    }
+
+    /// Reads the fields 3, 14 and 15 of proc_pid_stat(5). `None`: the thread has ended.
+    pub(crate) fn activity(&self) -> Option<ThreadActivity> {
+        let mut stat = [0; 512];
+        let length = self.0.read_at(&mut stat, 0).ok()?;
+        let stat = String::from_utf8_lossy(&stat[..length]);
+        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+        let state = fields.next()?;
+        let ticks = fields.skip(10).take(2).map(|ticks| ticks.parse::<u64>().ok());
+        Some(ThreadActivity {
+            is_runnable: state == "R",
+            is_blocked_in_kernel: state == "D",
+            processor_ticks: ticks.sum::<Option<u64>>()?,
+        })
+    }
+}
+
+/// The number of read system calls that a thread has finished (`syscr` in proc_pid_io(5)). `None`:
+/// /proc doesn't show that.
+pub(crate) fn finished_read_count(thread: u32) -> Option<u64> {
+    let counters = std::fs::read_to_string(format!("/proc/{thread}/task/{thread}/io")).ok()?;
+    counters.lines().find_map(|line| line.strip_prefix("syscr: "))?.parse().ok()
 }
 
 /// Whether /proc shows a mount's server process that is dead and has no supervisor, but can't

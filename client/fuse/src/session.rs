@@ -102,6 +102,8 @@ impl FuseSession {
             &dispatcher.connection,
         )));
         let device = &dispatcher.connection.device;
+        // A server that takes over gets no INIT. The resend is the newer one of the two features.
+        dispatcher.connection.has_coherent_direct_io.store(can_resend, Relaxed);
         device.set_nonblocking()?;
         match dispatcher.read_queued_requests() {
             Err(e) if e.kind() != io::ErrorKind::WouldBlock => return Err(e),
@@ -233,6 +235,9 @@ impl RequestDispatcher {
                         && std::env::var_os(NO_KERNEL_RESEND_ENV_VAR).is_none(),
                     Relaxed,
                 );
+                self.connection
+                    .has_coherent_direct_io
+                    .store(init.has_coherent_direct_io(), Relaxed);
                 let reply = init.negotiate_init_reply(!self.config.local_locks);
                 if reply.is_none() {
                     tracing::error!(version = ?init.version, "this kernel's FUSE is too old: a mount needs Linux 4.20");
@@ -336,12 +341,11 @@ impl RequestDispatcher {
             request.operation.file_handle().filter(|file| shared.fs.is_unjournaled_handle(*file))
         {
             let _guard = shared.file_reopen_lock.lock().await;
-            if let Err(e) = shared
-                .fs
-                .reopen_unjournaled_handle(file, InodeId::from_st_ino(request.fuse_node_id))
-                .await
-            {
-                return reply.log_and_send_error("reopen", &e);
+            let inode = InodeId::from_st_ino(request.fuse_node_id);
+            match shared.fs.reopen_unjournaled_handle(file, inode).await {
+                Ok(Some(attr)) => shared.record_inherited_open(file, &attr),
+                Ok(None) => {}
+                Err(e) => return reply.log_and_send_error("reopen", &e),
             }
         }
         shared.dispatch_request(request, reply);

@@ -6,11 +6,12 @@ use crate::directory::DirStream;
 use crate::kernel_cache::KernelCache;
 use crate::models::PageCachePreloader;
 use crate::mount::MountConfig;
-use crate::nodes::FuseNodeTable;
+use crate::nodes::{FuseNodeTable, current_fuse_node_id};
 use crate::notes::{MountJournalRecord, MountJournalWriter};
+use crate::open_files::KernelOpen;
 use crate::stats::{FuseRequestMeter, FuseRequestTimer, RequestKind};
 use crate::versions::KernelFileVersionTable;
-use ebb_client::{FileSystem, InodeId, TakeoverNote};
+use ebb_client::{Attr, FileHandle, FileSystem, InodeId, TakeoverNote};
 use futures::FutureExt;
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
@@ -74,12 +75,16 @@ impl MountState {
         }
     }
 
-    /// Restores the directories' FUSE node ids, and the read positions of open directories, from
-    /// the records that the mount's previous server process wrote to the journal.
+    /// Restores the table of open files, the directories' FUSE node ids, and the read positions of
+    /// open directories, from the records that the mount's previous server process wrote to the
+    /// journal.
     pub(crate) fn restore_from_journal(
         &self,
         mount_records: Vec<(MountJournalRecord, TakeoverNote)>,
     ) {
+        for (handle, attr) in self.fs.open_files() {
+            self.record_inherited_open(handle, &attr);
+        }
         for (record, note) in mount_records {
             match record {
                 MountJournalRecord::DirNodes(nodes) => {
@@ -92,6 +97,17 @@ impl MountState {
                 MountJournalRecord::UnansweredRequests { .. } => {}
             }
         }
+    }
+
+    /// Records an open that the mount's previous server process has answered.
+    pub(crate) fn record_inherited_open(&self, handle: FileHandle, attr: &Attr) {
+        let open = KernelOpen::inherited(handle);
+        self.kernel_cache.open_files.record_open(
+            current_fuse_node_id(attr),
+            handle,
+            open,
+            attr.size,
+        );
     }
 
     pub(crate) fn lock_dir_streams(&self) -> std::sync::MutexGuard<'_, DirStreamsByHandle> {

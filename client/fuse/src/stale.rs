@@ -26,15 +26,16 @@ impl MountState {
         // The callback holds only a weak reference: the file system outlives the mount, and must
         // not keep /dev/fuse open.
         let mount = Arc::downgrade(self);
-        self.fs.add_data_change_callback(Box::new(move |inode, end| {
+        self.fs.add_data_change_callback(Box::new(move |attr| {
             let mount = mount.upgrade();
             Box::pin(async move {
                 let Some(mount) = mount else { return };
-                mount.preloader.stop_preload(inode).await;
-                if let Some((attr, last)) = end {
-                    mount.extend_kernel_file_size(&attr, last).await;
-                }
-                mount.kernel_cache.invalidate_pages(inode).await;
+                let files = &mount.kernel_cache.open_files;
+                files.lower_size(current_fuse_node_id(&attr), attr.size);
+                mount.preloader.stop_preload(attr.inode).await;
+                mount.kernel_cache.invalidate_pages(attr.inode).await;
+                // A page fault asks for no size, so a mapping would get SIGBUS in the new bytes.
+                mount.prepare_kernel_for_size(&attr).await;
             })
         }));
     }
@@ -63,7 +64,7 @@ impl MountState {
         if is_again || node == current_fuse_node_id(&file.attr) {
             return Ok(file);
         }
-        self.close_file_if_reply_rejected(false, inode, file.handle).await;
+        self.close_file_if_reply_rejected(false, node, file.handle).await;
         Err(self.force_relookup_with_estale(inode, thread))
     }
 

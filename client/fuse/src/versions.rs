@@ -46,6 +46,8 @@ struct KernelCachedFileVersions {
     version_awaiting_page_drop: Option<(FileVersion, Vec<FileHandle>)>,
     /// Whether an open has used the page cache.
     may_have_pages: bool,
+    /// The kernel's size of the file in bytes, while the file isn't open.
+    size: Option<u64>,
 }
 
 /// Whether the kernel's cached pages and attributes of a file are still valid when the file is
@@ -57,6 +59,9 @@ pub(crate) struct KernelCacheValidity {
     /// The file has changed since the mount last sent its attributes to the kernel, so the kernel
     /// must drop its cached attributes.
     pub(crate) are_attrs_outdated: bool,
+    /// The kernel's size of the file in bytes, if that is smaller than the real size. Else the real
+    /// size.
+    pub(crate) size: u64,
 }
 
 #[derive(Default)]
@@ -84,7 +89,16 @@ impl KernelFileVersionTable {
     /// Records that the attributes `a` are being sent to the kernel, so that a later open can tell
     /// whether the kernel's cached attributes are outdated.
     pub(crate) fn record_sent_attrs(&self, a: &Attr) {
-        self.with_inode_entry(a.inode, |e| e.cached_attrs_version = Some(file_version(a)));
+        self.with_inode_entry(a.inode, |e| {
+            (e.cached_attrs_version, e.size) = (Some(file_version(a)), Some(a.size))
+        });
+    }
+
+    /// Records the kernel's size of a file at the file's last close.
+    pub(crate) fn record_size(&self, inode: InodeId, size: u64) {
+        if let Some(e) = self.lock_versions().get_mut(&inode) {
+            e.size = Some(size);
+        }
     }
 
     /// Records a write of this client. The kernel's pages then match no known version.
@@ -119,7 +133,8 @@ impl KernelFileVersionTable {
                 opens.extend(file);
                 opens.drain(..opens.len().saturating_sub(RECORDED_OPENS_PER_FILE_MAX));
             }
-            KernelCacheValidity { keep_cache, are_attrs_outdated }
+            let size = e.size.unwrap_or(a.size).min(a.size);
+            KernelCacheValidity { keep_cache, are_attrs_outdated, size }
         })
     }
 

@@ -177,12 +177,13 @@ impl FileSystem {
         self.file(handle).is_ok_and(|file| file.inode.state().is_backing_object_replaced(attr))
     }
 
-    /// Whether this client has a file open for writing.
-    pub fn has_local_writer(&self, inode: InodeId) -> bool {
-        self.state
-            .open_files_by_handle()
-            .values()
-            .any(|file| file.is_open_for_write && file.inode.id == inode)
+    /// Returns the handle and the attributes of each open file.
+    pub fn open_files(&self) -> Vec<(FileHandle, Attr)> {
+        let files = Vec::from_iter(self.state.open_files_by_handle().values().cloned());
+        files
+            .iter()
+            .map(|file| (FileHandle(file.id), file.inode.state().effective_attr()))
+            .collect()
     }
 
     /// Returns the object lineage of an open file: a number that rises whenever another writer

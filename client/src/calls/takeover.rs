@@ -501,10 +501,14 @@ impl FileSystem {
     ///
     /// The file's locks are lost. If the handle is for writing, the next write or fsync through it
     /// reports that unsynced writes were lost. Two calls of this function must not run at the same
-    /// time.
-    pub async fn reopen_unjournaled_handle(&self, file: FileHandle, inode: InodeId) -> Result<()> {
+    /// time. Returns the file's attributes, or `None` if the handle is open already.
+    pub async fn reopen_unjournaled_handle(
+        &self,
+        file: FileHandle,
+        inode: InodeId,
+    ) -> Result<Option<Attr>> {
         if !self.is_unjournaled_handle(file) {
-            return Ok(());
+            return Ok(None);
         }
         let op =
             Op::Open { inode, open: OpenMode { write: file.is_for_writing(), truncate: false } };
@@ -513,8 +517,7 @@ impl FileSystem {
         if file.is_for_writing() {
             self.file(file)?.inode.state().record_write_failure(ClientError::UnsyncedLost);
         }
-        self.record_open_file_in_journal(opened);
-        Ok(())
+        Ok(Some(self.record_open_file_in_journal(opened).attr))
     }
 }
 

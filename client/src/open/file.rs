@@ -24,7 +24,7 @@ pub struct FileHandle(pub u64);
 impl FileHandle {
     /// Returns whether the file was opened for writing. This is stored in the handle's lowest bit,
     /// so that it survives a restart of the mount's server process even without a journal.
-    pub(crate) fn is_for_writing(self) -> bool {
+    pub fn is_for_writing(self) -> bool {
         self.0 & 1 == 1
     }
 }

@@ -10,7 +10,7 @@
 use crate::Result;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::{FileSystemState, MAINTENANCE_INTERVAL};
-use ebb_dataplane_protocol::{AccessGrantMode, InodeId};
+use ebb_dataplane_protocol::AccessGrantMode;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::op::WriteCommitRequest;
@@ -25,10 +25,6 @@ const CONCURRENT_FILE_REFRESHES_MAX: usize = 16;
 /// Timeout of each request with which the client checks an open file for changes by other clients.
 /// It keeps one slow file from holding up the checks of other files.
 const REMOTE_CHANGE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the invalidation of a file's cached pages waits for a read of the file's last byte.
-/// That byte is needed when another client has made the file longer: storing it in the page cache
-/// makes the kernel raise the file's size.
-const INVALIDATION_DELAY_FOR_GROWTH_MAX: Duration = Duration::from_millis(100);
 /// Interval at which the client polls the leader for changes of an open file on which it has no
 /// lease. With a lease no polling is needed, because the leader announces a change by recalling the
 /// lease.
@@ -38,11 +34,8 @@ const UNLEASED_ATTR_POLL_INTERVAL: Duration = Duration::from_millis(750);
 /// each open file whose ctime is more recent than this.
 const ASSUMED_MOUNT_RESTART_DURATION_MAX: Duration = Duration::from_secs(3_600);
 
-/// A callback that drops the cached bytes of an open file. If the file has grown, the callback also
-/// gets the new attributes and the file's last byte. A mount stores that byte in the page cache,
-/// which makes the kernel raise the file's size.
-pub type DataInvalidationCallback =
-    Box<dyn Fn(InodeId, Option<(Attr, u8)>) -> BoxFuture<'static, ()> + Send + Sync>;
+/// A callback that drops the cached bytes of an open file. It gets the file's new attributes.
+pub type DataInvalidationCallback = Box<dyn Fn(Attr) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// The state that the refreshes of all open files share. A *refresh* checks whether another client
 /// has changed a file, and drops its cached bytes if so.
@@ -75,9 +68,6 @@ pub(crate) struct OpenFileRefreshState {
     /// write or size change. Any other new etag means that another client has changed the file.
     expected_etag_after_local_write: Option<Etag>,
     is_cached_data_outdated: bool,
-    /// Whether another client has made the file longer since this client last dropped the file's
-    /// cached bytes.
-    has_file_grown_remotely: bool,
     is_running: bool,
     /// Whether the file's S3 object was replaced or deleted. Then the file needs no more refreshes.
     is_s3_object_replaced_or_deleted: bool,
@@ -89,9 +79,8 @@ impl OpenFileRefreshState {
     /// this client's own change, marks the cached bytes as outdated.
     pub(crate) fn detect_remote_change(&mut self, known: &Attr, new: &Attr) {
         if new.etag != known.etag {
-            let is_remote_change = self.expected_etag_after_local_write.take() != Some(new.etag);
-            self.is_cached_data_outdated |= is_remote_change;
-            self.has_file_grown_remotely |= is_remote_change && new.size > known.size;
+            self.is_cached_data_outdated |=
+                self.expected_etag_after_local_write.take() != Some(new.etag);
         }
     }
 }
@@ -224,21 +213,6 @@ impl OpenInode {
         }
     }
 
-    /// If another client has made the file longer, returns the file's attributes and its new last
-    /// byte. `None` otherwise, or if that byte can't be read.
-    async fn fetch_new_eof_for_page_cache(self: &Arc<Self>) -> Option<(Attr, u8)> {
-        let attr = {
-            let mut state = self.state();
-            std::mem::take(&mut state.refresh_state.has_file_grown_remotely)
-                .then(|| state.effective_attr())?
-        };
-        let detector = Mutex::default();
-        let read = self.read(&detector, attr.size.checked_sub(1)?, 1);
-        let last =
-            *tokio::time::timeout(REMOTE_CHANGE_CHECK_TIMEOUT, read).await.ok()?.ok()?.first()?;
-        Some((attr, last))
-    }
-
     /// Drops the file's cached bytes if another client has changed them: first this client's
     /// readahead data, then other caches such as the kernel's page cache.
     async fn invalidate_outdated_data(self: &Arc<Self>) {
@@ -257,34 +231,9 @@ impl OpenInode {
             });
         }
         self.drop_readahead_blocks();
-        let mut attr_and_last_byte = std::pin::pin!(self.fetch_new_eof_for_page_cache());
-        let attr_and_last_byte =
-            match tokio::time::timeout(INVALIDATION_DELAY_FOR_GROWTH_MAX, &mut attr_and_last_byte)
-                .await
-            {
-                Ok(attr_and_last_byte) => attr_and_last_byte,
-                // Fetching the grown file's last byte takes too long. Invalidate the kernel's
-                // cached pages now, so that a slow data node doesn't keep outdated data in use.
-                //
-                // The fetch must go on meanwhile, to avoid a deadlock. The invalidation may wait
-                // for a page that the kernel is reading, and the kernel's read may need a lock that
-                // the fetch holds.
-                Err(_) => {
-                    futures::join!(self.run_data_invalidation_callbacks(None), attr_and_last_byte).1
-                }
-            };
-        self.run_data_invalidation_callbacks(attr_and_last_byte).await;
-    }
-
-    async fn run_data_invalidation_callbacks(
-        &self,
-        grown_file_attr_and_last_byte: Option<(Attr, u8)>,
-    ) {
-        let drop_bytes = |drop_bytes: &DataInvalidationCallback| {
-            drop_bytes(self.id, grown_file_attr_and_last_byte.clone())
-        };
+        let attr = self.state().effective_attr();
         let drops = Vec::from_iter(
-            self.fs_state.refresher.data_invalidation_callbacks().iter().map(drop_bytes),
+            self.fs_state.refresher.data_invalidation_callbacks().iter().map(|f| f(attr.clone())),
         );
         join_all(drops).await;
     }

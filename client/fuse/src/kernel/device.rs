@@ -105,7 +105,13 @@ impl Device {
     /// writes. Returns whether the kernel has this node.
     pub(crate) fn invalidate_inode_cache(&self, node: u64, drops_pages: bool) -> bool {
         let from: i64 = if drops_pages { 0 } else { -1 };
-        let body = ReplyBody::default().put_u64(node).put_u64(from as u64).put_u64(0);
+        self.invalidate_page_range(node, from as u64, 0)
+    }
+
+    /// Like [`Self::invalidate_inode_cache`], for the pages of a byte range. A `length` of 0 means
+    /// up to the end of the file.
+    pub(crate) fn invalidate_page_range(&self, node: u64, offset: u64, length: u64) -> bool {
+        let body = ReplyBody::default().put_u64(node).put_u64(offset).put_u64(length);
         self.write_message(0, NOTIFY_INVAL_INODE, &body, &[])
             .inspect_err(|e| tracing::debug!(node, error = %e, "the kernel has no such node"))
             .is_ok()

@@ -56,6 +56,7 @@ const WANTED_FEATURE_BITS: [u32; 13] = [
 /// The feature bits FUSE_POSIX_LOCKS and FUSE_FLOCK_LOCKS, which make the kernel pass file locks to
 /// the mount.
 const LOCK_FEATURE_BITS: u64 = 1 << 1 | 1 << 10;
+const FUSE_DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
 const FUSE_HAS_RESEND: u64 = 1 << 39;
 
 /// The body of a reply.
@@ -101,6 +102,12 @@ impl FuseInitRequest {
         let body =
             body.put_u16(pages).put_u16(0).put_u32((features >> 32) as u32).put_bytes(&[0; 28]);
         (self.version >= (7, PROTOCOL_MINOR_MIN)).then_some(body)
+    }
+
+    /// Whether the kernel writes back and drops the cached pages that a direct write covers (Linux
+    /// 6.6 and later).
+    pub(crate) fn has_coherent_direct_io(&self) -> bool {
+        self.features & FUSE_DIRECT_IO_ALLOW_MMAP != 0
     }
 
     /// Whether the kernel can resend unanswered requests to a new server process (Linux 6.9 and

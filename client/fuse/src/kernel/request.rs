@@ -10,7 +10,7 @@ pub(crate) const RESENT_BIT: u64 = 1 << 63;
 /// The kernel's largest offset; in a lock it means the end of the file.
 pub(super) const OFFSET_MAX: u64 = i64::MAX as u64;
 /// The bit that the mount sets in a FUSE file handle if the file bypasses the kernel's page cache
-/// ([`super::open::DIRECT_IO`]). Files that are opened for writing with O_APPEND do that.
+/// ([`super::open::DIRECT_IO`]). Appended files and new write-only files do that.
 ///
 /// A write's own O_APPEND flag can't replace this bit, because `fcntl` can clear the flag after the
 /// open. The bit is kept in the handle, and not in this process's memory, so that it survives a
@@ -54,7 +54,7 @@ pub(crate) struct ReadWriteArgs {
     /// sync.
     pub(crate) open_flags: i32,
     /// The file was opened with [`super::open::DIRECT_IO`].
-    bypasses_page_cache: bool,
+    pub(crate) bypasses_page_cache: bool,
 }
 
 impl ReadWriteArgs {

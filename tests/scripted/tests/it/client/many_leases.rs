@@ -67,7 +67,7 @@ fn idle_clients_hardly_call_and_miss_nothing() {
         follower.open(followed, READ).await.expect("an open");
         let drop_count = Arc::new(AtomicU64::new(0));
         let counted = Arc::clone(&drop_count);
-        follower.add_data_change_callback(Box::new(move |_, _| {
+        follower.add_data_change_callback(Box::new(move |_| {
             counted.fetch_add(1, Relaxed);
             Box::pin(async {})
         }));

@@ -56,7 +56,7 @@ fn a_writers_own_commit_hides_no_commit_of_another_client() {
         let (fs, other) = (cluster.leased_fs("first").await, cluster.fs("second").await);
         let drops = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&drops);
-        fs.add_data_change_callback(Box::new(move |_, _| {
+        fs.add_data_change_callback(Box::new(move |_| {
             counted.fetch_add(1, SeqCst);
             Box::pin(async {})
         }));

@@ -1,0 +1,361 @@
+//! Records which files the kernel has open, how it has opened them, and which size it knows.
+//!
+//! `coherence.rs` needs that to keep the page cache right when bytes reach a file by another way
+//! (docs/change/PROTOCOL-CLIENTS.md, R256). The table is keyed by FUSE node id, because the kernel
+//! has one page cache and one size for each node. It does no I/O.
+
+use crate::processes::ThreadWatch;
+use bytes::Bytes;
+use ebb_client::FileHandle;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Instant;
+
+/// Maximum number of threads that are remembered as readers of one file's end. A further thread
+/// counts as [`UNKNOWN_THREAD`].
+const READING_THREADS_PER_FILE_MAX: usize = 256;
+/// The thread id that the kernel sends for a caller in another PID namespace.
+pub(crate) const UNKNOWN_THREAD: u32 = 0;
+
+/// A read that has asked for a file's size, and may not have ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadAtEnd {
+    pub(crate) got_size_at: Instant,
+    /// How many reads its thread had finished before, if that is known.
+    pub(crate) earlier_read_count: Option<u64>,
+}
+
+/// The last [`ReadAtEnd`] of each thread, by the thread's id.
+pub(crate) type ReadingThreads = BTreeMap<u32, ReadAtEnd>;
+
+/// How the kernel has opened a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct KernelOpen {
+    /// Only such an open can read pages or map them.
+    pub(crate) may_read: bool,
+    pub(crate) may_write: bool,
+    /// Whether read(2) and write(2) bypass the page cache. A mapping never does.
+    pub(crate) is_direct: bool,
+}
+
+impl KernelOpen {
+    /// An open with the open(2) `flags`.
+    pub(crate) fn new(flags: i32, is_direct: bool) -> Self {
+        let mode = flags & libc::O_ACCMODE;
+        Self { may_read: mode != libc::O_WRONLY, may_write: mode != libc::O_RDONLY, is_direct }
+    }
+
+    /// What must be assumed of an open that an earlier server process has answered, until a direct
+    /// write shows more.
+    pub(crate) fn inherited(handle: FileHandle) -> Self {
+        Self { may_read: true, may_write: handle.is_for_writing(), is_direct: false }
+    }
+}
+
+/// A write that replaces bytes of a file, and has bypassed the page cache. Its bytes are laid over
+/// each writeback of its pages, as long as this value exists.
+pub(crate) struct DirectOverwrite {
+    pub(crate) offset: u64,
+    pub(crate) data: Bytes,
+}
+
+impl DirectOverwrite {
+    fn apply_to(&self, offset: u64, pages: &mut Cow<'_, [u8]>) {
+        let start = offset.max(self.offset);
+        let end = (offset + pages.len() as u64).min(self.offset + self.data.len() as u64);
+        let overlap = |base| (start - base) as usize..(end - base) as usize;
+        if start < end {
+            pages.to_mut()[overlap(offset)].copy_from_slice(&self.data[overlap(self.offset)]);
+        }
+    }
+}
+
+#[derive(Default)]
+struct KernelOpenFile {
+    opens: BTreeMap<FileHandle, KernelOpen>,
+    /// The size in bytes that the kernel has, or will have when its running calls have ended.
+    size: u64,
+    /// How often `size` was set by a truncate or the like. That ends a [`Growth`].
+    resize_count: u64,
+    /// Whether the file has had a [`Growth`] since it was opened.
+    has_grown: bool,
+    reading_threads: ReadingThreads,
+    overwrites: Vec<Weak<DirectOverwrite>>,
+    /// While reads of the file's last page wait for a [`Growth`]: the old size, and the thread that
+    /// carries the growth out.
+    read_barrier: Option<(u64, Weak<ThreadWatch>)>,
+    growth_lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl KernelOpenFile {
+    fn may_use_pages(&self) -> bool {
+        self.opens.values().any(|open| open.may_read)
+    }
+}
+
+/// A rise of a file's size that the kernel must learn while programs may use the file's pages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Growth {
+    pub(crate) old_size: u64,
+    pub(crate) new_size: u64,
+    /// An open through which the mount can read the new bytes.
+    pub(crate) handle: FileHandle,
+    /// Whether this is the first growth since the file was opened.
+    pub(crate) is_first: bool,
+    resize_count: u64,
+}
+
+/// The files that the kernel has open, by FUSE node id.
+#[derive(Default)]
+pub(crate) struct KernelOpenFiles(Mutex<HashMap<u64, KernelOpenFile>>);
+
+impl KernelOpenFiles {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, KernelOpenFile>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn with_file<T>(&self, node: u64, f: impl FnOnce(&mut KernelOpenFile) -> T) -> Option<T> {
+        self.lock().get_mut(&node).map(f)
+    }
+
+    /// Records an open, before its reply. `size` is the kernel's size of the file, and counts only
+    /// for the file's first open.
+    pub(crate) fn record_open(&self, node: u64, handle: FileHandle, open: KernelOpen, size: u64) {
+        let new = || KernelOpenFile { size, ..KernelOpenFile::default() };
+        self.lock().entry(node).or_insert_with(new).opens.insert(handle, open);
+    }
+
+    /// Corrects what is recorded of an open ([`KernelOpen::inherited`]).
+    pub(crate) fn update_open(&self, node: u64, handle: FileHandle, open: KernelOpen) {
+        self.with_file(node, |file| file.opens.get_mut(&handle).map(|known| *known = open));
+    }
+
+    /// Records the end of an open. After the file's last open, returns the kernel's size.
+    pub(crate) fn record_close(&self, node: u64, handle: FileHandle) -> Option<u64> {
+        let mut files = self.lock();
+        let opens = &mut files.get_mut(&node)?.opens;
+        opens.remove(&handle);
+        if opens.is_empty() { files.remove(&node).map(|file| file.size) } else { None }
+    }
+
+    /// Whether a program may read or map pages of the file now.
+    pub(crate) fn may_use_pages(&self, node: u64) -> bool {
+        self.with_file(node, |file| file.may_use_pages()).unwrap_or(false)
+    }
+
+    /// Whether the file has grown past its pages since it was opened. The kernel must then not
+    /// cache its attributes, so that each thread that reads at the file's end becomes known.
+    pub(crate) fn has_grown(&self, node: u64) -> bool {
+        self.with_file(node, |file| file.has_grown).unwrap_or(false)
+    }
+
+    /// Records a call with which the kernel extends the file to `size` bytes, and keeps its pages
+    /// right by itself. Must be called before the client has the new size. Returns the former size,
+    /// for [`Self::lower_size`] if the call fails.
+    pub(crate) fn record_extension(&self, node: u64, size: u64) -> u64 {
+        let extend = |file: &mut KernelOpenFile| {
+            let former = file.size;
+            file.size = former.max(size);
+            former
+        };
+        self.with_file(node, extend).unwrap_or(u64::MAX)
+    }
+
+    /// Records that the kernel takes `size` as the file's size, whatever it had before.
+    pub(crate) fn record_resize(&self, node: u64, size: u64) {
+        self.with_file(node, |file| (file.size, file.resize_count) = (size, file.resize_count + 1));
+    }
+
+    /// Records that the file has at most `size` bytes, as after another client's truncate.
+    pub(crate) fn lower_size(&self, node: u64, size: u64) {
+        self.with_file(node, |file| file.size = file.size.min(size));
+    }
+
+    /// Records the size in a reply. The kernel ignores a reply that a write has overtaken, so a
+    /// smaller size counts only if the file has no writer.
+    pub(crate) fn record_sent_size(&self, node: u64, size: u64) {
+        self.with_file(node, |file| {
+            if size > file.size && !file.may_use_pages()
+                || size < file.size && !file.opens.values().any(|open| open.may_write)
+            {
+                file.size = size;
+            }
+        });
+    }
+
+    /// Records a write up to the offset `end` that has bypassed the page cache. Returns the kernel's
+    /// size before the write if a program may use the file's pages, and else `None`.
+    pub(crate) fn record_direct_write(&self, node: u64, end: u64) -> Option<u64> {
+        self.with_file(node, |file| {
+            if !file.may_use_pages() {
+                file.size = file.size.max(end);
+                return None;
+            }
+            Some(file.size)
+        })?
+    }
+
+    /// Records that `thread` gets the file's size for a read through `handle`.
+    pub(crate) fn record_reading_thread(
+        &self,
+        node: u64,
+        handle: FileHandle,
+        thread: u32,
+        read: ReadAtEnd,
+    ) {
+        self.with_file(node, |file| {
+            if file.opens.get(&handle).is_none_or(|open| !open.is_direct) {
+                let is_full = file.reading_threads.len() >= READING_THREADS_PER_FILE_MAX;
+                let thread = if is_full { UNKNOWN_THREAD } else { thread };
+                file.reading_threads.insert(thread, read);
+            }
+        });
+    }
+
+    /// Returns the threads that [`Self::record_reading_thread`] has recorded, and forgets them.
+    /// `None`: no open of the file reads through the page cache.
+    pub(crate) fn take_reading_threads(&self, node: u64) -> Option<ReadingThreads> {
+        self.with_file(node, |file| {
+            let has_readers = file.opens.values().any(|open| open.may_read && !open.is_direct);
+            has_readers.then_some(std::mem::take(&mut file.reading_threads))
+        })?
+    }
+
+    /// Records again `threads` from [`Self::take_reading_threads`] that may still be reading.
+    pub(crate) fn keep_reading_threads(&self, node: u64, threads: ReadingThreads) {
+        self.with_file(node, |file| {
+            let newer = std::mem::replace(&mut file.reading_threads, threads);
+            file.reading_threads.extend(newer);
+        });
+    }
+
+    /// Returns the lock that lets one [`Growth`] of the file run at a time. `None`: the kernel may
+    /// learn `size` from any reply.
+    pub(crate) fn growth_lock(&self, node: u64, size: u64) -> Option<Arc<tokio::sync::Mutex<()>>> {
+        self.with_file(node, |file| {
+            (size > file.size && file.may_use_pages()).then(|| Arc::clone(&file.growth_lock))
+        })?
+    }
+
+    /// Begins the file's growth to `new_size` bytes, unless the kernel has that size already. The
+    /// caller must hold [`Self::growth_lock`].
+    pub(crate) fn begin_growth(&self, node: u64, new_size: u64) -> Option<Growth> {
+        self.with_file(node, |file| {
+            let handle = *file.opens.keys().next().filter(|_| new_size > file.size)?;
+            let is_first = !std::mem::replace(&mut file.has_grown, true);
+            Some(Growth {
+                old_size: file.size,
+                new_size,
+                handle,
+                is_first,
+                resize_count: file.resize_count,
+            })
+        })?
+    }
+
+    /// Records the growth's new size. Returns `false`, and records nothing, if a truncate or a
+    /// write has overtaken the growth.
+    pub(crate) fn try_finish_growth(&self, node: u64, growth: &Growth) -> bool {
+        let finish = |file: &mut KernelOpenFile| {
+            let is_current =
+                file.resize_count == growth.resize_count && file.size < growth.new_size;
+            if is_current {
+                file.size = growth.new_size;
+            }
+            is_current
+        };
+        self.with_file(node, finish).unwrap_or(false)
+    }
+
+    /// Makes reads of the page at the file's `old_size` wait for `thread`, until that value is
+    /// dropped. Does nothing if no mapping can change the file.
+    pub(crate) fn set_read_barrier(&self, node: u64, old_size: u64, thread: &Arc<ThreadWatch>) {
+        self.with_file(node, |file| {
+            let may_be_changed = file.opens.values().any(|open| open.may_read && open.may_write);
+            file.read_barrier = may_be_changed.then(|| (old_size, Arc::downgrade(thread)));
+        });
+    }
+
+    /// Returns the thread for which a read of `range` must wait ([`Self::set_read_barrier`]).
+    pub(crate) fn read_barrier(&self, node: u64, range: Range<u64>) -> Option<Weak<ThreadWatch>> {
+        let (old_size, thread) = self.with_file(node, |file| file.read_barrier.clone())??;
+        (range.contains(&old_size) && thread.strong_count() > 0).then_some(thread)
+    }
+
+    /// Lays `write` over the file's writebacks, until the returned value is dropped.
+    #[must_use]
+    pub(crate) fn add_overwrite(&self, node: u64, write: DirectOverwrite) -> Arc<DirectOverwrite> {
+        let write = Arc::new(write);
+        self.with_file(node, |file| {
+            file.overwrites.retain(|write| write.strong_count() > 0);
+            file.overwrites.push(Arc::downgrade(&write));
+        });
+        write
+    }
+
+    /// Returns the `pages` that the kernel writes back at `offset`, with the file's overwrites.
+    pub(crate) fn apply_overwrites<'a>(
+        &self,
+        node: u64,
+        offset: u64,
+        pages: &'a [u8],
+    ) -> Cow<'a, [u8]> {
+        let mut pages = Cow::Borrowed(pages);
+        for write in self.with_file(node, |file| file.overwrites.clone()).unwrap_or_default() {
+            write.upgrade().inspect(|write| write.apply_to(offset, &mut pages));
+        }
+        pages
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: u64 = 7;
+    const READER: KernelOpen = KernelOpen { may_read: true, may_write: false, is_direct: false };
+    const APPENDER: KernelOpen = KernelOpen { may_read: false, may_write: true, is_direct: true };
+
+    #[test]
+    fn a_file_needs_a_growth_only_while_a_program_may_use_its_pages() {
+        let files = KernelOpenFiles::default();
+        files.record_open(NODE, FileHandle(1), APPENDER, 10);
+        assert_eq!(files.record_direct_write(NODE, 20), None);
+        assert!(files.growth_lock(NODE, 30).is_none());
+        files.record_open(NODE, FileHandle(2), READER, 0);
+        assert!(files.growth_lock(NODE, 20).is_none(), "the kernel has that size");
+        assert_eq!(files.record_direct_write(NODE, 30), Some(20));
+        files.record_sent_size(NODE, 30);
+        assert!(files.growth_lock(NODE, 30).is_some(), "a reply is no growth");
+        assert_eq!(files.record_close(NODE, FileHandle(2)), None);
+        assert!(files.growth_lock(NODE, 30).is_none());
+        assert_eq!(files.record_close(NODE, FileHandle(1)), Some(20));
+        assert!(files.lock().is_empty());
+    }
+
+    #[test]
+    fn a_truncate_or_a_write_ends_a_growth() {
+        let overtakers: [fn(&KernelOpenFiles); 2] =
+            [|files| files.record_resize(NODE, 10), |files| _ = files.record_extension(NODE, 20)];
+        for overtake in overtakers {
+            let files = KernelOpenFiles::default();
+            files.record_open(NODE, FileHandle(1), READER, 10);
+            let growth = files.begin_growth(NODE, 20).expect("a growth");
+            overtake(&files);
+            assert!(!files.try_finish_growth(NODE, &growth));
+        }
+    }
+
+    #[test]
+    fn a_writeback_gets_the_bytes_of_a_running_overwrite() {
+        let files = KernelOpenFiles::default();
+        files.record_open(NODE, FileHandle(1), READER, 0);
+        let write = files.add_overwrite(NODE, DirectOverwrite { offset: 102, data: "abc".into() });
+        assert_eq!(*files.apply_overwrites(NODE, 100, b"mmmm"), *b"mmab");
+        assert_eq!(*files.apply_overwrites(NODE, 104, b"mmmm"), *b"cmmm");
+        drop(write);
+        assert_eq!(*files.apply_overwrites(NODE, 100, b"mmmm"), *b"mmmm");
+    }
+}
