@@ -143,7 +143,7 @@ def test_scratch_files_do_not_fill_the_disk_of_the_metadata():
         c.dir.mkdir()
         (c.dir / "meta").symlink_to(meta)
         c.up(nodes=1)
-        write_small_files(c.mount() / "scratch", 18_000, 152)
+        write_small_files(c.mount() / "scratch", 30_000, 254)
 
 
 @slow
@@ -160,7 +160,7 @@ def test_a_short_disk_of_the_metadata_gets_the_space_of_removed_files_back():
         (c.dir / "meta").symlink_to(meta)
         c.up(nodes=1)
         m = c.mount()
-        write_small_files(m / "small", 6000, 8000)
+        write_small_files(m / "small", 10_000, 13_000)
         (m / "kept").write_text("kept")
         wait_for("a snapshot", lambda: list(Path(meta).glob("snapshots/*.snapshot")))
         check(used() > 300 << 20, f"the files have taken only {used() >> 20} MiB")

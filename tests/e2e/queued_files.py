@@ -54,7 +54,7 @@ def test_files_of_200_kib_share_round_trips_and_syncs_and_stay_out_of_the_log():
 
 
 def test_each_size_at_a_limit_is_whole_for_another_mount():
-    sizes = [limit + more for limit in (1, 32 << 10, 1 << 20) for more in (-1, 0, 1)] * 3
+    sizes = [limit + more for limit in (1, 16 << 10, 1 << 20) for more in (-1, 0, 1)] * 3
     with cluster(s3="any", nodes=1) as c:
         m, second = c.mount(), c.mount("second")
         (m / "d").mkdir()

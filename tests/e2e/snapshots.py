@@ -23,9 +23,9 @@ class LogFiller(threading.Thread):
         self.written_bytes, self.fast_bytes = 0, float("inf")
 
     def run(self):
-        data, n = os.urandom(30_000), 0
+        data, n = os.urandom(15_000), 0
         try:
-            while not self.stop_asked.wait(0.015 if self.written_bytes > self.fast_bytes else 0):
+            while not self.stop_asked.wait(0.0075 if self.written_bytes > self.fast_bytes else 0):
                 path = self.root / str(n := n + 1)
                 self.written_bytes += path.write_bytes(data)
                 if n > 20:

@@ -354,9 +354,9 @@ def test_a_leader_that_its_voters_do_not_hear_serves_no_client():
 
 
 def write_small_files(directory, count, kept):
-    """Writes files of 25 kB, which go into the log. Removes them whenever there are `kept`."""
+    """Writes files of 15 kB, which go into the log. Removes them whenever there are `kept`."""
     directory.mkdir()
-    block = os.urandom(25_000)
+    block = os.urandom(15_000)
     for n in range(count):
         (directory / str(n % kept)).write_bytes(block)
         if n % kept == kept - 1:
@@ -380,8 +380,8 @@ def test_voters_behind_a_slow_link_take_small_files_and_keep_their_leader():
         with voter_elsewhere(c, 2, far, inside), voter_elsewhere(c, 3, far, inside):
             tree = c.dir.parent / "tree"
             tree.mkdir()
-            for n in range(200):
-                (tree / str(n)).write_bytes(os.urandom(30_000))
+            for n in range(400):
+                (tree / str(n)).write_bytes(os.urandom(15_000))
             began = time.monotonic()
             with ThreadPoolExecutor() as pool:
                 copy = ["cp", "-r", "--jobs", 64, tree]
@@ -412,7 +412,7 @@ def test_a_follower_that_was_away_costs_the_leader_little_memory_and_disk():
         pid = c.pid(name)
         away = next(process(v) for v in voters(c) if v["role"] == "follower")
         with paused_process(c.pid(away)):
-            write_small_files(m / "scratch", 12_000, 400)
+            write_small_files(m / "scratch", 20_000, 660)
             log = sum(file.stat().st_size for file in (c.dir / name / "log").glob("*.log"))
             check(log < 200 << 20, f"the log has {log >> 20} MiB")
             before = proc_counter("io", "rchar")

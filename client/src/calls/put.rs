@@ -21,8 +21,8 @@ use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op};
 use std::time::{Duration, Instant};
 
-/// After the metadata plane has refused inline data for lack of space, or because its log is
-/// congested, files go to the data nodes for this time.
+/// After the metadata plane has refused inline data for lack of space, files go to the data nodes
+/// for this time.
 const INLINE_DATA_NO_SPACE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Closes the tmpfile of a put, also if the put is cancelled.

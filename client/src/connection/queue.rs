@@ -157,8 +157,6 @@ pub(crate) struct ChangeQueueState {
     /// plane had no space to store them as inline data. Index 1 is for temporary files in job
     /// directories, and index 0 for all other files.
     pub(crate) inline_data_disabled_until: [Option<Instant>; 2],
-    /// Until this time, the metadata log counts as congested (R220).
-    pub(crate) log_congested_until: Option<Instant>,
     /// Whether the last batch's reply said that a data node is short of space or silent (R254).
     pub(crate) may_writes_wait: bool,
     /// Whether the leader has recalled a delegation that is not returned yet. Another client may be
@@ -293,7 +291,6 @@ impl MetadataChangeQueue {
             highest_awaited_batch_number,
             in_flight_batch_sent_at,
             inline_data_disabled_until,
-            log_congested_until: None,
             may_writes_wait: false,
             has_pending_delegation_recall,
             lost_changes,

@@ -10,7 +10,7 @@ use crate::connection::cluster::ClusterClientState;
 use crate::connection::queue::{ChangeQueueState, IS_BATCH_SENDER_TASK};
 use crate::journal::saved::MutationOrigin;
 use crate::known::leased::MutationCacheInvalidations;
-use ebb_dataplane_protocol::{InlineData, InodeId};
+use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{BatchReply, ChangeBatch, DelegatedChange};
 use ebb_metaplane_protocol::lease::CACHE_DROPS_PER_MUTATION_MAX;
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
@@ -19,8 +19,6 @@ use std::mem::take;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-/// After the leader has reported a congested log, larger files go to the data nodes for this time.
-const LOG_CONGESTION_BACKOFF: Duration = Duration::from_secs(1);
 /// A batch of queued metadata changes is sent to the leader after this time without a new change.
 /// The batch is sent earlier if it is full, or if a caller waits for it.
 const BATCH_SEND_DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
@@ -68,13 +66,6 @@ impl ClusterClientState {
     pub(crate) fn has_delegations_or_queued_changes(&self) -> bool {
         let state = self.lock_change_queue();
         state.is_sender_task_running || state.delegations.delegated_dir_count() > 0
-    }
-
-    /// Whether a new file of `size` bytes should go to the data nodes, and not into the log,
-    /// because the metadata log is congested (R220).
-    pub(crate) fn should_bypass_congested_log(&self, size: u64) -> bool {
-        size > InlineData::BYTES_MAX_WHILE_CONGESTED as u64
-            && self.lock_change_queue().log_congested_until.is_some_and(|end| Instant::now() < end)
     }
 
     /// Starts the task that sends queued metadata changes to the leader, and the task that gives
@@ -173,9 +164,6 @@ impl ClusterClientState {
     ) {
         let (mut state, now) = (self.lock_change_queue(), Instant::now());
         (state.in_flight_batch_sent_at, state.batch_auth_error) = (None, None);
-        if reply.as_ref().is_some_and(|reply| reply.is_log_congested) {
-            state.log_congested_until = Some(now + LOG_CONGESTION_BACKOFF);
-        }
         state.may_writes_wait = reply.as_ref().is_some_and(|reply| reply.may_writes_wait);
         state.delegations.handle_batch_reply(taken, reply, sent, now);
         if let Err(error) = result {

@@ -74,7 +74,7 @@ impl ClusterClientState {
         inode: InodeId,
         size: u64,
     ) -> Option<QueuedContentKind> {
-        if size <= InlineData::BYTES_MAX as u64 && !self.should_bypass_congested_log(size) {
+        if size <= InlineData::BYTES_MAX as u64 {
             return Some(QueuedContentKind::Inline);
         }
         let map = self.cluster_map_cache.get();

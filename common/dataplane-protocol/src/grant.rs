@@ -45,11 +45,9 @@ impl BackingObject {
 pub struct InlineData(pub Vec<u8>);
 
 impl InlineData {
-    /// Maximum size of a file's inline data, in bytes.
-    pub const BYTES_MAX: usize = 32 << 10;
-    /// The same while the metadata log is congested (R220). Smaller files would cost the log about
-    /// as much if they went to the data nodes.
-    pub const BYTES_MAX_WHILE_CONGESTED: usize = 16 << 10;
+    /// Maximum size of a file's inline data, in bytes. A larger file is faster on a data node
+    /// (docs/use/PERFORMANCE.md, "Files by size").
+    pub const BYTES_MAX: usize = 16 << 10;
 }
 
 /// Prints only the length, because logs must not contain a file's bytes.

@@ -24,7 +24,7 @@ pub const HEADER_BYTES: usize = 64;
 /// "EBB1" read as a little-endian u32.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"EBB1");
 /// Version of the wire protocol.
-pub const WIRE_VERSION: u8 = 44;
+pub const WIRE_VERSION: u8 = 45;
 /// Maximum length of a frame's body on a data node's port, in bytes.
 pub const DATA_NODE_BODY_BYTES_MAX: u32 = 256 << 10;
 /// Maximum length of a frame's body on a metadata server's port, in bytes.

@@ -435,9 +435,6 @@ pub struct BatchReply {
     /// Whether a memory node (a data node that keeps its data in RAM) is half full. The client then
     /// places new files on nodes with storage devices ([`device_pg_pool_and_shard_bits`]).
     pub is_memory_node_space_low: bool,
-    /// Whether many large commands wait for the log. The client then writes files above
-    /// [`InlineData::BYTES_MAX_WHILE_CONGESTED`] to the data nodes for a while (R220).
-    pub is_log_congested: bool,
     /// Whether a data node is short of space, or silent. The client then stages no more files, so
     /// that a close can report ENOSPC, and the queue needn't wait for the node (R254).
     pub may_writes_wait: bool,

@@ -70,7 +70,7 @@ fn inline_data_is_limited_and_jobs_get_half() {
         let mut put = |name: &str, bytes: &[u8]| {
             w.put(s, dir, name, bytes, FileReplaceCondition::Nothing).map(drop)
         };
-        let files = (0..5_000).take_while(|n| put(&n.to_string(), &large).is_ok()).count();
+        let files = (0..10_000).take_while(|n| put(&n.to_string(), &large).is_ok()).count();
         assert_eq!(
             (files * (InlineData::BYTES_MAX - (2 << 10))) >> 20,
             127,

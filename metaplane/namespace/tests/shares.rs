@@ -81,7 +81,7 @@ impl World {
 
     /// Puts inline files until one is refused. Returns their weight in MiB.
     fn fill_with_inline_files(&mut self, s: SessionId, dir: InodeId) -> usize {
-        ((0..5_000).take_while(|_| self.put_large(s, dir).is_ok()).count() * WEIGHT) >> 20
+        ((0..10_000).take_while(|_| self.put_large(s, dir).is_ok()).count() * WEIGHT) >> 20
     }
 
     /// Makes a file for each inode number of the session, in one batch. Returns how many.

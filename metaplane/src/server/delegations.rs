@@ -251,7 +251,6 @@ impl MetadataShardService {
             leader_time: ebb_voter::raft::clock::now(),
             is_s3_delete_denied,
             is_memory_node_space_low: self.flusher.is_memory_node_space_low(),
-            is_log_congested: self.voter.is_log_congested(),
             may_writes_wait: self.flusher.may_writes_wait(),
         }
     }

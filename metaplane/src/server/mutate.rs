@@ -12,9 +12,7 @@ use crate::bucket::DELETE_DENIED_MESSAGE;
 use crate::bucket::evict::EvictionPin;
 use crate::retry_timer::RetryTimer;
 use crate::service::{MetadataShardService, MutationRequestId};
-use ebb_dataplane_protocol::{
-    AccessGrantMode, InlineData, InodeId, NAME_BYTES_MAX, SessionId, SignedGrant,
-};
+use ebb_dataplane_protocol::{AccessGrantMode, InodeId, NAME_BYTES_MAX, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{AbsentNames, OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::lease::CacheUpdate;
@@ -558,12 +556,6 @@ impl MetadataShardService {
         self.check_buckets_take_new_changes(session, op)?;
         if touches.needs_metadata_space && existing_inode.is_none() || op.inline_data().is_some() {
             self.check_disk_has_space()?;
-        }
-        // The client then writes the file to the data nodes (R220).
-        if op.inline_data().is_some_and(|data| data.0.len() > InlineData::BYTES_MAX_WHILE_CONGESTED)
-            && self.voter.is_log_backlog_half_full()
-        {
-            return Err(FsError::TooLarge);
         }
         if let Some(inode) =
             touches.target_inode.or(existing_inode).filter(|_| touches.needs_file_revalidation)

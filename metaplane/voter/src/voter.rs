@@ -319,16 +319,6 @@ impl Voter {
             .map(drop)
     }
 
-    /// Whether many large commands wait for the log.
-    pub fn is_log_congested(&self) -> bool {
-        self.proposer.is_congested()
-    }
-
-    /// Whether large commands have used up half of the memory in which they may wait for the log.
-    pub fn is_log_backlog_half_full(&self) -> bool {
-        self.proposer.is_backlog_half_full()
-    }
-
     async fn propose_unless_stepped_down(
         &self,
         command: Command,

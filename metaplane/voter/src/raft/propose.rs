@@ -185,19 +185,6 @@ impl Proposer {
         }
     }
 
-    /// Whether large commands arrive faster than the log takes them: as many bytes wait as may be
-    /// in flight. The threshold is low, because a client has only one change batch in flight.
-    pub fn is_congested(&self) -> bool {
-        self.large_command_backlog_bytes.load(Ordering::Relaxed)
-            >= 2 * LARGE_COMMAND_BYTES_IN_FLIGHT_MAX
-    }
-
-    /// Whether large commands have used up half of [`LARGE_COMMAND_BACKLOG_BYTES_MAX`].
-    pub fn is_backlog_half_full(&self) -> bool {
-        self.large_command_backlog_bytes.load(Ordering::Relaxed)
-            >= LARGE_COMMAND_BACKLOG_BYTES_MAX / 2
-    }
-
     /// Waits until a large command fits under [`LARGE_COMMAND_BYTES_IN_FLIGHT_MAX`] and may enter
     /// the proposal queue. Returns `None`, which refuses the command, if the pending large commands
     /// have already reached [`LARGE_COMMAND_BACKLOG_BYTES_MAX`]. A command that imports an S3

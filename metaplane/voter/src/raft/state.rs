@@ -46,7 +46,7 @@ pub(super) const NAMESPACE_TABLE: TableDefinition<'static, &[u8], &[u8]> =
 const FORMAT_VERSION_KEY: &str = "format";
 /// The version of the encoding of the state's key-value pairs and of the Raft log's commands. It
 /// must be raised when an encoded type changes. State with any other version is refused.
-const FORMAT_VERSION: u32 = 36;
+const FORMAT_VERSION: u32 = 37;
 
 /// Maximum number of Raft log entries that are applied under one hold of the state's write lock.
 const APPLY_BATCH_ENTRIES_MAX: usize = 512;

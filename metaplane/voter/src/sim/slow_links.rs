@@ -24,9 +24,9 @@ use tokio::time::{Instant, sleep, timeout};
 /// 20 Mbit/s, and 30 ms in each direction.
 pub(super) const SLOW: Link = Link { bytes_per_ms: 2_500, latency_ms: 30 };
 pub(super) const FAST: Link = Link { bytes_per_ms: 125_000, latency_ms: 0 };
-const FILE_BYTES: usize = 25_000;
+const FILE_BYTES: usize = 12_500;
 /// Each client of [`load`] has so many files, and a session for each.
-const FILES_PER_CLIENT: usize = 4;
+const FILES_PER_CLIENT: usize = 8;
 pub(super) const CLIENT_BYTES: u64 = (FILES_PER_CLIENT * FILE_BYTES) as u64;
 /// The least bytes of log between two snapshots.
 const INTERVAL: u64 = 2 << 20;
@@ -247,9 +247,9 @@ fn large_commands_that_wait_are_bounded_in_bytes() {
         let submit = |number| {
             timeout(Duration::from_millis(10), leader.voter.submit(put(SessionId(number), 1)))
         };
-        let replies = join_all((0..1_600).map(submit)).await;
+        let replies = join_all((0..3_200).map(submit)).await;
         let refused = replies.iter().filter(|r| matches!(r, Ok(Err(ProposeError::Busy)))).count();
-        assert_eq!(1_600 - refused, (32usize << 20).div_ceil(FILE_BYTES));
+        assert_eq!(3_200 - refused, (32usize << 20).div_ceil(FILE_BYTES));
         // The callers are gone, and their bytes no longer count against the limit.
         load(&leader, 0..30, 1).await;
     });

@@ -146,11 +146,11 @@ impl Shared {
     }
 
     /// Returns the size of a file that a put can store. Without data nodes it must be inline data
-    /// even if the table is full or the log is congested.
+    /// even if the table is full.
     pub(super) fn put_bytes_max(&self) -> u64 {
         match (self.has_data_nodes(), self.cluster.plan().limits.inline_bytes_max) {
             (true, _) => 4 * InlineData::BYTES_MAX as u64,
-            (false, 0) => InlineData::BYTES_MAX_WHILE_CONGESTED as u64,
+            (false, 0) => InlineData::BYTES_MAX as u64,
             (false, _) => 2 << 10,
         }
     }

@@ -21,7 +21,7 @@ const SCAN_DIR: &str = "cold/scan";
 const SCAN_OBJECTS: usize = 14;
 const SCAN_NODE_CAPACITY_BYTES: u64 = 16 << 20;
 /// The number of files that each client of [`Surge::Log`] writes.
-const LOG_FILES: usize = 112;
+const LOG_FILES: usize = 224;
 
 /// A heavy load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -173,7 +173,7 @@ fn other_clients_wait_for_the_queue_of_one_that_is_cut_off() {
         let other = cluster.fs("other").await;
         for cut in [Cut::DelaysRequests, Cut::LosesRequests, Cut::LosesReplies] {
             let holder = Holder::full(&cluster, "", cut).await;
-            assert!(holder.files < 80, "the queue has a limit");
+            assert!(holder.files < 160, "the queue has a limit");
             holder.holds_up(holder.check(&other)).await;
         }
     });

@@ -3,7 +3,7 @@
 
 use super::cluster::{TestCluster, new_file};
 use super::library::connect;
-use super::queued::{at_once, close, delegate, make};
+use super::queued::at_once;
 use super::team::Team;
 use ebb_client::{
     Attr, ClientConfig, ClientError, FileOwner, FileReplaceCondition, FileSystem, InlineData,
@@ -12,7 +12,6 @@ use ebb_client::{
 use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
 use ebbtide::{JobHints, WriteOptions};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
@@ -323,14 +322,13 @@ fn inline_files_survive_a_move_to_another_shard() {
 #[test]
 fn beyond_the_limit_of_inline_data_no_put_fails() {
     ebb_sim::test(|| async {
-        // The largest put of the library that is sent as inline data.
-        const LENGTH: usize = 32 << 10;
+        const LENGTH: usize = InlineData::BYTES_MAX;
         let mut plan = TestCluster::plan();
-        plan.limits.inline_bytes_max = 32 << 20;
+        plan.limits.inline_bytes_max = 16 << 20;
         let cluster = TestCluster::start_with(plan).await;
         let client = connect(&cluster, "writer").await;
         let job = client.begin_job("full", JobHints::default()).await.expect("begun");
-        let (path, files) = (|n| format!("{}/d/{n}", job.dir()), 866);
+        let (path, files) = (|n| format!("{}/d/{n}", job.dir()), 900);
         for n in 0..files {
             client.put(&path(n), bytes(n, LENGTH)).await.expect("put");
         }
@@ -345,105 +343,5 @@ fn beyond_the_limit_of_inline_data_no_put_fails() {
         let fs = cluster.leased_fs("reader").await;
         fs.read_file(path(files - 1).as_bytes()).await.expect("read");
         assert_eq!(fs.stats().node_reads.count, 1, "the last large file is on a node");
-    });
-}
-
-/// Writes the file `n` as a mount does. Returns whether its create was queued.
-async fn create_and_close(fs: &FileSystem, dir: &Attr, n: usize, data: &[u8]) -> bool {
-    let was_delegated = fs.is_delegated(dir.inode);
-    let (file, is_queued) = at_once(make(fs, dir.inode, &n.to_string())).await;
-    fs.write(file.handle, 0, data).await.expect("written");
-    close(fs, &file).await;
-    was_delegated && is_queued
-}
-
-/// Each of 16 clients has at most 700 KiB on their way. So the leader refuses no put, and only the
-/// reply to a batch can send a queued file to the nodes (R220).
-#[test]
-fn queued_files_go_to_the_nodes_after_a_batch_reports_congestion() {
-    ebb_sim::test(|| async {
-        const FILES_PER_BATCH: usize = 21;
-        let content = |n: usize| vec![n as u8 + 1; InlineData::BYTES_MAX];
-        let cluster = TestCluster::start(1).await;
-        let connect_writer = async |writer: usize| {
-            let fs = cluster.queueing_fs(&format!("writer {writer}")).await;
-            let dir = mkdir(&fs, &format!("d{writer}")).await;
-            (fs, dir)
-        };
-        let writers = futures::future::join_all((0..16).map(|n| Box::pin(connect_writer(n)))).await;
-        // Whether a put, and whether a file with a queued create, has gone to the nodes.
-        let has_bypassed = [AtomicBool::new(false), AtomicBool::new(false)];
-        let is_proved = || has_bypassed.iter().all(|flag| flag.load(Ordering::Relaxed));
-        let write_files = async |writer: usize| {
-            let ((fs, dir), kind) = (&writers[writer], writer % 2);
-            let mut files: usize = 0;
-            while files < 8 * FILES_PER_BATCH && !is_proved() {
-                if !fs.is_delegated(dir.inode) {
-                    delegate(fs, dir).await;
-                }
-                let (before, data) = (fs.stats().node_writes.count, content(files));
-                let counts = if kind == 0 {
-                    let (name, new) =
-                        (files.to_string(), new_file(OWNER, FileReplaceCondition::Any));
-                    fs.put_small_file(dir, name.as_bytes(), data, new, false).await.expect("put");
-                    true
-                } else {
-                    create_and_close(fs, dir, files, &data).await
-                };
-                files += 1;
-                if files.is_multiple_of(FILES_PER_BATCH) {
-                    // This writes the batch's staged files.
-                    fs.sync_queued_changes().await.expect("synced");
-                }
-                if counts && fs.stats().node_writes.count > before {
-                    has_bypassed[kind].store(true, Ordering::Relaxed);
-                }
-            }
-            fs.sync_queued_changes().await.expect("synced");
-            files
-        };
-        let written = futures::future::join_all((0..16).map(|n| Box::pin(write_files(n)))).await;
-        assert!(is_proved(), "(put, create) went to a node: {has_bypassed:?}; files: {written:?}");
-        let reader = cluster.fs("reader").await;
-        for (writer, files) in written.into_iter().enumerate() {
-            if let Some(last) = files.checked_sub(1) {
-                let read = reader.read_file(format!("d{writer}/{last}").as_bytes()).await;
-                assert!(read.expect("read") == content(last), "d{writer}/{last}");
-            }
-        }
-    });
-}
-
-/// 32 MiB arrive faster than the log's disk takes them. The metadata plane has space for more
-/// (R220).
-#[test]
-fn files_go_to_the_nodes_while_the_log_is_congested() {
-    ebb_sim::test(|| async {
-        let (cluster, files) = (TestCluster::start(1).await, 128);
-        let mut writers = Vec::new();
-        for n in 0..8 {
-            let fs = cluster.fs(&format!("writer {n}")).await;
-            let dir = mkdir(&fs, &format!("d{n}")).await;
-            writers.push((fs, dir));
-        }
-        cluster.server().set_disk_latency_max(Some(Duration::from_millis(100)));
-        let puts = writers.iter().flat_map(|(fs, dir)| {
-            (0..files).map(move |n| {
-                Box::pin(async move {
-                    let (name, data) = (n.to_string(), bytes(n, InlineData::BYTES_MAX));
-                    let new = new_file(OWNER, FileReplaceCondition::Any);
-                    // Each put waits for the leader, which refuses some of them.
-                    fs.put_small_file(dir, name.as_bytes(), data, new, true).await.expect("put");
-                })
-            })
-        });
-        futures::future::join_all(puts).await;
-        cluster.server().set_disk_latency_max(None);
-        let to_nodes: u64 = writers.iter().map(|(fs, _)| fs.stats().node_writes.count).sum();
-        println!("{to_nodes} of {} files went to the nodes", 8 * files);
-        assert!(to_nodes > 0, "all files went through the log");
-        for (n, (fs, _)) in writers.iter().enumerate() {
-            check(fs, &format!("d{n}"), files, InlineData::BYTES_MAX).await;
-        }
     });
 }
