@@ -15,13 +15,17 @@ use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::prefetch::prefetch_small_files;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::query::OpenPrefetchRequest;
 use ebb_metaplane_protocol::{Attr, FsError, Query, QueryReply};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 /// After this many opens in a row without a read, the bytes of small files are no longer
 /// prefetched. The kernel probably serves the reads from its page cache.
 const UNREAD_OPENS_TO_STOP_PREFETCH: u32 = 4;
+/// How long an open waits for a running prefetch of its file, before it sends its own request.
+const BACKGROUND_PREFETCH_WAIT_MAX: Duration = Duration::from_millis(100);
 
 impl FileSystem {
     /// Opens a file for reading under an open lease, which the metadata leader records only in
@@ -52,13 +56,27 @@ impl FileSystem {
         //
         // - Only the leader's reply has the bytes of a small new file (its inline data).
         // - The leader may find during this open that the file's S3 object was replaced.
-        cluster.lock_change_queue().delegations.invalidate_cached_inode(inode);
+        let neighbours = {
+            let delegations = &mut cluster.lock_change_queue().delegations;
+            let neighbours = delegations.neighbour_files(inode);
+            delegations.invalidate_cached_inode(inode);
+            neighbours
+        };
+        self.wait_for_background_prefetch_of(inode).await;
         let unread = self.state.open_count_since_last_read.fetch_add(1, Relaxed);
-        let (ticket, ahead) = match cluster
-            .metadata_cache
-            .plan_open_for_read(inode, cluster.config.s3_revalidation_interval)
-        {
-            OpenForReadPlan::Cached(leased_open) => {
+        let (ticket, ahead) = match cluster.metadata_cache.plan_open_for_read(
+            inode,
+            &neighbours,
+            cluster.config.s3_revalidation_interval,
+        ) {
+            OpenForReadPlan::Cached(leased_open, ahead) => {
+                if !ahead.candidate_inodes.is_empty() {
+                    self.prefetch_in_background(
+                        inode,
+                        ahead,
+                        unread < UNREAD_OPENS_TO_STOP_PREFETCH,
+                    );
+                }
                 return Ok(self.register_file_opened_under_lease(*leased_open));
             }
             OpenForReadPlan::Fetch(ticket, ahead) => (ticket, ahead),
@@ -78,6 +96,44 @@ impl FileSystem {
             prefetch_small_files(&self.state, &fetched.prefetched_files, epoch);
         }
         Ok(leased_open.and_then(|leased_open| self.register_file_opened_under_lease(leased_open)))
+    }
+
+    /// Prefetches the leases of `ahead`, and with `with_bytes` also the small files' bytes, unless
+    /// such a prefetch is running. The request names the file `opened`, which has its lease already.
+    fn prefetch_in_background(
+        &self,
+        opened: InodeId,
+        ahead: OpenPrefetchRequest,
+        with_bytes: bool,
+    ) {
+        let Some(running) = self.state.background_prefetch.try_begin(&ahead.candidate_inodes)
+        else {
+            return;
+        };
+        let state = Arc::clone(&self.state);
+        self.state.runtime.spawn(async move {
+            let (cluster, cache) = (&state.cluster, &state.cluster.metadata_cache);
+            let ((session, epoch), ticket) =
+                (cluster.session.id_and_epoch(), cache.mark_request_start());
+            // After an error, each open sends its own request.
+            let reply = cluster.query_leader_uncached(session, Query::Fetch(opened, ahead)).await;
+            if let Ok(QueryReply::Fetched(Some(mut fetched))) = reply {
+                cache
+                    .store_open_reply(ticket, &mut fetched)
+                    .inspect(|_| cache.release_open_lease(opened));
+                if with_bytes {
+                    prefetch_small_files(&state, &fetched.prefetched_files, epoch);
+                }
+            }
+            drop(running);
+        });
+    }
+
+    /// Waits for a running prefetch that will probably bring the lease on `inode`.
+    async fn wait_for_background_prefetch_of(&self, inode: InodeId) {
+        if let Some(end) = self.state.background_prefetch.end_if_fetching(inode) {
+            let _ = tokio::time::timeout(BACKGROUND_PREFETCH_WAIT_MAX, end).await;
+        }
     }
 
     /// Looks up a name and opens its file for reading under a lease, with one request to the

@@ -34,7 +34,7 @@ use ebb_metaplane_protocol::query::{AttrCompleteness, DIR_PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::shards::{shard_of_op, shard_of_root_dir_entry};
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::xattr::REPLICAS_XATTR;
-use ebb_metaplane_protocol::{Attr, FsError, Op, Query, QueryReply};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op, Query, QueryReply};
 use ebb_rpc::{LogLimiter, awake};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -382,6 +382,11 @@ impl ClusterClientState {
                 match state.delegations.lookup_if_known(*parent, name, now) {
                     Some(None) => return Some(Err(FsError::NotFound.into())),
                     Some(inode) => inode?,
+                    None if let Some(attr) =
+                        self.leased_file_in_delegated_dir(&state, *parent, name) =>
+                    {
+                        return Some(Ok(QueryReply::Attr(attr)));
+                    }
                     None => self
                         .metadata_cache
                         .cached_inode_at_path(*parent, std::slice::from_ref(name))?,
@@ -401,6 +406,18 @@ impl ClusterClientState {
         };
         self.delegation_time_left(&mut state, inode)?;
         state.delegations.attr(inode, now).cloned().map(QueryReply::Attr).map(Ok)
+    }
+
+    /// Looks up a file whose entry in a delegated directory is too old to be used alone (R163). A
+    /// lease on the file confirms the entry, because the leader compares leased files with S3.
+    fn leased_file_in_delegated_dir(
+        &self,
+        state: &ChangeQueueState,
+        dir: InodeId,
+        name: &[u8],
+    ) -> Option<Attr> {
+        let inode = state.delegations.inode_while_delegated(NameInDir { dir, name })?;
+        self.metadata_cache.attr(inode).filter(|a| a.kind == FileKind::File && a.nlink == 1)
     }
 
     /// Returns how long the kernel may cache the attributes or directory entries of `inode`, based

@@ -19,8 +19,8 @@ use std::mem::take;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-/// A batch of queued metadata changes is sent to the leader after this time without a new change.
-/// The batch is sent earlier if it is full, or if a caller waits for it.
+/// A batch of queued metadata changes is sent to the leader after this time without a new change,
+/// unless it has staged files. The batch is sent earlier if it is full, or if a caller waits for it.
 const BATCH_SEND_DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 /// Maximum time from the first change in a batch of queued metadata changes until the batch is
 /// sent, unless an earlier batch is still unanswered. It is long enough for a slow machine to
@@ -40,15 +40,19 @@ impl ChangeQueueState {
     /// Returns when the next change batch should be sent to the metadata leader. `None` means now.
     fn next_batch_send_at(&self) -> Option<Instant> {
         let queue = &self.delegations.batch_queue;
-        let (first, last) = self
-            .delegations
-            .change_observer
-            .unacknowledged_change_batches
-            .get(&(queue.last_answered_or_failed_batch() + 1))?
-            .first_and_last_queued_at;
+        let pending = &self.delegations.change_observer.unacknowledged_change_batches;
+        let batch = pending.get(&(queue.last_answered_or_failed_batch() + 1))?;
+        let (first, last) = batch.first_and_last_queued_at;
+        // A batch with staged files costs two log entries and a sync on each node. So it waits for
+        // more changes, even if the program computes between its files, as a compiler does.
+        let pause_max = if batch.staged_files.is_empty() {
+            BATCH_SEND_DEBOUNCE_DELAY
+        } else {
+            BATCH_SEND_DELAY_MAX
+        };
         let is_urgent = self.highest_awaited_batch_number > queue.last_answered_or_failed_batch()
             || queue.has_full_batch();
-        Some((first + BATCH_SEND_DELAY_MAX).min(last + BATCH_SEND_DEBOUNCE_DELAY))
+        Some((first + BATCH_SEND_DELAY_MAX).min(last + pause_max))
             .filter(|at| !is_urgent && Instant::now() < *at)
     }
 }

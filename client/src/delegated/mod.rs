@@ -30,13 +30,14 @@ pub use decide::{NewInodeSpec, QueueChangeOutcome, QueuedContentKind};
 pub use policy::{DELEGATION_IDLE_TIMEOUT, DELEGATION_IDLE_TIMER_PAUSE_MAX};
 pub use queue::ChangeBatchQueue;
 
+use crate::lease::NeighbourFiles;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{BucketId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, UnixNanos};
 use ebb_metaplane_protocol::batch::{ChangeBatch, DelegatedChange, ReservedInodeRanges};
 use ebb_metaplane_protocol::lease::KERNEL_CACHE_GRACE_PERIOD_MAX;
 use ebb_metaplane_protocol::op::EntryName;
-use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry};
+use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry, PREFETCH_FILES_MAX};
 use ebb_metaplane_protocol::touches::{NameInDir, OpEffects};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -48,6 +49,9 @@ use std::time::{Duration, Instant};
 /// A delegation keeps out other clients, but not other S3 writers. The metadata leader looks for
 /// their changes only when it gets a request, so the client must ask again after this time.
 const S3_REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
+/// A program counts as reading a delegated directory in order if it skips at most this many files.
+/// pip, for example, opens only the Python modules.
+const SKIPPED_FILES_MAX: usize = 3;
 /// How long the kernel may cache the names and attributes that come from a delegated directory.
 pub const KERNEL_CACHE_TTL: Duration = KERNEL_CACHE_GRACE_PERIOD_MAX;
 
@@ -360,6 +364,31 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// be outdated.
     pub fn last_known_inode(&self, place: NameInDir<'_>) -> Option<InodeId> {
         *self.delegated_dirs.get(&place.dir)?.entries.get(place.name)?
+    }
+
+    /// Like [`Self::last_known_inode`], unless the delegation is about to be given back. Until
+    /// then, only another S3 writer can have changed the name, and that changes the inode, too.
+    pub fn inode_while_delegated(&self, place: NameInDir<'_>) -> Option<InodeId> {
+        self.delegated_dirs.get(&place.dir).filter(|held| !held.is_returning_delegation)?;
+        self.last_known_inode(place)
+    }
+
+    /// Returns the files around `file`, if this client has created it in a delegated directory.
+    pub fn neighbour_files(&self, file: InodeId) -> NeighbourFiles {
+        let place = self.cached_inodes.get(&file).and_then(|cached| {
+            Some((self.delegated_dirs.get(&cached.parent_dir)?, &cached.name_if_new.as_ref()?[..]))
+        });
+        let Some((held, name)) = place else { return NeighbourFiles::default() };
+        let inodes = |range| held.entries.range::<[u8], _>(range).filter_map(|(_, inode)| *inode);
+        let is_closed_file = |inode: &InodeId| {
+            let cached = self.cached_inodes.get(inode);
+            cached.is_some_and(|c| c.attr.kind == FileKind::File && !c.awaits_content)
+        };
+        let after = inodes((Excluded(name), Unbounded)).take(PREFETCH_FILES_MAX as usize);
+        NeighbourFiles {
+            before: inodes((Unbounded, Excluded(name))).rev().take(SKIPPED_FILES_MAX + 1).collect(),
+            after: after.filter(is_closed_file).collect(),
+        }
     }
 
     /// Returns the number of the change batch (a group of queued changes) in which the client has

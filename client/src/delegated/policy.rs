@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 pub const DELEGATION_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// An idle directory stays delegated for up to this time while its parent does, because programs
 /// such as pip and rsync pass through a tree twice.
-const SUBDIR_DELEGATION_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const SUBDIR_DELEGATION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// That holds only while the client has at most this many delegations.
 const DELEGATED_DIRS_WITH_IDLE_SUBDIRS_MAX: usize = 1_000;
 /// The idle timers of directory delegations pause while the client waits for the metadata leader,

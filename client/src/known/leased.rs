@@ -7,6 +7,7 @@ use crate::known::activity::CacheActivity;
 use crate::known::contents::{CachedFileContent, SmallFileCache};
 use crate::lease::{
     CacheStateAtRequestStart, FileOpenedUnderLease, LeasedMetadataCache, MetadataCacheStats,
+    NeighbourFiles,
 };
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
@@ -64,8 +65,9 @@ pub(crate) struct OpenFileLease {
 
 /// The next step of an open for reading.
 pub(crate) enum OpenForReadPlan {
-    /// The cache already has a lease that allows opening the file, so no request is needed.
-    Cached(Box<FileOpenedUnderLease>),
+    /// The cache already has a lease that allows opening the file, so no request is needed. The
+    /// caller should prefetch the files in the `OpenPrefetchRequest` in the background.
+    Cached(Box<FileOpenedUnderLease>, OpenPrefetchRequest),
     /// The caller must ask the leader for a lease to open the file. The same request may prefetch
     /// the files in the `OpenPrefetchRequest`.
     Fetch(CacheStateAtRequestStart, OpenPrefetchRequest),
@@ -381,18 +383,29 @@ impl MetadataCache {
     /// Begins an open for reading, and says whether the client must ask the metadata leader. No
     /// request is needed if the client has a cached lease on the file, and the leader has
     /// revalidated the file against S3 within `age_max`.
-    pub(crate) fn plan_open_for_read(&self, inode: InodeId, age_max: Duration) -> OpenForReadPlan {
+    pub(crate) fn plan_open_for_read(
+        &self,
+        inode: InodeId,
+        neighbours: &NeighbourFiles,
+        age_max: Duration,
+    ) -> OpenForReadPlan {
         let mut cache = self.cache_for_use();
         if cache.cache_epoch(0) == 0 {
             return OpenForReadPlan::NoLease;
         }
         let now = Instant::now();
-        cache.record_open_for_read(inode, now);
+        cache.record_open_for_read(inode, neighbours, now);
         match cache.open_cached(inode, now, age_max) {
-            Some(leased_open) => OpenForReadPlan::Cached(Box::new(leased_open)),
+            Some(leased_open) => {
+                let ahead = match cache.take_prefetch_trigger(inode) {
+                    true => cache.plan_next_files_prefetch(inode, neighbours, now, age_max),
+                    false => OpenPrefetchRequest::default(),
+                };
+                OpenForReadPlan::Cached(Box::new(leased_open), ahead)
+            }
             None => OpenForReadPlan::Fetch(
                 cache.mark_request_start(now),
-                cache.plan_next_files_prefetch(inode, now, age_max),
+                cache.plan_next_files_prefetch(inode, neighbours, now, age_max),
             ),
         }
     }
@@ -413,6 +426,9 @@ impl MetadataCache {
             .prefetched_files
             .retain(|file| cache.try_store_open_lease(request_start, lease, file));
         cache.store_listings(request_start, lease, &fetched.prefetched_dirs);
+        if let Some(first) = fetched.prefetched_files.first() {
+            cache.record_prefetch(first.attr.inode, Instant::now());
+        }
         let own = cache
             .try_store_open_lease(request_start, lease, &fetched.opened_file)
             .then(|| fetched.opened_file.clone());

@@ -4,7 +4,8 @@
 //! A program that reads a tree opens files in the order of their listings. Such consecutive opens
 //! form a *streak*. An open that needs a request prefetches up to twice as many files as the streak
 //! has, depth first. A program that opens files in another order has no streak, so nothing is
-//! prefetched for it.
+//! prefetched for it. A fast streak doesn't wait for these requests: the open of the first file of
+//! one prefetch starts the next one. In a delegated directory the order comes from the delegation.
 //!
 //! `git status` lists nothing first, but looks names up in sorted order. Such lookups form their
 //! own streak, and prefetch the next entries of their directory.
@@ -36,6 +37,20 @@ const OPENS_AFTER_LOOKUPS_MIN: u32 = 8;
 /// Maximum number of cached directory entries that one open examines to choose files for
 /// prefetching.
 const PREFETCH_LOOKAHEAD_ENTRIES_MAX: usize = 512;
+
+/// A prefetch starts the next one only if it has followed the last one within this time. The leases
+/// of a slower program would be too old before it needs them.
+const BACKGROUND_PREFETCH_INTERVAL_MAX: Duration = Duration::from_millis(250);
+
+/// The files around an opened file in a delegated directory, in the order of their names. The
+/// metadata cache has no listing of such a directory.
+#[derive(Debug, Default)]
+pub struct NeighbourFiles {
+    /// The last few files before it.
+    pub before: Vec<InodeId>,
+    /// The next files, at most [`PREFETCH_FILES_MAX`].
+    pub after: Vec<InodeId>,
+}
 
 /// Detects a program that scans a directory, for prefetching. Counts the opens that followed the
 /// order of the directory's listing, or the lookups that came in name order. An access out of order
@@ -122,7 +137,12 @@ impl LeasedMetadataCache {
 
     /// Counts an open for reading, to detect a program that opens files in the order in which their
     /// directory lists them. Must be called before [`Self::open_cached`].
-    pub fn record_open_for_read(&mut self, inode: InodeId, now: Instant) {
+    pub fn record_open_for_read(
+        &mut self,
+        inode: InodeId,
+        neighbours: &NeighbourFiles,
+        now: Instant,
+    ) {
         let OpenAfterLookupDetector { unopened_files, streak } = &mut self.open_after_lookup;
         if let Some(position) = unopened_files.iter().position(|file| *file == inode) {
             unopened_files.remove(position);
@@ -136,11 +156,11 @@ impl LeasedMetadataCache {
         let is_sequential = match opened(inode) {
             Some(None) => true,
             Some(Some(at)) if is_recent(at) => return,
-            _ => self
-                .previous_file_in_listing(inode)
-                .and_then(opened)
-                .flatten()
-                .is_some_and(is_recent),
+            _ => {
+                let before = neighbours.before.iter().copied();
+                let mut before = before.chain(self.previous_file_in_listing(inode));
+                before.any(|file| opened(file).flatten().is_some_and(is_recent))
+            }
         };
         self.sequential_open_detector.record_access(is_sequential, now);
     }
@@ -180,6 +200,7 @@ impl LeasedMetadataCache {
     pub fn plan_next_files_prefetch(
         &self,
         inode: InodeId,
+        neighbours: &NeighbourFiles,
         now: Instant,
         age_max: Duration,
     ) -> OpenPrefetchRequest {
@@ -188,7 +209,9 @@ impl LeasedMetadataCache {
         }
         let files_max =
             (2 * self.sequential_open_detector.sequential_access_count).min(PREFETCH_FILES_MAX);
-        let (mut next, mut at) = (Vec::new(), self.parent_and_name_from_listing(inode));
+        let missing = neighbours.after.iter().filter(|f| !self.has_cached_lease(**f, now, age_max));
+        let mut next = Vec::from_iter(missing.copied().take(files_max as usize));
+        let mut at = self.parent_and_name_from_listing(inode).filter(|_| next.is_empty());
         for _ in 0..PREFETCH_LOOKAHEAD_ENTRIES_MAX {
             let Some((dir, after)) = at.filter(|_| next.len() < files_max as usize) else { break };
             let names = self.dirs.get(&dir).map(|dir| &dir.entry_and_shard_by_name);
@@ -210,6 +233,25 @@ impl LeasedMetadataCache {
             }
         }
         OpenPrefetchRequest { candidate_inodes: next, files_max }
+    }
+
+    /// Records a prefetch whose first file is `first`. If the streak is fast and at its full length,
+    /// the open of that file will start the next prefetch.
+    pub fn record_prefetch(&mut self, first: InodeId, now: Instant) {
+        let is_fast = self
+            .last_prefetch_at
+            .replace(now)
+            .is_some_and(|at| now < at + BACKGROUND_PREFETCH_INTERVAL_MAX);
+        let is_long = self.sequential_open_detector.sequential_access_count >= PREFETCH_FILES_MAX;
+        if let Some(cached) = self.open_leases.cached_leases_by_inode.get_mut(first) {
+            cached.starts_next_prefetch = is_fast && is_long;
+        }
+    }
+
+    /// Whether the open of `inode` should start the next prefetch. That is so only once.
+    pub fn take_prefetch_trigger(&mut self, inode: InodeId) -> bool {
+        let cached = self.open_leases.cached_leases_by_inode.get_mut(inode);
+        cached.is_some_and(|cached| std::mem::take(&mut cached.starts_next_prefetch))
     }
 
     /// Caches the complete directory listings that the leader has sent along with its reply to an

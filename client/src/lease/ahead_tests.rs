@@ -97,9 +97,14 @@ impl Program {
 
     fn read(&mut self, file: InodeId) {
         self.now += Duration::from_micros(200);
-        self.cache.record_open_for_read(file, self.now);
+        self.cache.record_open_for_read(file, &NeighbourFiles::default(), self.now);
         if self.cache.open_cached(file, self.now, AGE_MAX).is_none() {
-            let mut ahead = self.cache.plan_next_files_prefetch(file, self.now, AGE_MAX);
+            let mut ahead = self.cache.plan_next_files_prefetch(
+                file,
+                &NeighbourFiles::default(),
+                self.now,
+                AGE_MAX,
+            );
             let (ticket, lease) = self.request();
             ahead.candidate_inodes.reverse();
             while let Some(next) = ahead.candidate_inodes.pop().filter(|_| ahead.files_max > 0) {

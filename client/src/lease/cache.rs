@@ -119,6 +119,8 @@ pub struct LeasedMetadataCache {
     pub(super) attrs: HashMap<InodeId, CachedAttr>,
     pub(super) dirs: HashMap<InodeId, CachedDir>,
     pub(super) open_leases: OpenLeases,
+    /// When the last reply with prefetched files has arrived.
+    pub(super) last_prefetch_at: Option<Instant>,
     pub(super) sequential_open_detector: DirScanDetector,
     pub(super) sequential_lookup_detector: DirScanDetector,
     pub(super) open_after_lookup: OpenAfterLookupDetector,

@@ -30,6 +30,7 @@ mod stats;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use ahead::NeighbourFiles;
 pub use cache::{CacheStateAtRequestStart, LeasedMetadataCache};
 pub use open_leases::FileOpenedUnderLease;
 pub use recent::TwoGenerationCache;

@@ -5,7 +5,7 @@
 //! [`LeasedMetadataCache`] holds another, together with the file's signed access grant, so that the
 //! next open needs no request. When the last reference is dropped, the client gives the lease back.
 
-use super::{CacheStateAtRequestStart, LeasedMetadataCache, TwoGenerationCache};
+use super::{CacheStateAtRequestStart, LeasedMetadataCache, NeighbourFiles, TwoGenerationCache};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SignedGrant};
 use ebb_metaplane_protocol::attr::Attr;
@@ -30,6 +30,8 @@ pub(super) struct CachedFileOpenLease {
     revalidated_at: Instant,
     /// The time of the last open. `None`: the file was only prefetched.
     pub(super) last_opened_at: Option<Instant>,
+    /// Whether the file's first open starts the next prefetch.
+    pub(super) starts_next_prefetch: bool,
 }
 
 /// A file that was opened for reading under a lease, without a Raft log entry. The open holds one
@@ -136,6 +138,7 @@ impl LeasedMetadataCache {
             lease,
             revalidated_at: request_start.request_sent_at(),
             last_opened_at: None,
+            starts_next_prefetch: false,
         };
         if self
             .open_leases
@@ -191,7 +194,7 @@ impl LeasedMetadataCache {
         if !self.has_cached_lease(inode, now, age_max) {
             return None;
         }
-        self.record_open_for_read(inode, now);
+        self.record_open_for_read(inode, &NeighbourFiles::default(), now);
         self.open_leases.cached_leases_by_inode.get_mut(inode)?.last_opened_at = Some(now);
         self.unexpired_attr(inode, now)
     }

@@ -23,17 +23,48 @@ use ebb_dataplane_protocol::header::{FLAG_CACHE_MISS, FLAG_CLEAN_DATA};
 use ebb_dataplane_protocol::read_many::{
     FileRead, ReadManyReply, ReadManyRequest, count_for_one_request,
 };
-use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, Header, Opcode, ReplyStatus, codec};
+use ebb_dataplane_protocol::{
+    ChunkIndex, ClusterMap, CoreRef, Header, InodeId, Opcode, ReplyStatus, codec,
+};
 use ebb_metaplane_protocol::query::FileWithOpenLease;
 use ebb_rpc::Frame;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use tokio::sync::OwnedMutexGuard;
 
 /// Timeout for prefetching small files from one core of a data node. After the timeout, readers of
 /// the missing files send their own requests.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The one prefetch of open leases that may run while no open waits for it.
+#[derive(Default)]
+pub(crate) struct BackgroundPrefetch {
+    /// Locked while the prefetch runs.
+    running: Arc<tokio::sync::Mutex<()>>,
+    /// The files and directories that the last prefetch has asked for.
+    inodes: Mutex<Vec<InodeId>>,
+}
+
+impl BackgroundPrefetch {
+    fn inodes(&self) -> MutexGuard<'_, Vec<InodeId>> {
+        self.inodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins a prefetch of `inodes`, which ends with the guard. `None`: another one is running.
+    pub(crate) fn try_begin(&self, inodes: &[InodeId]) -> Option<OwnedMutexGuard<()>> {
+        let running = Arc::clone(&self.running).try_lock_owned().ok()?;
+        *self.inodes() = inodes.to_vec();
+        Some(running)
+    }
+
+    /// Returns a future for the end of the running prefetch, if that has asked for `inode`.
+    pub(crate) fn end_if_fetching(&self, inode: InodeId) -> Option<impl Future<Output = ()>> {
+        let is_fetching = self.running.try_lock().is_err() && self.inodes().contains(&inode);
+        is_fetching.then(|| async { drop(self.running.lock().await) })
+    }
+}
 
 /// A planned prefetch of one small file: the header and context of a single read of the whole file,
 /// and the locked cache entry in which the bytes will be stored.

@@ -10,6 +10,7 @@ use crate::known::leased::OpenFileTable;
 use crate::open::file::{FileHandle, OpenFile};
 use crate::open::inode::{OpenInode, ServerSideFileHandle};
 use crate::open::owners::FileLockTracker;
+use crate::open::prefetch::BackgroundPrefetch;
 use crate::open::refresh::OpenFileRefresher;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
@@ -63,6 +64,7 @@ pub(crate) struct FileSystemState {
     /// read mean that the kernel serves the reads from its page cache. Prefetching files is then
     /// useless.
     pub(crate) open_count_since_last_read: AtomicU32,
+    pub(crate) background_prefetch: BackgroundPrefetch,
     pub(crate) locks: FileLockTracker,
     pub(crate) refresher: OpenFileRefresher,
     /// One mutex for each file, so that only one task at a time acquires or returns the right to
@@ -97,6 +99,7 @@ impl FileSystemState {
             first_file_handle: first_number,
             closed_handles_to_release: Mutex::default(),
             open_count_since_last_read: AtomicU32::new(0),
+            background_prefetch: BackgroundPrefetch::default(),
             locks: FileLockTracker::default(),
             refresher: OpenFileRefresher::default(),
             append_mutexes_by_inode: Mutex::default(),

@@ -1,10 +1,12 @@
 //! Files that are fetched ahead (docs/change/PROTOCOL.md, R169 and R170): few round trips, no old
 //! byte, and nothing of another user.
 
-use super::cluster::{TestCluster, until};
+use super::cluster::{TestCluster, new_file, until};
+use super::queued::{at_once, delegate};
 use super::team::Team;
 use ebb_client::{
-    ClientConfig, FileKind, FileOwner, FileSystem, InodeId, OpenFlags, SetAttr, SetXattrCondition,
+    Attr, ClientConfig, FileKind, FileOwner, FileReplaceCondition, FileSystem, InodeId, OpenFlags,
+    SetAttr, SetXattrCondition,
 };
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::query::{OpenPrefetchRequest, OpenWithLeaseReply, PREFETCH_FILES_MAX};
@@ -84,6 +86,113 @@ fn a_first_walk_takes_at_most_three_round_trips_for_ten_files() {
             println!("{trips} round trips for {} files", tree.len());
             assert!(trips * 10 <= tree.len() as u64 * 3, "flushed: {is_flushed}, {sent:?}");
         }
+    });
+}
+
+#[test]
+fn a_fast_walk_waits_only_for_its_first_prefetches() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let writer = cluster.queueing_fs("writer").await;
+        let dir = writer.getattr(mkdir(&writer, "d").await).await.expect("there");
+        for n in 0..900 {
+            put(&writer, &dir, &format!("{n:03}")).await;
+        }
+        let (fs, mut waits) = (cluster.leased_fs("reader").await, 0);
+        for entry in fs.list(dir.inode).await.expect("listed") {
+            let (file, is_at_once) = at_once(fs.open(entry.attr.inode, OpenFlags::default())).await;
+            let file = file.expect("opened").handle;
+            assert!(fs.read(file, 0, 100).await.expect("read") == entry.name);
+            fs.release(file).await.expect("closed");
+            waits += usize::from(!is_at_once);
+            // The program works on the file.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        assert!(waits <= 9, "{waits} opens have waited; 64 files for each would give 18");
+    });
+}
+
+/// Puts a file whose content is its name.
+async fn put(fs: &FileSystem, dir: &Attr, name: &str) {
+    let new = new_file(OWNER, FileReplaceCondition::Any);
+    fs.put_small_file(dir, name.as_bytes(), name.into(), new, false).await.expect("put");
+}
+
+/// A client that has filled a directory, and keeps its delegation by writing below it, as pip does
+/// while it compiles.
+struct Installer {
+    fs: FileSystem,
+    sources: Attr,
+    outputs: Attr,
+    output_count: usize,
+}
+
+impl Installer {
+    /// Returns when the files are older than the holder may use them without the leader (R163).
+    async fn start(cluster: &TestCluster, files: usize) -> Self {
+        let fs = cluster.queueing_fs("installer").await;
+        let sources = fs.getattr(mkdir(&fs, "d").await).await.expect("there");
+        delegate(&fs, &sources).await;
+        for n in 0..files {
+            put(&fs, &sources, &format!("{n:03}")).await;
+        }
+        let outputs = fs.mkdir(sources.inode, b"out", 0o755, OWNER).await.expect("made");
+        let mut installer = Self { fs, sources, outputs, output_count: 0 };
+        for _ in 0..150 {
+            installer.write_output().await;
+        }
+        installer
+    }
+
+    async fn write_output(&mut self) {
+        self.output_count += 1;
+        put(&self.fs, &self.outputs, &self.output_count.to_string()).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+
+    /// Reads a source by its name. `None`: it doesn't exist.
+    async fn compile(&mut self, n: usize) -> Option<Vec<u8>> {
+        let found = self.fs.lookup(self.sources.inode, format!("{n:03}").as_bytes()).await.ok();
+        self.write_output().await;
+        Some(self.fs.read_file_by_inode(&found?).await.ok()?.to_vec())
+    }
+}
+
+#[test]
+fn a_holder_reads_its_older_files_in_order_with_one_request_for_five() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let mut installer = Installer::start(&cluster, 300).await;
+        let before = installer.fs.stats().leader_queries.count;
+        for n in (0..300).step_by(2) {
+            assert_eq!(installer.compile(n).await, Some(format!("{n:03}").into_bytes()));
+        }
+        let queries = installer.fs.stats().leader_queries.count - before;
+        assert!(installer.fs.is_delegated(installer.sources.inode));
+        assert!(queries <= 30, "{queries} requests for 150 files");
+    });
+}
+
+#[test]
+fn a_holder_that_reads_ahead_sees_the_changes_of_another_tool_within_five_seconds() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let mut installer = Installer::start(&cluster, 20).await;
+        while cluster.s3().keys().iter().filter(|key| key.starts_with("d/0")).count() < 20 {
+            installer.write_output().await;
+        }
+        for n in (0..20).cycle().take(100) {
+            assert!(installer.compile(n).await.is_some());
+        }
+        assert!(installer.fs.is_delegated(installer.sources.inode));
+        cluster.s3().put("d/010", "other".into());
+        cluster.s3().delete("d/011");
+        let limit = tokio::time::Instant::now() + Duration::from_secs(5);
+        for n in (0..20).cycle().take_while(|_| tokio::time::Instant::now() < limit) {
+            installer.compile(n).await;
+        }
+        assert_eq!(installer.compile(10).await, Some(b"other".to_vec()));
+        assert!(installer.fs.lookup(installer.sources.inode, b"011").await.is_err());
     });
 }
 
