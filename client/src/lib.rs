@@ -68,7 +68,7 @@ pub use journal::file::{InheritedJournal, JOURNAL_FORMAT_MAGIC, Journal, Takeove
 pub use journal::sequence::first_unused_id_since_boot;
 pub use known::leased::{CacheInvalidationCause, InvalidationCallback};
 pub use lease::MetadataCacheStats as LeaseCounts;
-pub use local_cache::clear_local_cache;
+pub use local_cache::{check_local_cache, clear_local_cache};
 pub use open::append::AppendResult;
 pub use open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
 pub use open::refresh::DataInvalidationCallback;

@@ -172,6 +172,9 @@ def test_a_bad_cache_directory_costs_no_read_and_one_line_says_why():
         os.chown(cache, 65534, 65534)
         expect(mount(c, "below"), "a directory of yours")
         c.umount(m)
+        said = c.ebb("mount", "-o", f"cache_dir={cache}", m).stderr
+        check("warning" in said and "a directory of yours" in said, f"no warning: {said}")
+        c.ebb("umount", m)
         for options, why in {
             "cache_size=1g": "needs cache_dir",
             "cache_dir=cache": "absolute",

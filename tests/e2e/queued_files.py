@@ -8,6 +8,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 from harness import (
+    Skipped,
     calls_begun,
     check,
     cluster,
@@ -99,6 +100,33 @@ def test_pip_makes_one_change_at_the_leader_for_five_renames():
     return said
 
 
+@large
+def test_pip_install_pandas_makes_one_change_at_the_leader_for_five_renames():
+    """Many of the compiled modules are staged, and pip computes between them."""
+    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "-q"]
+    with cluster(s3="any", nodes=1, size="1GiB", flush_after_ms=5000) as c:
+        m, wheels = c.mount(), c.dir.parent / "wheels"
+        download = [*pip, "download", "--only-binary", ":all:", "-d", wheels, "pandas"]
+        if subprocess.run(download, capture_output=True).returncode:
+            raise Skipped("pip cannot download pandas")
+        install = [
+            *pip,
+            "install",
+            "--no-index",
+            "-f",
+            wheels,
+            "--prefix",
+            m / "py",
+            "-I",
+            "pandas",
+        ]
+        subprocess.run(install, check=True, capture_output=True)
+        changes, renames = mount_stats(m)["leader_changes"]["count"], calls_begun(m, "rename")
+        said = f"{changes} changes at the leader for {renames} renames"
+        check(changes <= 0.2 * renames, said)
+    return said
+
+
 def size_of(n):
     return [100, 50_000, 300_000][n % 3]
 
@@ -148,6 +176,7 @@ def test_a_dead_mount_leaves_whole_files_in_order_and_with_wsync_all_of_them():
             for n in range(150):
                 install(m / name, n)
             check(not options or not mount_stats(m)["queued_batches"], "wsync queues nothing")
+            check(("wsync  " in c.ebb("stats", m).stdout) == bool(options), "the stats name wsync")
             kill_mount(m)
         wait_for("the end of their sessions", lambda: len(c.status()["sessions"]) == 1)
         check(check_installed(second / "wsync") == 150, "wsync has lost a file")

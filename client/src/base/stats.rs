@@ -64,6 +64,10 @@ pub struct ClientStats {
     /// and already reported as successful. If so, later changes and syncs fail.
     #[serde(default)]
     pub has_lost_changes: bool,
+    /// Whether calls such as create, close and rename may return before they are durable. That is
+    /// so in a mount, unless it has the option `wsync`.
+    #[serde(default)]
+    pub queues_changes: bool,
     /// Bytes of readahead data that are in memory now.
     pub read_buffer_bytes: u64,
 }

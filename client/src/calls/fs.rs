@@ -430,6 +430,7 @@ impl FileSystem {
             write_buffer_bytes: self.state.write_budget.used_bytes() as u64,
             queued_batches,
             has_lost_changes,
+            queues_changes: cluster.config.queues_metadata_changes,
             read_buffer_bytes: self.state.read_budget.used_bytes() as u64,
         }
     }

@@ -80,7 +80,8 @@ pub(crate) async fn read_chunk_range(
     let mut t = ChunkTransfer::new(file, start, end, None);
     t.header_flags = hint_flags;
     loop {
-        tracing::debug!(target: RequestId::LOG_TARGET, request = %t.id(), inode = file.inode_id().0, start, end, "reading");
+        let (request, inode) = (t.id(), file.inode_id().0);
+        tracing::debug!(target: RequestId::LOG_TARGET, %request, inode, start, end, "reading");
         let (frame, grant) = t.send_with_retries().await?;
         match verify_read_reply(&frame, start, end) {
             Ok(bytes) => {
@@ -141,7 +142,8 @@ pub(crate) async fn write_chunk_range(
     }
     loop {
         let span = tracing::debug_span!(target: RequestId::LOG_TARGET, "write", request = %t.id());
-        tracing::debug!(target: RequestId::LOG_TARGET, parent: &span, inode = file.inode_id().0, start, end, "sent");
+        let inode = file.inode_id().0;
+        tracing::debug!(target: RequestId::LOG_TARGET, parent: &span, inode, start, end, "sent");
         let (frame, grant) = t.send_with_retries().instrument(span).await?;
         // Return the write generation from the node's reply, not from the access grant. The
         // generation says which flush to S3 includes the write. A retried write keeps the

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Maximum memory of the blocks that wait to be stored.
 const FILL_QUEUE_BYTES_MAX: u64 = 64 << 20;
@@ -117,9 +117,9 @@ impl LocalCache {
 
     /// Waits for a short time until the queue is stored, so that the next process finds it.
     pub(crate) async fn drain_fills(&self) {
-        let began = Instant::now();
-        while self.state().fills.bytes > 0 && began.elapsed() < FILL_DRAIN_TIMEOUT {
-            tokio::time::sleep(Duration::from_millis(2)).await;
+        let drained = self.fills_drained.notified();
+        if self.state().fills.bytes > 0 {
+            let _ = tokio::time::timeout(FILL_DRAIN_TIMEOUT, drained).await;
         }
     }
 
@@ -140,6 +140,9 @@ impl LocalCache {
             match is_stored {
                 true => state.stats.stored_bytes += length,
                 false => state.stats.skipped_bytes += length,
+            }
+            if state.fills.bytes == 0 {
+                self.fills_drained.notify_waiters();
             }
         }
     }

@@ -49,6 +49,8 @@ pub(crate) struct LocalCache {
     state: Mutex<CacheState>,
     read_permits: Arc<tokio::sync::Semaphore>,
     buffers: buffers::BufferPool,
+    /// Notified when the last queued blocks are stored or skipped.
+    fills_drained: tokio::sync::Notify,
 }
 
 #[derive(Default)]
@@ -77,6 +79,12 @@ pub fn clear_local_cache(dir: &Path) -> io::Result<u64> {
     CacheDirectory::open(dir)?.lock()?.clear()
 }
 
+/// Makes this user's cache in `dir` if it is missing. Fails, with the reason, if a client could not
+/// use that directory. Such a client works without its cache.
+pub fn check_local_cache(dir: &Path) -> io::Result<()> {
+    CacheDirectory::open(dir)?.lock().map(drop)
+}
+
 impl LocalCache {
     /// Does no I/O. The first read opens the directory.
     pub(crate) fn new(config: LocalCacheConfig) -> Arc<Self> {
@@ -86,6 +94,7 @@ impl LocalCache {
             state: Mutex::default(),
             read_permits,
             buffers: Default::default(),
+            fills_drained: Default::default(),
         })
     }
 

@@ -333,7 +333,8 @@ impl MetadataShardService {
                 // batch. Cache the path that the client gave only if the inode really is new.
                 // Otherwise a client could have its changes of an existing inode logged under a
                 // false path.
-                && !matches!(self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(*inode)), Ok(Ok((attr, _))) if attr.nlink > 0)
+                && let found = self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(*inode))
+                && !matches!(found, Ok(Ok((attr, _))) if attr.nlink > 0)
             {
                 known.entry(*inode).or_insert((path.clone(), *kind == FileKind::Directory));
             }

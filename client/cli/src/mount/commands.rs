@@ -91,6 +91,11 @@ pub(crate) async fn mount_command(cli: &GlobalOptions, args: &MountArgs) -> Resu
     // error. The background process would only write the error to its log.
     find::admin_meta_client(cli)?;
     spawn_mount_process(cli, &dir, args.source.as_deref(), &args.options).await?;
+    if let Some(cache) = &options.local_cache
+        && let Err(e) = ebb_client::check_local_cache(&cache.dir)
+    {
+        eprintln!("ebb: warning: cannot cache data in {}: {e}", cache.dir.display());
+    }
     if !cli.json {
         output::print_line(&format!("mounted on {}", dir.display()))?;
     }

@@ -290,6 +290,9 @@ fn format_stats_table(
         output::format_bytes(c.write_buffer_bytes),
         output::format_bytes(c.read_buffer_bytes),
     );
+    if !c.queues_changes {
+        text.push_str("\nwsync           each close and rename is durable when it returns");
+    }
     if let Some(cache) = &stats.local_cache {
         let _ = write!(
             text,
