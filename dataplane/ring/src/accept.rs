@@ -1,5 +1,4 @@
-//! Listening sockets. Each has one io_uring multishot accept, which is restarted when the kernel
-//! ends it.
+//! Listening sockets. Each has one multishot accept, which is restarted when the backend ends it.
 //!
 //! The number of connections is bounded (I9): if `conns_max` connections are open, a further
 //! connection is accepted and closed at once. After a failure such as EMFILE, accepting pauses for
@@ -24,7 +23,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct ListenerId(pub(crate) SlabKey);
 
 pub(crate) struct Listener {
-    // Keeps the socket's descriptor open while io_uring's fixed-file table refers to it.
+    // Keeps the socket's descriptor open while the fixed-file table refers to it.
     _socket: TcpListener,
     ops_in_flight: u32,
     is_closing: bool,

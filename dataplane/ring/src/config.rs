@@ -4,9 +4,20 @@
 /// ([`ReactorConfig::disk_ops_in_flight_max`]).
 const DISK_OPS_IN_FLIGHT_MAX_DEFAULT: u32 = 2048;
 
+/// What carries out a reactor's operations. The reactor behaves the same on both (ADR 0026).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backend {
+    /// io_uring, which needs less processor time.
+    IoUring,
+    /// epoll for sockets, and a pool of threads for device files. It makes no call of io_uring.
+    Threads,
+}
+
 /// Limits and sizes of one core's reactor.
 #[derive(Clone, Debug)]
 pub struct ReactorConfig {
+    /// What carries out the operations. The reactor never changes to the other backend by itself.
+    pub backend: Backend,
     /// Submission queue entries; the completion queue has four times as many. At most 4096, so that
     /// the reactor starts with the default memlock limit of 8 MiB.
     pub submission_queue_entries: u32,
@@ -38,6 +49,7 @@ pub struct ReactorConfig {
 impl Default for ReactorConfig {
     fn default() -> Self {
         ReactorConfig {
+            backend: Backend::IoUring,
             submission_queue_entries: 1024,
             arena_bytes: 256 << 20,
             arena_percent_by_size_class: [2, 14, 24, 60],
@@ -53,13 +65,13 @@ impl Default for ReactorConfig {
 }
 
 impl ReactorConfig {
-    /// Returns the size of io_uring's fixed-file table, which holds the device files, then the
+    /// Returns the size of the fixed-file table, which holds the device files, then the
     /// listeners, then the connections.
     pub(crate) fn fixed_file_slot_count(&self) -> u32 {
         self.device_files_max + self.listeners_max + self.conns_max
     }
 
-    /// Returns the maximum number of io_uring operations in flight, which is the size of the
+    /// Returns the maximum number of operations in flight, which is the size of the
     /// operation slab. It is the sum of:
     /// - all device operations
     /// - 3 per connection: a receive, a send and a cancel. A connect and its timeout take the place

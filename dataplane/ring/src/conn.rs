@@ -55,7 +55,7 @@ pub(crate) struct Conn {
 }
 
 impl Reactor {
-    /// Takes over a connected stream, and sets TCP_NODELAY and blocking mode.
+    /// Takes over a connected stream, and sets TCP_NODELAY and the backend's blocking mode.
     pub fn adopt_stream(&mut self, stream: TcpStream) -> Result<ConnId, RejectedOp<TcpStream>> {
         if self.is_stopping {
             return Err(RejectedOp {

@@ -1,25 +1,25 @@
-//! Outgoing TCP connections of the reactor. A socket is registered with io_uring as soon as it is
+//! Outgoing TCP connections of the reactor. A socket is in the fixed-file table as soon as it is
 //! created.
 //!
 //! A socket that is still connecting has an id and a slot in the table of connections, like an
 //! accepted socket. So both kinds share the code that closes, cancels, detects stale ids, and waits
 //! for the last completions at shutdown. Sends and receives are refused until the socket is
-//! connected. An io_uring linked timeout limits how long the connect may take.
+//! connected. A linked timeout limits how long the connect may take.
 
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use io_uring::types::{Fixed, Timespec};
-use io_uring::{opcode, squeue};
+use io_uring::types::Timespec;
 use nix::errno::Errno;
-use nix::sys::socket::{SockaddrLike, SockaddrStorage};
+use nix::sys::socket::SockaddrStorage;
 
 use crate::conn::{Conn, ConnId};
 use crate::error::{NetError, OpRejectReason};
 use crate::event::{CloseReason, CompletionToken, Event};
 use crate::op::{FixedFileTable, Op};
 use crate::reactor::Reactor;
+use crate::ring::{Entry, LinkedTimeout, SocketCall};
 use crate::send::SendState;
 use crate::slab::SlabKey;
 
@@ -37,7 +37,8 @@ pub(crate) struct ConnectOp {
 /// The time limit of a connect, submitted as a linked operation.
 pub(crate) struct ConnectTimeoutOp {
     pub(crate) conn: SlabKey,
-    timeout: Box<Timespec>,
+    duration: Duration,
+    timespec: Box<Timespec>,
 }
 
 impl Reactor {
@@ -93,11 +94,14 @@ impl Reactor {
         token: CompletionToken,
         timeout: Duration,
     ) -> Option<()> {
-        let after = Box::new(Timespec::from(timeout));
+        let timespec = Box::new(Timespec::from(timeout));
         // Don't queue the timeout by itself: io_uring needs a linked timeout directly after the
         // connect that it limits.
-        let limit =
-            self.insert_linked_op(Op::ConnectTimeout(ConnectTimeoutOp { conn, timeout: after }))?;
+        let limit = self.insert_linked_op(Op::ConnectTimeout(ConnectTimeoutOp {
+            conn,
+            duration: timeout,
+            timespec,
+        }))?;
         let addr = Box::new(SockaddrStorage::from(addr));
         let op = Op::Connect(ConnectOp { conn, token, peer_addr: addr, timeout_op: limit });
         if self.start_op(op).is_err() {
@@ -135,12 +139,12 @@ impl Reactor {
     }
 }
 
-pub(crate) fn build_connect_sqe(op: &ConnectOp, t: FixedFileTable) -> squeue::Entry {
-    opcode::Connect::new(Fixed(t.conn_index(op.conn)), op.peer_addr.as_ptr(), op.peer_addr.len())
-        .build()
-        .flags(squeue::Flags::IO_LINK)
+pub(crate) fn build_connect_entry(op: &ConnectOp, t: FixedFileTable) -> Entry {
+    let call = SocketCall::Connect { address: &raw const *op.peer_addr };
+    Entry::Socket { socket: t.conn_index(op.conn), call }
 }
 
-pub(crate) fn build_connect_timeout_sqe(op: &ConnectTimeoutOp) -> squeue::Entry {
-    opcode::LinkTimeout::new(&raw const *op.timeout).build()
+pub(crate) fn build_linked_timeout(key: SlabKey, op: &ConnectTimeoutOp) -> LinkedTimeout {
+    let timespec = &raw const *op.timespec;
+    LinkedTimeout { user_data: key.to_bits(), duration: op.duration, timespec }
 }

@@ -1,13 +1,12 @@
-//! Device operations of the reactor: reads, writes, durable writes and syncs on io_uring fixed
-//! files.
+//! Device operations of the reactor: reads, writes, durable writes and syncs on fixed files.
 //!
 //! This module continues a short read or write. A read that ends at an unaligned position, or with
 //! zero bytes, has reached the end of the file. A write that can't continue is an error. A failed
 //! device operation is never retried: after a failed write or sync, the contents of the device are
 //! unknown, so the data node thread that uses the device must stop with an error.
 //!
-//! Operations on a tmpfs file are plain system calls. io_uring would hand each such operation to a
-//! kernel worker thread, and that takes longer than copying the bytes.
+//! Operations on a tmpfs file are plain system calls. Both backends would hand each such operation
+//! to another thread, and that takes longer than copying the bytes.
 
 use std::ops::Range;
 use std::os::fd::AsRawFd;
@@ -57,7 +56,7 @@ pub(crate) struct DeviceFileSlot {
 }
 
 impl Reactor {
-    /// Takes ownership of an open device file and registers it with io_uring. Returns the id by
+    /// Takes ownership of an open device file and registers it with the ring. Returns the id by
     /// which reads, writes and syncs name the file.
     pub fn add_file(&mut self, file: DeviceFile) -> Result<FileId, RejectedOp<DeviceFile>> {
         if self.is_stopping {
@@ -178,8 +177,8 @@ impl Reactor {
     }
 
     /// Starts an fdatasync of `file`, which completes as [`Event::Synced`]. The sync covers each
-    /// write whose `Written` event the caller received before this call. A sync runs on a kernel
-    /// worker thread, so use one sync for many writes, not one per write.
+    /// write whose `Written` event the caller received before this call. A sync runs on another
+    /// thread, so use one sync for many writes, not one per write.
     pub fn sync(&mut self, file: FileId, token: CompletionToken) -> Result<OpId, OpRejectReason> {
         if self.is_stopping {
             return Err(OpRejectReason::ShuttingDown);
@@ -241,7 +240,7 @@ impl Reactor {
         }
         if let Some(result) = copied {
             self.ops_to_submit.pop_back();
-            self.complete_op(key, result, 0);
+            self.complete_op(key, result, false);
             self.has_unreported_tmpfs_completion = true;
         }
         Ok(key)

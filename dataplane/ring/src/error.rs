@@ -93,8 +93,8 @@ pub enum SetupError {
         /// RLIMIT_NOFILE after raising it as far as allowed.
         limit: u64,
     },
-    /// A step of the io_uring setup failed, and no more specific variant of `SetupError` describes
-    /// the error.
+    /// A step of the setup failed, and no more specific variant of `SetupError` describes the
+    /// error.
     #[error("{what}: {source}")]
     Os {
         /// The step that failed.
@@ -181,8 +181,8 @@ pub enum SetupWarning {
 /// it.
 #[derive(Debug, thiserror::Error)]
 pub enum EventLoopError {
-    /// `io_uring_enter` failed in a way that cannot be retried.
-    #[error("io_uring_enter: {0}")]
+    /// `io_uring_enter` or `epoll_wait` failed in a way that cannot be retried.
+    #[error("waiting for I/O: {0}")]
     Enter(Errno),
 }
 

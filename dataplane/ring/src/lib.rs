@@ -1,5 +1,6 @@
 //! The I/O loop (reactor) of one data node thread: one `io_uring`, one arena of registered buffers,
-//! and no async runtime.
+//! and no async runtime. Where io_uring is forbidden, epoll and a pool of threads take its place
+//! ([`Backend`]).
 //!
 //! The caller decides what to do, and the reactor does the I/O. Each turn of the event loop submits
 //! all operations that were started since the previous turn, waits for completions in the same
@@ -32,7 +33,7 @@
 //! 3. The write becomes an operation (`op.rs`) in the table of operations (`slab.rs`). The
 //!    operation owns the buffer from now on.
 //! 4. The event loop (`reactor.rs`) submits the write in its next turn, and later takes the
-//!    completion, both through `ring.rs`.
+//!    completion, both through `ring.rs`. Only the code below `ring.rs` differs between backends.
 //! 5. `disk.rs` continues a short write. Then an event (`event.rs`) returns the buffer to the
 //!    caller.
 //!
@@ -88,7 +89,7 @@ mod wake;
 
 pub use accept::ListenerId;
 pub use arena::{Arena, Buf};
-pub use config::ReactorConfig;
+pub use config::{Backend, ReactorConfig};
 pub use conn::ConnId;
 pub use disk::{Durability, FileId};
 pub use error::{

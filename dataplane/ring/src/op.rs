@@ -1,19 +1,15 @@
-//! The reactor's unfinished operations, and the io_uring submission queue entries (SQEs) that are
-//! built from them.
+//! The reactor's unfinished operations, and the entries for the ring that are built from them.
 //!
-//! An [`Op`] owns all memory that its SQE points to. The `Op` stays in the reactor's table of
+//! An [`Op`] owns all memory that its entry points to. The `Op` stays in the reactor's table of
 //! operations from its start to its last completion. Its heap allocations don't move while the
 //! kernel uses them.
 
 use std::ops::Range;
 
-use io_uring::types::{CancelBuilder, Fd, Fixed, FsyncFlags};
-use io_uring::{opcode, squeue};
-
 use crate::arena::{Arena, Buf};
 use crate::connect::{ConnectOp, ConnectTimeoutOp};
 use crate::event::CompletionToken;
-use crate::ring::Ring;
+use crate::ring::{DeviceCall, Entry, SocketCall};
 use crate::segment::{IoSegments, gather_iovecs};
 use crate::slab::SlabKey;
 
@@ -92,7 +88,7 @@ pub(crate) enum CancelTarget {
     Conn(SlabKey),
     /// Cancels the accept operation of this listener.
     Listener(SlabKey),
-    /// Cancels all operations of the io_uring.
+    /// Cancels all operations of the reactor.
     All,
 }
 
@@ -105,8 +101,7 @@ pub(crate) struct PendingOp {
     pub(crate) retry_count: u16,
 }
 
-/// Says where listeners and connections start in io_uring's fixed-file table. Device files come
-/// first.
+/// Says where listeners and connections start in the fixed-file table. Device files come first.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FixedFileTable {
     pub(crate) first_listener_index: u32,
@@ -125,32 +120,16 @@ impl FixedFileTable {
     }
 }
 
-pub(crate) fn build_read_sqe(
-    op: &mut DiskReadOp,
-    ring: &Ring,
-    arena: &Arena,
-    t: FixedFileTable,
-) -> squeue::Entry {
-    let fd = Fixed(t.device_file_index(op.file));
-    let entry = op.buf.registered_buffer_index(arena).filter(|_| ring.has_registered_arena);
+pub(crate) fn build_read_entry(op: &mut DiskReadOp, arena: &Arena, t: FixedFileTable) -> Entry {
+    let registered_buffer = op.buf.registered_buffer_index(arena);
     let offset = op.offset + op.transferred_bytes as u64;
-    let part = &mut op.buf[op.buf_range.start + op.transferred_bytes..op.buf_range.end];
-    let (ptr, len) = (part.as_mut_ptr(), part.len() as u32);
-    match entry {
-        Some(index) => opcode::ReadFixed::new(fd, ptr, len, index).offset(offset).build(),
-        None => opcode::Read::new(fd, ptr, len).offset(offset).build(),
-    }
+    let into = &raw mut op.buf[op.buf_range.start + op.transferred_bytes..op.buf_range.end];
+    let call = DeviceCall::Read { into, offset, registered_buffer };
+    Entry::Device { file: t.device_file_index(op.file), call }
 }
 
-pub(crate) fn build_write_sqe(
-    op: &mut DiskWriteOp,
-    ring: &Ring,
-    arena: &Arena,
-    t: FixedFileTable,
-) -> squeue::Entry {
-    let fd = Fixed(t.device_file_index(op.file));
+pub(crate) fn build_write_entry(op: &mut DiskWriteOp, arena: &Arena, t: FixedFileTable) -> Entry {
     let offset = op.offset + op.transferred_bytes as u64;
-    let flags = if op.is_dsync { libc::RWF_DSYNC } else { 0 };
     let segments = op.segments.as_slice();
     op.iov.clear();
     let covered =
@@ -158,58 +137,32 @@ pub(crate) fn build_write_sqe(
     debug_assert_eq!(covered, op.total_bytes - op.transferred_bytes);
     // A fixed-buffer write can name only one registered buffer, so use it only if that buffer
     // contains every segment.
-    let mut entries = segments.iter().map(|s| s.registered_buffer_index(arena));
-    let first = entries.next().flatten();
-    let fixed = first.filter(|_| ring.has_registered_arena && entries.all(|e| e == first));
-    match (op.iov.as_slice(), fixed) {
-        ([one], Some(index)) => {
-            opcode::WriteFixed::new(fd, one.iov_base.cast(), one.iov_len as u32, index)
-                .offset(offset)
-                .rw_flags(flags)
-                .build()
-        }
-        ([one], None) => opcode::Write::new(fd, one.iov_base.cast(), one.iov_len as u32)
-            .offset(offset)
-            .rw_flags(flags)
-            .build(),
-        (many, Some(index)) if ring.has_writev_fixed => {
-            opcode::WritevFixed::new(fd, many.as_ptr(), many.len() as u32, index)
-                .offset(offset)
-                .rw_flags(flags)
-                .build()
-        }
-        (many, _) => opcode::Writev::new(fd, many.as_ptr(), many.len() as u32)
-            .offset(offset)
-            .rw_flags(flags)
-            .build(),
+    let mut indexes = segments.iter().map(|s| s.registered_buffer_index(arena));
+    let first = indexes.next().flatten();
+    let registered_buffer = first.filter(|_| indexes.all(|index| index == first));
+    let from = std::ptr::from_ref(op.iov.as_slice());
+    let call = DeviceCall::Write { from, offset, is_dsync: op.is_dsync, registered_buffer };
+    Entry::Device { file: t.device_file_index(op.file), call }
+}
+
+pub(crate) fn build_sync_entry(file: SlabKey, t: FixedFileTable) -> Entry {
+    Entry::Device { file: t.device_file_index(file), call: DeviceCall::Sync }
+}
+
+pub(crate) fn build_recv_entry(op: &mut RecvOp, t: FixedFileTable) -> Entry {
+    let into = &raw mut op.buf[op.buf_range.start + op.transferred_bytes..op.buf_range.end];
+    let call = SocketCall::Recv { into, should_fill: op.must_fill_buf_range };
+    Entry::Socket { socket: t.conn_index(op.conn), call }
+}
+
+pub(crate) fn build_accept_entry(listener: SlabKey, t: FixedFileTable) -> Entry {
+    Entry::Socket { socket: t.listener_index(listener), call: SocketCall::Accept }
+}
+
+pub(crate) fn build_cancel_entry(target: CancelTarget, t: FixedFileTable) -> Entry {
+    match target {
+        CancelTarget::Conn(key) => Entry::CancelSocket { socket: t.conn_index(key) },
+        CancelTarget::Listener(key) => Entry::CancelSocket { socket: t.listener_index(key) },
+        CancelTarget::All => Entry::CancelAll,
     }
-}
-
-pub(crate) fn build_sync_sqe(file: SlabKey, t: FixedFileTable) -> squeue::Entry {
-    opcode::Fsync::new(Fixed(t.device_file_index(file))).flags(FsyncFlags::DATASYNC).build()
-}
-
-pub(crate) fn build_recv_sqe(op: &mut RecvOp, t: FixedFileTable) -> squeue::Entry {
-    let flags = if op.must_fill_buf_range { libc::MSG_WAITALL } else { 0 };
-    let part = &mut op.buf[op.buf_range.start + op.transferred_bytes..op.buf_range.end];
-    opcode::Recv::new(Fixed(t.conn_index(op.conn)), part.as_mut_ptr(), part.len() as u32)
-        .flags(flags)
-        .build()
-}
-
-pub(crate) fn build_accept_sqe(listener: SlabKey, t: FixedFileTable) -> squeue::Entry {
-    opcode::AcceptMulti::new(Fixed(t.listener_index(listener))).flags(libc::SOCK_CLOEXEC).build()
-}
-
-pub(crate) fn build_eventfd_read_sqe(word: &mut [u8; 8], eventfd: i32) -> squeue::Entry {
-    opcode::Read::new(Fd(eventfd), word.as_mut_ptr(), 8).build()
-}
-
-pub(crate) fn build_cancel_sqe(target: CancelTarget, t: FixedFileTable) -> squeue::Entry {
-    let builder = match target {
-        CancelTarget::Conn(key) => CancelBuilder::fd(Fixed(t.conn_index(key))).all(),
-        CancelTarget::Listener(key) => CancelBuilder::fd(Fixed(t.listener_index(key))).all(),
-        CancelTarget::All => CancelBuilder::any(),
-    };
-    opcode::AsyncCancel2::new(builder).build()
 }

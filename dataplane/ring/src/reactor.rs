@@ -1,30 +1,32 @@
-//! The reactor's event loop, its handling of io_uring completions, and its shutdown, which waits
-//! for all operations to end.
+//! The reactor's event loop, its handling of completions, and its shutdown, which waits for all
+//! operations to end.
 //!
 //! One turn of the event loop starts the queued sends and puts every waiting operation into the
 //! submission queue. Then it calls `io_uring_enter` once, to submit, and to sleep if nothing is
 //! ready. At last it takes all completions and returns them as events. If sends are queued, an
 //! extra `io_uring_enter` first submits durable writes and large reads, so that these don't wait
 //! for the sends. Completions are handled in a flat loop, without callbacks into the caller.
+//!
+//! The comments here use io_uring's words. The other backend has the same steps (`ring.rs`).
 
 use std::collections::VecDeque;
 use std::marker::PhantomData;
+use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-use io_uring::{cqueue, opcode, squeue};
 use nix::errno::Errno;
 
 use crate::accept::Listener;
 use crate::arena::Arena;
 use crate::config::ReactorConfig;
 use crate::conn::Conn;
-use crate::connect::{build_connect_sqe, build_connect_timeout_sqe};
+use crate::connect::{build_connect_entry, build_linked_timeout};
 use crate::disk::DeviceFileSlot;
 use crate::error::{EventLoopError, SetupError, SetupWarning};
 use crate::event::{CloseReason, Event};
 use crate::op::{self, CancelTarget, FixedFileTable, Op, PendingOp};
-use crate::ring::{Cqe, EnterResult, Ring};
-use crate::send::build_send_sqe;
+use crate::ring::{Cqe, EnterResult, Entry, LinkedTimeout, Ring};
+use crate::send::build_send_entry;
 use crate::setup;
 use crate::slab::{Slab, SlabKey};
 use crate::wake::Waker;
@@ -114,11 +116,11 @@ impl Reactor {
         cfg: ReactorConfig,
         first_candidate_index: usize,
     ) -> Result<Reactor, SetupError> {
-        let built = setup::create_ring_and_arena(&cfg, first_candidate_index)?;
         let waker = Waker::new().map_err(|errno| SetupError::Os {
             what: "making the wake-up eventfd",
             source: errno.into(),
         })?;
+        let built = setup::create_ring_and_arena(&cfg, &waker, first_candidate_index)?;
         let table = FixedFileTable {
             first_listener_index: cfg.device_files_max,
             first_conn_index: cfg.device_files_max + cfg.listeners_max,
@@ -165,7 +167,7 @@ impl Reactor {
 
     /// Whether device I/O uses registered buffers.
     pub fn is_arena_registered(&self) -> bool {
-        self.ring.has_registered_arena
+        self.ring.has_registered_arena()
     }
 
     /// A handle that wakes this reactor from any thread.
@@ -253,8 +255,10 @@ impl Reactor {
             // the device doesn't wait for the network sends. Within one call, the kernel does the
             // work of all sends before it passes any I/O to the device.
             self.fill_submission_queue();
-            if matches!(self.ring.enter(0, None).map_err(EventLoopError::Enter)?, EnterResult::Busy)
-            {
+            if matches!(
+                self.ring.enter(false, None).map_err(EventLoopError::Enter)?,
+                EnterResult::Busy
+            ) {
                 self.stats.submit_ebusy_count += 1;
             }
         }
@@ -271,7 +275,7 @@ impl Reactor {
         // The order matters: `try_announce_sleep` announces the sleep and then checks once more for
         // a wake-up. Otherwise a wake-up sent just before the sleep could be lost.
         let sleep = idle && self.waker.try_announce_sleep();
-        let entered = self.ring.enter(u32::from(sleep), timeout);
+        let entered = self.ring.enter(sleep, timeout);
         if sleep {
             self.waker.announce_awake();
         }
@@ -293,7 +297,7 @@ impl Reactor {
     pub fn submit_now(&mut self) {
         self.has_urgent_disk_op = false;
         self.fill_submission_queue();
-        if !matches!(self.ring.enter(0, None), Ok(EnterResult::Done)) {
+        if !matches!(self.ring.enter(false, None), Ok(EnterResult::Done)) {
             self.stats.submit_ebusy_count += 1;
         }
     }
@@ -306,7 +310,7 @@ impl Reactor {
             if self.ops_to_submit.is_empty() {
                 return Ok(());
             }
-            match self.ring.enter(0, None).map_err(EventLoopError::Enter)? {
+            match self.ring.enter(false, None).map_err(EventLoopError::Enter)? {
                 EnterResult::Done => self.ring.reap_completions(&mut self.cqes),
                 EnterResult::Busy => {
                     // The kernel accepts no more submissions until completions are taken. Leave the
@@ -324,46 +328,38 @@ impl Reactor {
             let limit = self.linked_timeout_of(key);
             if self.must_cancel_unsubmitted_op(key) {
                 self.ops_to_submit.pop_front();
-                self.complete_op(key, -libc::ECANCELED, 0);
+                self.complete_op(key, -libc::ECANCELED, false);
                 if let Some(limit) = limit {
-                    self.complete_op(limit, -libc::ECANCELED, 0);
+                    self.complete_op(SlabKey::from_bits(limit.user_data), -libc::ECANCELED, false);
                 }
                 continue;
             }
-            let first = self.build_sqe(key).user_data(key.to_bits());
-            let pair;
-            let entries = match limit {
-                None => std::slice::from_ref(&first),
-                Some(limit) => {
-                    pair = [first, self.build_sqe(limit).user_data(limit.to_bits())];
-                    &pair[..]
-                }
-            };
-            // SAFETY: all memory that `entries` point to stays valid until their operations
-            // complete. That memory is on the heap or in the buffer arena, and has one of two
-            // owners:
+            let entry = self.build_entry(key);
+            // SAFETY: all memory that `entry` and `limit` point to stays valid until their
+            // operations complete. That memory is on the heap or in the buffer arena, and has one
+            // of two owners:
             //
             // - An operation in `self.ops` owns its buffers, iovecs, eventfd counter or timeout
             //   value.
             // - A connection owns the arguments of its sendmsg.
             //
             // Nothing touches, moves or frees the memory early. Safe code has no handle to it, a
-            // connection outlives its operations (`ops_in_flight`), and dropping the reactor waits
-            // for all completions before it frees anything.
-            if !unsafe { self.ring.push(entries) } {
+            // connection, listener or file outlives its operations (`ops_in_flight`), and dropping
+            // the reactor waits for all completions before it frees anything.
+            if !unsafe { self.ring.push(key.to_bits(), entry, limit) } {
                 return;
             }
-            self.stats.submitted_op_count += entries.len() as u64;
+            self.stats.submitted_op_count += 1 + u64::from(limit.is_some());
             self.ops_to_submit.pop_front();
         }
     }
 
     /// The operation that is linked to `key` as its time limit.
-    fn linked_timeout_of(&self, key: SlabKey) -> Option<SlabKey> {
-        match self.ops.get(key).and_then(|live| live.op.as_ref()) {
-            Some(Op::Connect(c)) => Some(c.timeout_op),
-            _ => None,
-        }
+    fn linked_timeout_of(&self, key: SlabKey) -> Option<LinkedTimeout> {
+        let op = |key| self.ops.get(key).and_then(|live| live.op.as_ref());
+        let Op::Connect(connect) = op(key)? else { return None };
+        let Op::ConnectTimeout(limit) = op(connect.timeout_op)? else { return None };
+        Some(build_linked_timeout(connect.timeout_op, limit))
     }
 
     /// Whether an operation that isn't in the kernel yet must be cancelled instead of submitted.
@@ -381,26 +377,28 @@ impl Reactor {
         }
     }
 
-    pub(crate) fn build_sqe(&mut self, key: SlabKey) -> squeue::Entry {
+    pub(crate) fn build_entry(&mut self, key: SlabKey) -> Entry {
         let table = self.fixed_files;
         let op = self.ops.get_mut(key).and_then(|live| live.op.as_mut());
         match op {
-            Some(Op::Read(r)) => op::build_read_sqe(r, &self.ring, &self.arena, table),
-            Some(Op::Write(w)) => op::build_write_sqe(w, &self.ring, &self.arena, table),
-            Some(Op::Sync { file, .. }) => op::build_sync_sqe(*file, table),
-            Some(Op::Recv(r)) => op::build_recv_sqe(r, table),
+            Some(Op::Read(r)) => op::build_read_entry(r, &self.arena, table),
+            Some(Op::Write(w)) => op::build_write_entry(w, &self.arena, table),
+            Some(Op::Sync { file, .. }) => op::build_sync_entry(*file, table),
+            Some(Op::Recv(r)) => op::build_recv_entry(r, table),
             Some(Op::Send { conn: key }) => match self.conns.get_mut(*key) {
-                Some(conn) => build_send_sqe(*key, conn, table),
+                Some(conn) => build_send_entry(*key, conn, table),
                 // This can't happen: `must_cancel_unsubmitted_op` keeps a send on a missing
                 // connection from being submitted.
-                None => opcode::Nop::new().build(),
+                None => Entry::Nop,
             },
-            Some(Op::Accept { listener }) => op::build_accept_sqe(*listener, table),
-            Some(Op::Connect(c)) => build_connect_sqe(c, table),
-            Some(Op::ConnectTimeout(l)) => build_connect_timeout_sqe(l),
-            Some(Op::Wake { word }) => op::build_eventfd_read_sqe(word, self.waker.fd()),
-            Some(Op::Cancel(target)) => op::build_cancel_sqe(*target, table),
-            None => opcode::Nop::new().build(),
+            Some(Op::Accept { listener }) => op::build_accept_entry(*listener, table),
+            Some(Op::Connect(c)) => build_connect_entry(c, table),
+            Some(Op::Wake { word }) => {
+                Entry::Wake { eventfd: self.waker.eventfd().as_raw_fd(), word: &raw mut **word }
+            }
+            Some(Op::Cancel(target)) => op::build_cancel_entry(*target, table),
+            // A timeout is never queued by itself.
+            Some(Op::ConnectTimeout(_)) | None => Entry::Nop,
         }
     }
 
@@ -409,14 +407,14 @@ impl Reactor {
         let mut cqes = std::mem::take(&mut self.cqes);
         for cqe in cqes.drain(..) {
             self.stats.completion_count += 1;
-            self.complete_op(SlabKey::from_bits(cqe.user_data), cqe.res, cqe.flags);
+            self.complete_op(SlabKey::from_bits(cqe.user_data), cqe.res, cqe.has_more);
         }
         self.cqes = cqes;
     }
 
-    /// Handles one completion of an operation; removes the operation after its last one.
-    pub(crate) fn complete_op(&mut self, key: SlabKey, res: i32, flags: u32) {
-        let more = cqueue::more(flags);
+    /// Handles one completion of an operation; removes the operation after its last one. `more`:
+    /// further completions will follow.
+    pub(crate) fn complete_op(&mut self, key: SlabKey, res: i32, more: bool) {
         let stopping = self.is_stopping;
         let Some(live) = self.ops.get_mut(key) else {
             self.stats.unknown_completion_count += 1;
@@ -526,7 +524,7 @@ impl Reactor {
             if self.ops.len() == 0 {
                 break;
             }
-            let _ = self.ring.enter(1, Some(Duration::from_millis(20)));
+            let _ = self.ring.enter(true, Some(Duration::from_millis(20)));
             self.handle_completions();
         }
         debug_assert!(self.conns.len() == 0 && self.disk_ops_in_flight == 0);

@@ -1,15 +1,28 @@
-//! The `io_uring` itself: pushing entries, entering the kernel, taking completions.
+//! The reactor's queues of submissions and completions, on one of two backends (ADR 0026).
 //!
-//! Only this module decides the flags of `io_uring_enter`.
+//! The reactor describes each operation as an [`Entry`] (`entry.rs`). `uring.rs` passes the entry
+//! to io_uring. Where io_uring is forbidden, `epoll.rs` makes the system calls on sockets itself,
+//! and `pool.rs` those on device files. All that owns memory, continues short transfers or closes
+//! connections is above this module, and is the same code for both backends.
+//!
+//! Both backends give each entry exactly one last completion. After it, they don't use the entry's
+//! memory.
 
-use std::os::fd::AsRawFd;
+mod entry;
+mod epoll;
+mod pool;
+mod uring;
+
+use std::os::fd::RawFd;
 use std::time::Duration;
 
-use io_uring::types::{SubmitArgs, Timespec};
-use io_uring::{EnterFlags, IoUring, squeue};
 use nix::errno::Errno;
 
-/// The result of a call of `io_uring_enter`.
+pub(crate) use entry::{Cqe, DeviceCall, Entry, LinkedTimeout, SocketCall};
+pub(crate) use epoll::EpollRing;
+pub(crate) use uring::UringRing;
+
+/// The result of [`Ring::enter`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EnterResult {
     /// The entries were submitted, and the wait, if any, has ended.
@@ -19,103 +32,69 @@ pub(crate) enum EnterResult {
     Busy,
 }
 
-/// One completion, copied out of the queue.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Cqe {
-    pub(crate) user_data: u64,
-    pub(crate) res: i32,
-    pub(crate) flags: u32,
-}
-
-pub(crate) struct Ring {
-    pub(crate) uring: IoUring,
-    /// The index under which the io_uring's own descriptor is registered with this thread, if that
-    /// succeeded.
-    pub(crate) registered_fd: Option<i32>,
-    /// Whether the kernel supports the flag `NO_IOWAIT` (Linux 6.15). With this flag, time spent
-    /// waiting for completions doesn't count as iowait.
-    pub(crate) supports_no_iowait_flag: bool,
-    /// WRITEV_FIXED is supported (Linux 6.15).
-    pub(crate) has_writev_fixed: bool,
-    /// Whether the buffer arena is registered with io_uring as fixed buffers.
-    pub(crate) has_registered_arena: bool,
+pub(crate) enum Ring {
+    IoUring(UringRing),
+    Threads(EpollRing),
 }
 
 impl Ring {
-    /// Adds all of `entries` to the submission queue. Returns `false`, and adds none, if the queue
-    /// has no room for all of them.
+    /// Adds `entry` to the submission queue, with its `timeout` if it is a connect. Returns
+    /// `false`, and adds nothing, if the queue has no room.
     ///
     /// # Safety
-    /// All memory that an entry points to must stay valid until the final completion of the entry's
-    /// operation. If the kernel writes to that memory, nothing else may access it meanwhile.
-    pub(crate) unsafe fn push(&mut self, entries: &[squeue::Entry]) -> bool {
-        // SAFETY: the caller guarantees that every address in `entries` stays valid until its
-        // operation completes.
-        unsafe { self.uring.submission().push_multiple(entries).is_ok() }
+    /// All memory that `entry` or `timeout` points to must stay valid until its last completion,
+    /// and so must the file that `entry` names. If the operation writes to that memory, nothing
+    /// else may access it meanwhile.
+    #[inline]
+    pub(crate) unsafe fn push(
+        &mut self,
+        user_data: u64,
+        entry: Entry,
+        timeout: Option<LinkedTimeout>,
+    ) -> bool {
+        match self {
+            // SAFETY: the contract is this function's own.
+            Ring::IoUring(ring) => unsafe { ring.push(user_data, entry, timeout) },
+            Ring::Threads(ring) => {
+                // SAFETY: the contract is this function's own.
+                unsafe { ring.push(user_data, entry, timeout) };
+                true
+            }
+        }
     }
 
-    /// Whether `io_uring_enter` must be called even with nothing to submit. That is so if the
-    /// kernel has deferred work, or completions that did not fit into the completion queue.
-    fn kernel_has_work(&mut self) -> bool {
-        let sq = self.uring.submission();
-        sq.taskrun() || sq.cq_overflow()
-    }
-
-    fn queued_sqe_count(&mut self) -> usize {
-        self.uring.submission().len()
-    }
-
-    /// One `io_uring_enter`: submits the queued entries and waits for `want` completions, at most
-    /// for `timeout` (`None`: without limit). Skips the system call if it would do nothing.
+    /// Submits the queued entries. If `should_wait`, also waits for a completion, at most for
+    /// `timeout` (`None`: without limit). The wait may end early.
     pub(crate) fn enter(
         &mut self,
-        want: u32,
+        should_wait: bool,
         timeout: Option<Duration>,
     ) -> Result<EnterResult, Errno> {
-        let queued = self.queued_sqe_count();
-        // Set GETEVENTS even if `want` is 0: `io_uring_enter` runs deferred completions only with
-        // this flag.
-        let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
-        if want == 0 && queued == 0 && !self.kernel_has_work() {
-            return Ok(EnterResult::Done);
-        }
-        if self.supports_no_iowait_flag {
-            flags |= EnterFlags::NO_IOWAIT;
-        }
-        let fd = match self.registered_fd {
-            Some(index) => {
-                flags |= EnterFlags::REGISTERED_RING;
-                index
-            }
-            None => self.uring.as_raw_fd(),
-        };
-        let limit;
-        let mut args = SubmitArgs::new();
-        if let Some(timeout) = timeout {
-            limit = Timespec::from(timeout);
-            args = args.timespec(&limit);
-        }
-        match crate::sys::enter(fd, queued as u32, want, flags.bits(), &args) {
-            // ETIME (the timeout expired) and EINTR (a signal arrived) only end the wait early.
-            // They are no failures: the caller runs its event loop again.
-            Ok(_) | Err(Errno::ETIME | Errno::EINTR) => Ok(EnterResult::Done),
-            Err(Errno::EAGAIN | Errno::EBUSY) => Ok(EnterResult::Busy),
-            Err(errno) => Err(errno),
+        match self {
+            Ring::IoUring(ring) => ring.enter(u32::from(should_wait), timeout),
+            Ring::Threads(ring) => ring.enter(should_wait, timeout).map(|()| EnterResult::Done),
         }
     }
 
     /// Moves all completions into `out`.
     pub(crate) fn reap_completions(&mut self, out: &mut Vec<Cqe>) {
-        for cqe in self.uring.completion() {
-            out.push(Cqe { user_data: cqe.user_data(), res: cqe.result(), flags: cqe.flags() });
+        match self {
+            Ring::IoUring(ring) => ring.reap_completions(out),
+            Ring::Threads(ring) => ring.reap_completions(out),
         }
     }
 
-    /// Sets entry `index` of the fixed-file table to `fd`, or clears it (-1).
-    pub(crate) fn set_fixed_file(&mut self, index: u32, fd: i32) -> Result<(), Errno> {
-        match self.uring.submitter().register_files_update(index, &[fd]) {
-            Ok(_) => Ok(()),
-            Err(e) => Err(Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO))),
+    /// Sets entry `index` of the fixed-file table to `fd`, or clears it (-1). The caller keeps `fd`
+    /// open while it is in the table.
+    pub(crate) fn set_fixed_file(&mut self, index: u32, fd: RawFd) -> Result<(), Errno> {
+        match self {
+            Ring::IoUring(ring) => ring.set_fixed_file(index, fd),
+            Ring::Threads(ring) => ring.set_fixed_file(index, fd),
         }
+    }
+
+    /// Whether the buffer arena is registered with io_uring as fixed buffers.
+    pub(crate) fn has_registered_arena(&self) -> bool {
+        matches!(self, Ring::IoUring(ring) if ring.has_registered_arena)
     }
 }

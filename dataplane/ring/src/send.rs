@@ -8,8 +8,6 @@
 
 use std::collections::VecDeque;
 
-use io_uring::types::Fixed;
-use io_uring::{opcode, squeue};
 use nix::errno::Errno;
 
 use crate::conn::{Conn, ConnId};
@@ -17,6 +15,7 @@ use crate::error::{NetError, OpRejectReason, RejectedOp};
 use crate::event::{CloseReason, CompletionToken, Event};
 use crate::op::{FixedFileTable, Op};
 use crate::reactor::Reactor;
+use crate::ring::{Entry, SocketCall};
 use crate::segment::{IoSegment, IoSegments, gather_iovecs};
 use crate::slab::SlabKey;
 
@@ -226,7 +225,7 @@ impl OutgoingMessage {
 
 /// Builds the submission entry that sends the front of `conn`'s queue: at most `IOV_MAX` iovecs and
 /// `SENDMSG_BYTES_MAX` bytes.
-pub(crate) fn build_send_sqe(key: SlabKey, conn: &mut Conn, t: FixedFileTable) -> squeue::Entry {
+pub(crate) fn build_send_entry(key: SlabKey, conn: &mut Conn, t: FixedFileTable) -> Entry {
     let s = &mut conn.send_state;
     let scratch = s.sendmsg_args.get_or_insert_with(SendmsgArgs::new);
     scratch.iov.clear();
@@ -247,8 +246,6 @@ pub(crate) fn build_send_sqe(key: SlabKey, conn: &mut Conn, t: FixedFileTable) -
     s.bytes_in_flight = covered;
     scratch.header.msg_iov = scratch.iov.as_mut_ptr();
     scratch.header.msg_iovlen = scratch.iov.len();
-    let header: *const libc::msghdr = &raw const scratch.header;
-    // WAITALL: the kernel itself continues a partial send if it can.
-    let flags = (libc::MSG_NOSIGNAL | libc::MSG_WAITALL) as u32;
-    opcode::SendMsg::new(Fixed(t.conn_index(key)), header).flags(flags).build()
+    let call = SocketCall::Send { message: &raw const scratch.header };
+    Entry::Socket { socket: t.conn_index(key), call }
 }

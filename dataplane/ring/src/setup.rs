@@ -1,6 +1,6 @@
-//! Creates a reactor's io_uring, with the best setup flags that the kernel supports. Registers the
-//! fixed-file table and the I/O buffers with it. Turns the kernel's errors into messages that say
-//! what to do.
+//! Creates a reactor's backend. An io_uring gets the best setup flags that the kernel supports, and
+//! the fixed-file table and the I/O buffers are registered with it. Turns the kernel's errors into
+//! messages that say what to do.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -9,11 +9,12 @@ use io_uring::{IoUring, Probe, opcode};
 use nix::errno::Errno;
 
 use crate::arena::Arena;
-use crate::config::ReactorConfig;
+use crate::config::{Backend, ReactorConfig};
 use crate::error::{SetupError, SetupWarning};
 use crate::layout;
-use crate::ring::Ring;
+use crate::ring::{EpollRing, Ring, UringRing};
 use crate::sys;
+use crate::wake::Waker;
 
 /// One combination of io_uring setup flags to try. `missing_flag_names` names what it lacks
 /// compared with the best combination.
@@ -46,33 +47,57 @@ pub(crate) struct RingSetup {
     pub(crate) warnings: Vec<SetupWarning>,
 }
 
-/// Creates the io_uring and the buffer arena, and registers the arena with the io_uring. Tries the
-/// flag combinations in `RING_SETUP_FLAG_CANDIDATES`, starting at `first_candidate_index`. That
-/// index is 0 except in tests.
+/// Creates the backend and the buffer arena of the reactor that `waker` wakes.
 pub(crate) fn create_ring_and_arena(
     cfg: &ReactorConfig,
+    waker: &Waker,
     first_candidate_index: usize,
 ) -> Result<RingSetup, SetupError> {
     let arena = create_arena(cfg)?;
     let mut warnings = Vec::new();
+    let ring = match cfg.backend {
+        Backend::IoUring => {
+            Ring::IoUring(create_uring(cfg, &arena, first_candidate_index, &mut warnings)?)
+        }
+        Backend::Threads => {
+            raise_open_files_limit(cfg);
+            let what = "setting up epoll and a thread for the device";
+            let ring = EpollRing::new(cfg.device_files_max, waker);
+            Ring::Threads(ring.map_err(|source| SetupError::Os { what, source })?)
+        }
+    };
+    if !arena.has_huge_pages() {
+        warnings.push(SetupWarning::NoHugePages);
+    }
+    for warning in &warnings {
+        tracing::warn!("{warning}");
+    }
+    Ok(RingSetup { ring, arena, warnings })
+}
 
+/// Creates an io_uring, and registers the arena with it. Tries the flag combinations in
+/// `RING_SETUP_FLAG_CANDIDATES`, starting at `first_candidate_index`. That index is 0 except in
+/// tests.
+fn create_uring(
+    cfg: &ReactorConfig,
+    arena: &Arena,
+    first_candidate_index: usize,
+    warnings: &mut Vec<SetupWarning>,
+) -> Result<UringRing, SetupError> {
     let (uring, lost) = open_ring(cfg, &RING_SETUP_FLAG_CANDIDATES[first_candidate_index..])?;
     if !lost.is_empty() {
         warnings.push(SetupWarning::FewerFlags { lost });
     }
     register_files(&uring, cfg)?;
 
-    if !arena.has_huge_pages() {
-        warnings.push(SetupWarning::NoHugePages);
-    }
-    let fixed_buffers = cfg.should_register_arena && register_arena(&uring, &arena, &mut warnings);
+    let fixed_buffers = cfg.should_register_arena && register_arena(&uring, arena, warnings);
 
     // Limit io_uring's kernel worker threads: four for regular files and fdatasync (bounded work),
     // and one for sockets (unbounded work).
     warn_if_failed(
         "bounding the io-wq workers",
         uring.submitter().register_iowq_max_workers(&mut [4, 1]),
-        &mut warnings,
+        warnings,
     );
     let probe = probe_supported_opcodes(&uring);
     let supports = |code: u8| probe.as_ref().is_some_and(|p| p.is_supported(code));
@@ -85,17 +110,13 @@ pub(crate) fn create_ring_and_arena(
             None
         }
     };
-    for warning in &warnings {
-        tracing::warn!("{warning}");
-    }
-    let ring = Ring {
+    Ok(UringRing {
         registered_fd,
         supports_no_iowait_flag: uring.params().is_feature_no_iowait(),
         has_writev_fixed: supports(opcode::WritevFixed::CODE),
         has_registered_arena: fixed_buffers,
         uring,
-    };
-    Ok(RingSetup { ring, arena, warnings })
+    })
 }
 
 /// Checks the configuration, and creates the buffer arena that it describes, without an io_uring.
@@ -107,13 +128,17 @@ pub fn create_arena(cfg: &ReactorConfig) -> Result<Arena, SetupError> {
         .map_err(|errno| SetupError::Os { what: "mapping the buffer arena", source: errno.into() })
 }
 
-/// Checks that the io_uring for this configuration can be created, without allocating the buffer
+/// Checks that the backend for this configuration can be created, without allocating the buffer
 /// arena.
 pub fn check_setup(cfg: &ReactorConfig) -> Result<(), SetupError> {
     cfg.validate().map_err(SetupError::Config)?;
     layout::compute_arena_layout(cfg)
         .map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
-    register_files(&open_ring(cfg, &RING_SETUP_FLAG_CANDIDATES)?.0, cfg)
+    match cfg.backend {
+        Backend::IoUring => register_files(&open_ring(cfg, &RING_SETUP_FLAG_CANDIDATES)?.0, cfg),
+        // Each system on which the program starts has epoll and threads.
+        Backend::Threads => Ok(()),
+    }
 }
 
 fn open_ring(
@@ -164,12 +189,16 @@ fn build_ring(builder: &io_uring::Builder, cfg: &ReactorConfig) -> Result<IoUrin
     }
 }
 
+/// Raises the limit of open files, because each entry of the fixed-file table also has an ordinary
+/// descriptor in this process. Returns the new limit.
+fn raise_open_files_limit(cfg: &ReactorConfig) -> u64 {
+    sys::raise_open_files_limit(u64::from(cfg.fixed_file_slot_count()) + 128)
+}
+
 fn register_files(uring: &IoUring, cfg: &ReactorConfig) -> Result<(), SetupError> {
     let wanted = cfg.fixed_file_slot_count();
-    // Raise the open-files limit first, for two reasons. The kernel refuses a fixed-file table
-    // larger than that limit. And each file in the table also has an ordinary descriptor in this
-    // process.
-    let limit = sys::raise_open_files_limit(u64::from(wanted) + 128);
+    // The kernel refuses a fixed-file table that is larger than the limit.
+    let limit = raise_open_files_limit(cfg);
     match uring.submitter().register_files_sparse(wanted) {
         Ok(()) => Ok(()),
         Err(e) => Err(match errno_of(&e) {

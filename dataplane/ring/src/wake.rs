@@ -6,7 +6,7 @@
 
 mod flags;
 
-use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::task::{self, Wake};
 
@@ -87,8 +87,8 @@ impl Waker {
         self.shared.wake_flags.take_pending_wake()
     }
 
-    pub(crate) fn fd(&self) -> RawFd {
-        self.shared.eventfd.as_fd().as_raw_fd()
+    pub(crate) fn eventfd(&self) -> BorrowedFd<'_> {
+        self.shared.eventfd.as_fd()
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use crate::common::*;
+use super::common::*;
 use ebb_ring::{
     Buf, BufferPool, BufferSizeClass, CloseReason, CompletionToken, ConnId, Errno, Event,
     IoSegment, NetError, OpRejectReason, Reactor, ReactorConfig,
@@ -41,7 +41,7 @@ fn silent() -> Silent {
 fn a_connection_made_here_carries_bytes_both_ways() {
     let mut reactor = reactor();
     for listen in ["127.0.0.1:0", "[::1]:0"] {
-        let Ok(listener) = TcpListener::bind(listen) else { continue };
+        let Ok(listener) = bind(listen) else { continue };
         let addr = listener.local_addr().unwrap();
         let conn = reactor.connect(addr, CompletionToken(7), LONG).unwrap();
         // Sends and receives are refused before it is connected.
@@ -205,7 +205,7 @@ impl Drop for Stop<'_> {
 #[test]
 fn a_peer_that_goes_in_the_middle_gives_every_buffer_back() {
     let mut reactor = reactor();
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = bind("127.0.0.1:0").unwrap();
     let conn = reactor.connect(listener.local_addr().unwrap(), CompletionToken(7), LONG).unwrap();
     connected(&mut reactor, conn);
     let (mut peer, _) = listener.accept().unwrap();

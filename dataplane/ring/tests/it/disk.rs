@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::common::*;
+use super::common::*;
 use ebb_ring::{
-    Buf, BufferPool, BufferSizeClass, CompletionToken, DeviceFile, Durability, Event, FileError,
-    FileId, IoSegment, OpRejectReason, OpenMode, Reactor, ReactorConfig, SetupWarning,
+    Backend, Buf, BufferPool, BufferSizeClass, CompletionToken, DeviceFile, Durability, Event,
+    FileError, FileId, IoSegment, OpRejectReason, OpenMode, Reactor, ReactorConfig, SetupWarning,
 };
 
 fn round_trip(mut reactor: Reactor) {
@@ -42,7 +42,7 @@ fn round_trip_on(mut reactor: Reactor, file: FileId) {
 #[test]
 fn written_blocks_are_read_back_with_registered_buffers() {
     let reactor = reactor();
-    if !reactor.is_arena_registered() {
+    if super::BACKEND == Backend::IoUring && !reactor.is_arena_registered() {
         // Unprivileged, with a small memlock limit: then a warning must report it.
         let said = |w: &SetupWarning| matches!(w, SetupWarning::ArenaUnregistered { .. });
         assert!(!nix::unistd::geteuid().is_root() && reactor.setup_warnings().iter().any(said));

@@ -1,16 +1,15 @@
-//! Waking, idling and shutting down, and the behaviour at the limits of the machine.
-#![allow(unsafe_code)] // the seccomp filter
+//! Waking, idling and shutting down.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::*;
+use super::common::*;
 use ebb_ring::{
     Buf, BufferPool, BufferSizeClass, CompletionToken, Durability, Event, IoSegment,
-    MailboxSendError, MemlockLimit, Reactor, ReactorConfig, SetupError, SetupWarning, mailbox,
+    MailboxSendError, Reactor, ReactorConfig, mailbox,
 };
-use nix::sys::resource::{Resource, UsageWho, getrusage, setrlimit};
+use nix::sys::resource::{UsageWho, getrusage};
 
 #[test]
 fn no_wake_up_is_lost() {
@@ -90,11 +89,26 @@ fn an_idle_core_uses_no_cpu() {
     assert!(turns <= 5 && used < 10_000, "{used} us of CPU, {turns} turns");
 }
 
+#[test]
+fn a_send_that_waits_for_its_peer_lets_the_core_sleep() {
+    let mut reactor = reactor();
+    let (conn, _client) = pair(&mut reactor);
+    reactor.send(conn, CompletionToken(0), vec![0; 64 << 20]).unwrap();
+    // The sockets' buffers fill in a few turns. From then on, each turn lasts its whole timeout.
+    let (mut events, timeout) = (Vec::new(), Duration::from_millis(20));
+    let end = Instant::now() + Duration::from_millis(300);
+    while Instant::now() < end {
+        reactor.run_event_loop_turn(Some(timeout), &mut events).unwrap();
+        assert!(events.is_empty(), "{events:?}");
+    }
+    assert!(reactor.stats().event_loop_turn_count < 200, "{reactor:?}");
+}
+
 /// The CPU time of all threads: a kernel thread that submits must sleep, too.
 #[test]
 fn an_idle_process_uses_no_cpu() {
     if std::env::var_os("EBB_RING_CHILD").is_none() {
-        println!("{}", child("an_idle_process_uses_no_cpu", "idle"));
+        println!("{}", child(module_path!(), "an_idle_process_uses_no_cpu", "idle"));
         return;
     }
     let mut reactor = reactor();
@@ -228,129 +242,6 @@ fn many_wakers_survive_their_reactor() {
         stop.store(true, Ordering::Relaxed);
         handle.join().unwrap();
     });
-}
-
-/// Runs one test of this binary in a child process, whose limits may be changed.
-fn child(test: &str, mode: &str) -> String {
-    let out = std::process::Command::new(std::env::current_exe().unwrap())
-        .args([&format!("lifecycle::{test}"), "--exact", "--nocapture", "--test-threads=1"])
-        .env("EBB_RING_CHILD", mode)
-        .output()
-        .unwrap();
-    let text =
-        format!("{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
-    assert!(out.status.success(), "child {mode}:\n{text}");
-    text
-}
-
-fn lower_memlock(bytes: u64) {
-    setrlimit(Resource::RLIMIT_MEMLOCK, bytes, bytes).unwrap();
-    if nix::unistd::geteuid().is_root() {
-        // The limit doesn't apply to root, but to the user "nobody".
-        nix::unistd::setuid(nix::unistd::Uid::from_raw(65534)).unwrap();
-    }
-}
-
-#[test]
-fn under_a_memlock_limit_it_runs_unregistered_or_explains() {
-    match std::env::var("EBB_RING_CHILD").as_deref() {
-        Ok("runs") => {
-            lower_memlock(2 << 20);
-            let mut reactor = reactor();
-            let warned = reactor.setup_warnings().iter().any(|w| {
-                matches!(w, SetupWarning::ArenaUnregistered { limit, .. }
-                    if *limit == MemlockLimit::Bytes(2 << 20))
-            });
-            assert!(warned, "{:?}", reactor.setup_warnings());
-            println!("warning: {}", reactor.setup_warnings()[0]);
-            assert!(!reactor.is_arena_registered());
-            reactor.run_event_loop_turn(Some(Duration::ZERO), &mut Vec::new()).unwrap();
-        }
-        Ok("explains") => {
-            lower_memlock(4096);
-            let Err(err) =
-                Reactor::new(ReactorConfig { submission_queue_entries: 4096, ..small() })
-            else {
-                // Newer kernels may count the ring's memory elsewhere: no error to explain.
-                println!("explained: not limited on this kernel");
-                return;
-            };
-            assert!(matches!(err, SetupError::Memlock { .. }), "{err}");
-            println!("explained: {err}");
-        }
-        _ => {
-            let name = "under_a_memlock_limit_it_runs_unregistered_or_explains";
-            let text = child(name, "runs");
-            assert!(text.contains("LimitMEMLOCK=infinity"), "{text}");
-            let text = child(name, "explains");
-            assert!(text.contains("explained"), "{text}");
-            println!("{text}");
-        }
-    }
-}
-
-/// Makes a system call (optionally: with this second argument) fail on this thread.
-fn deny(nr: libc::c_long, second: Option<u32>, errno: i32) {
-    let op = |code: u32, k: u32, jt: u8, jf: u8| libc::sock_filter { code: code as u16, jt, jf, k };
-    let load = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
-    let equal = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
-    let ret = libc::BPF_RET | libc::BPF_K;
-    // seccomp_data: nr at 0, the second argument's low half at 24 (little endian).
-    let mut program = vec![
-        op(load, 0, 0, 0),
-        op(equal, nr as u32, 0, 3),
-        op(load, 24, 0, 0),
-        op(equal, second.unwrap_or(0), 0, 1),
-        op(ret, libc::SECCOMP_RET_ERRNO | errno as u32, 0, 0),
-        op(ret, libc::SECCOMP_RET_ALLOW, 0, 0),
-    ];
-    if second.is_none() {
-        program[1] = op(equal, nr as u32, 0, 1);
-        program.drain(2..4);
-    }
-    let fprog = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
-    // SAFETY: prctl with no_new_privs takes plain numbers; the filter program is alive for the
-    // call, and the kernel copies it.
-    unsafe {
-        assert_eq!(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0), 0);
-        let mode = libc::SECCOMP_MODE_FILTER;
-        assert_eq!(libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const fprog), 0);
-    }
-}
-
-/// Real errors of the kernel, caused by a seccomp filter, each on its own thread.
-#[test]
-fn a_jailed_or_old_kernel_is_explained_or_survived() {
-    let with = |nr, second, errno| {
-        std::thread::spawn(move || {
-            deny(nr, second, errno);
-            let should_register_arena = second == Some(0);
-            Reactor::new(ReactorConfig { should_register_arena, ..small() }).map(|mut r| {
-                r.run_event_loop_turn(Some(Duration::ZERO), &mut Vec::new()).unwrap();
-                let mut warnings = r.setup_warnings().to_vec();
-                warnings.retain(|w| *w != SetupWarning::NoHugePages);
-                warnings
-            })
-        })
-        .join()
-        .unwrap()
-    };
-    let setup = libc::SYS_io_uring_setup;
-    let register = libc::SYS_io_uring_register;
-    assert!(matches!(with(setup, None, libc::EPERM), Err(SetupError::Forbidden { .. })));
-    assert!(matches!(with(setup, None, libc::ENOSYS), Err(SetupError::KernelTooOld { .. })));
-    assert!(matches!(with(setup, None, libc::EINVAL), Err(SetupError::KernelTooOld { .. })));
-    assert!(matches!(with(setup, None, libc::ENOMEM), Err(SetupError::Memlock { .. })));
-    // The file table is required (IORING_REGISTER_FILES2); the open-files limit applies to it.
-    assert!(matches!(with(register, Some(13), libc::EMFILE), Err(SetupError::OpenFiles { .. })));
-    assert!(matches!(with(register, Some(13), libc::EINVAL), Err(SetupError::KernelTooOld { .. })));
-    // The reactor works without registered buffers (0), bounded workers (19), the ring's registered
-    // descriptor (20) and the probe (8).
-    for (op, errno) in [(0, libc::ENOMEM), (19, libc::EINVAL), (20, libc::EINVAL)] {
-        let warnings = with(register, Some(op), errno).unwrap();
-        assert_eq!(warnings.len(), 1, "register opcode {op}: {warnings:?}");
-    }
-    assert_eq!(with(register, Some(8), libc::EINVAL).unwrap(), []);
 }
 
 #[test]

@@ -2,10 +2,10 @@
 
 use std::collections::HashSet;
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 use std::sync::Arc;
 
-use crate::common::*;
+use super::common::*;
 use ebb_ring::{
     Buf, BufferPool, BufferSizeClass, CloseReason, CompletionToken, Event, IoSegment, NetError,
     OpRejectReason, Reactor, ReactorConfig,
@@ -43,7 +43,7 @@ fn header_stream_then_the_rest_of_a_payload_into_its_slot() {
 fn large_messages_arrive_whole_and_in_order() {
     let mut reactor = reactor();
     let (conn, mut client) = pair(&mut reactor);
-    let rounds = 12usize;
+    let rounds = if super::HAS_SMALL_SOCKET_BUFFERS { 2 } else { 12usize };
     let mut want = Vec::new();
     let mut shared = reactor.arena().alloc(BufferSizeClass::Mid1M, BufferPool::Clients).unwrap();
     fill(&mut shared, 3);
@@ -206,8 +206,8 @@ fn a_reset_peer_breaks_sends_and_returns_every_message() {
 #[test]
 fn a_connection_past_the_limit_is_closed_as_it_is_accepted() {
     let mut reactor = Reactor::new(ReactorConfig { conns_max: 2, ..small() }).unwrap();
-    let (_listener, addr) = reactor.listen("127.0.0.1:0".parse().unwrap()).unwrap();
-    let clients: Vec<_> = (0..3).map(|_| TcpStream::connect(addr).unwrap()).collect();
+    let (_listener, addr) = listen(&mut reactor);
+    let clients: Vec<_> = (0..3).map(|_| connect(addr)).collect();
     let mut accepted = Vec::new();
     until(&mut reactor, |r, e| {
         if let Event::Accepted { conn, .. } = e {
@@ -221,7 +221,7 @@ fn a_connection_past_the_limit_is_closed_as_it_is_accepted() {
     // A free slot is used again, with a new generation.
     reactor.close(accepted[0]);
     until(&mut reactor, |_, e| matches!(e, Event::Closed { .. }));
-    let _fourth = TcpStream::connect(addr).unwrap();
+    let _fourth = connect(addr);
     until(&mut reactor, |_, e| match e {
         Event::Accepted { conn, .. } => {
             assert_eq!(conn.index(), accepted[0].index());
@@ -230,6 +230,15 @@ fn a_connection_past_the_limit_is_closed_as_it_is_accepted() {
         }
         _ => false,
     });
+}
+
+#[test]
+fn a_burst_of_connections_is_accepted_without_a_further_one() {
+    let mut reactor = Reactor::new(ReactorConfig { conns_max: 128, ..small() }).unwrap();
+    let (_listener, addr) = listen(&mut reactor);
+    reactor.run_event_loop_turn(Some(std::time::Duration::ZERO), &mut Vec::new()).unwrap();
+    let clients: Vec<_> = (0..100).map(|_| connect(addr)).collect();
+    until(&mut reactor, |reactor, _| reactor.conn_count() == clients.len());
 }
 
 /// A close at any moment must return each buffer exactly once, with one `Closed` as the last event.
@@ -241,12 +250,12 @@ fn close_with_operations_in_flight_frees_nothing_early() {
     let mut rng = Rng(seed);
     let cfg = ReactorConfig { conns_max: 4, ..small() };
     let mut reactor = Reactor::new(cfg).unwrap();
-    let (_listener, addr) = reactor.listen("127.0.0.1:0".parse().unwrap()).unwrap();
+    let (_listener, addr) = listen(&mut reactor);
     let free_before =
         reactor.arena().free_buffer_count(BufferSizeClass::Small64K, BufferPool::Clients);
     let mut ids = HashSet::new();
     for round in 0..60 {
-        let mut client = TcpStream::connect(addr).unwrap();
+        let mut client = connect(addr);
         let mut conn = None;
         until(&mut reactor, |_, e| {
             if let Event::Accepted { conn: c, .. } = e {
@@ -295,6 +304,8 @@ fn close_with_operations_in_flight_frees_nothing_early() {
             reactor.run_event_loop_turn(Some(std::time::Duration::ZERO), &mut events).unwrap();
         }
         if rng.below(2) == 0 {
+            // The reactor doesn't run meanwhile, so write only what the buffers take.
+            client.set_nonblocking(true).unwrap();
             let _ = client.write_all(&vec![1; rng.below(40_000) as usize]);
         }
         if rng.below(3) == 0 {
@@ -324,8 +335,8 @@ fn close_with_operations_in_flight_frees_nothing_early() {
 #[test]
 fn an_adopted_stream_is_a_connection_like_any_other() {
     let mut reactor = reactor();
-    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let ours = TcpStream::connect(server.local_addr().unwrap()).unwrap();
+    let server = bind("127.0.0.1:0").unwrap();
+    let ours = connect(server.local_addr().unwrap());
     ours.set_nonblocking(true).unwrap();
     let (mut theirs, _) = server.accept().unwrap();
     let conn = reactor.adopt_stream(ours).unwrap();
