@@ -4,6 +4,7 @@
 use crate::error::ControllerError as Error;
 use ebb_dataplane_protocol::PgCount;
 use ebb_dataplane_protocol::disk::default_index_bytes;
+use ebb_dataplane_protocol::io::IoSetting;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,6 +31,8 @@ pub struct ClusterTuning {
     /// Number of cores of each data node. A core is one thread, with its own port and device file.
     /// Fixed when the cluster is created.
     pub cores_per_node: u16,
+    /// Whether data nodes use io_uring or threads for their I/O.
+    pub io: IoSetting,
     /// Number of placement groups. A core needs a group to have work. It can only change between
     /// `ebb down` and `ebb up`.
     pub pg_count: u16,
@@ -92,6 +95,7 @@ impl Default for ClusterTuning {
             flush_after_max_ms: 600_000,
             min_in_sync: 1,
             cores_per_node: 1,
+            io: IoSetting::Auto,
             pg_count: PgCount::DEFAULT_POOL_SIZE,
             arena_bytes: 128 << 20,
             index_bytes: 0,
@@ -239,6 +243,7 @@ mod tests {
             ("flush_after = 1", "flush_after"),
             ("meta_voters = 2", "meta_voters = 2"),
             ("cores_per_node = 0", "1 to 256"),
+            ("io = \"epoll\"", "`auto`, `io_uring`, `threads`"),
             ("pg_count = 0", "1 to 4096"),
             ("pg_count = 4097", "1 to 4096"),
             ("arena_bytes = \"much\"", "arena_bytes"),

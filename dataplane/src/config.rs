@@ -5,6 +5,7 @@ use crate::device_files::device_file_path;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::disk::default_index_bytes;
+use ebb_dataplane_protocol::io::IoSetting;
 use serde::{Deserialize, Serialize};
 use std::io::{Seek, SeekFrom};
 use std::path::PathBuf;
@@ -95,6 +96,10 @@ pub struct NodeConfig {
     /// the number of these threads. If the list is empty, no thread is pinned.
     #[serde(default)]
     pub cpus: Vec<usize>,
+    /// What does the cores' I/O: `"io_uring"`, `"threads"`, or by default `"auto"`, which takes
+    /// threads only where io_uring is forbidden or missing.
+    #[serde(default)]
+    pub io: IoSetting,
     /// The total size in bytes of the device files in `dir`. It matters only when these files are
     /// created. It is ignored if the node uses whole block devices (the setting `devices`).
     #[serde(default = "default_device_capacity_bytes")]

@@ -1,5 +1,6 @@
 //! The data node: serves chunks of files over io_uring. It runs one thread per device file, and
-//! each of these threads is called a *core*.
+//! each of these threads is called a *core*. Where io_uring is forbidden, `ebb-ring` does the same
+//! work with epoll and threads (ADR 0026).
 //!
 //! [`node`] starts and stops the process, in an [`environment`]. The real one is `machine.rs`, for
 //! which `device_files.rs` opens the device files. A read that misses the cache takes this path:

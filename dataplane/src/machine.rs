@@ -1,5 +1,5 @@
 //! Runs a data node on the real machine: with its limits, its files, its sockets, and a thread and
-//! an io_uring for each core.
+//! a reactor for each core.
 
 use crate::config::NodeConfig;
 use crate::device_files::{DeviceFileError, DirectoryLock, OpenDeviceFile, PreparedDeviceFile};
@@ -9,7 +9,8 @@ use crate::reactor_glue::{CoreError, CoreEventLoop, CoreEventLoopParams};
 use ebb_bucket::HttpClient;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_ring::{OpRejectReason, Reactor, SetupError};
+use ebb_dataplane_protocol::io::{IoFallbacks, IoSetting};
+use ebb_ring::{Backend, OpRejectReason, Reactor, SetupError};
 use std::io;
 use std::net::{IpAddr, TcpListener, ToSocketAddrs};
 use std::ops::ControlFlow;
@@ -46,12 +47,28 @@ async fn run_on_this_machine(
     config.fit_connections_max(ebb_http::metrics::usable_memory_bytes(), open_files);
     let cluster_key = config.read_cluster_key()?;
     // A node that can't serve must not register (R100).
-    ebb_ring::check_setup(&ring_config(&config))
-        .map_err(|source| CoreError::Setup { core: 0, source })?;
+    config.io = choose_io(&config).map_err(|source| CoreError::Setup { core: 0, source })?;
     let dir = config.dir.clone();
     // The directory lock is held as long as the node runs.
     let _lock = run_blocking(0, move || DirectoryLock::acquire(&dir)).await??;
     run_in(RealMachine { cluster_key }, config, shutdown).await
+}
+
+/// Checks that the cores' reactors can be created, and returns the setting that says on which
+/// backend. The choice is made once, so all cores have the same one (ADR 0026).
+fn choose_io(config: &NodeConfig) -> Result<IoSetting, SetupError> {
+    match (ebb_ring::check_setup(&ring_config(config)), config.io) {
+        (Ok(()), IoSetting::Threads) => {
+            tracing::info!("no io_uring, because the setting `io` is \"threads\"");
+            Ok(IoSetting::Threads)
+        }
+        (Ok(()), _) => Ok(IoSetting::IoUring),
+        (Err(cause), IoSetting::Auto) if cause.is_io_uring_unavailable() => {
+            tracing::warn!(%cause, "no io_uring: threads do the I/O, with more processor time");
+            Ok(IoSetting::Threads)
+        }
+        (Err(error), _) => Err(error),
+    }
 }
 
 struct RealMachine {
@@ -129,13 +146,24 @@ impl NodeEnvironment for RealMachine {
     }
 }
 
-/// Creates an io_uring on the calling thread, and runs a core on it until the core ends.
+/// Creates a reactor on the calling thread, and runs a core on it until the core ends.
 fn run_core(
-    setup: CoreEventLoopParams,
+    mut setup: CoreEventLoopParams,
     device: OpenDeviceFile,
     listener: TcpListener,
 ) -> Result<(), CoreError> {
     let core = setup.core_index;
+    setup.io_fallbacks = IoFallbacks {
+        uses_threads: setup.reactor_config.backend == Backend::Threads,
+        uses_page_cache: device.file.uses_page_cache(),
+    };
+    if setup.io_fallbacks.uses_page_cache {
+        tracing::warn!(
+            path = %device.file.path().display(),
+            "no direct I/O on this file system: data goes through the page cache, with more memory \
+             and processor time. Use a directory on ext4 or XFS, or a block device"
+        );
+    }
     pin_thread_to_cpu(core, setup.pinned_cpu);
     let mut reactor = Reactor::new(setup.reactor_config.clone())
         .map_err(|source| CoreError::Setup { core, source })?;

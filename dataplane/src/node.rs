@@ -24,6 +24,7 @@ use crate::reactor_glue::{CoreError, CoreEventLoopParams, CoreIdentity};
 use crate::resolve;
 use ebb_bucket::{Bucket, BucketConfig};
 use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::io::{IoFallbacks, IoSetting};
 use ebb_dataplane_protocol::{CoreId, CoreRef, NodeId, StorageMedium};
 use ebb_http::metrics::MetricsServer;
 use ebb_rpc::{CallerIdentity, MetaClient};
@@ -216,6 +217,7 @@ pub async fn run_in<E: NodeEnvironment>(
             core_index: core,
             pinned_cpu: config.cpus.get(i).copied(),
             reactor_config: ring_config(&config),
+            io_fallbacks: IoFallbacks::default(),
             store: core_store,
             limits: core_limits(&config),
             client_conns_max: config.connections_max as usize,
@@ -352,7 +354,7 @@ fn core_limits(config: &NodeConfig) -> CoreLimits {
     }
 }
 
-/// Returns the configuration of a core's io_uring reactor, including how its buffer memory is
+/// Returns the configuration of a core's reactor, including how its buffer memory is
 /// divided into pools. Each pool has at least one buffer of each size.
 ///
 /// Replication gets a pool of its own. A client's write holds its buffer while it waits for another
@@ -360,6 +362,10 @@ fn core_limits(config: &NodeConfig) -> CoreLimits {
 /// eighth of the memory, which is enough to keep a device busy.
 pub(crate) fn ring_config(config: &NodeConfig) -> ebb_ring::ReactorConfig {
     ebb_ring::ReactorConfig {
+        backend: match config.io {
+            IoSetting::Auto | IoSetting::IoUring => ebb_ring::Backend::IoUring,
+            IoSetting::Threads => ebb_ring::Backend::Threads,
+        },
         arena_bytes: usize::try_from(config.arena_bytes).unwrap_or(usize::MAX),
         arena_percent_by_size_class: [3, 15, 46, 36],
         percent_of_buffers_by_pool: [52, REPLICATION_ARENA_PERCENT, 36],

@@ -1,12 +1,13 @@
 //! Power cuts of a real node. The node is a process of its own under load. Its device file is on a
 //! disk that loses unsynced writes, and the process is killed with -9 at the same moment. Every
 //! acked write must survive (I1). The seed chooses the load and the lost blocks; the exact moments
-//! depend on the machine.
+//! depend on the machine. Each test runs on both backends of the reactor.
 
 use crate::common::client::*;
 use crate::common::forgetful::{Counts, ForgetfulDisk};
 use crate::common::*;
 use ebb_dataplane_protocol::data::DataRequestContext;
+use ebb_dataplane_protocol::io::IoSetting;
 use ebb_dataplane_protocol::*;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -122,12 +123,14 @@ impl Writer {
 
 /// Cuts the power so often. Returns the acked writes and the disk's counters, or the loss.
 async fn power_cuts(
+    io: IoSetting,
     power_losses: u32,
     seed: u64,
     lies: bool,
 ) -> Option<Result<(u64, Counts), String>> {
     let mut rng = SmallRng::seed_from_u64(seed);
-    let world = World::new(FILE_BYTES, 1).await;
+    let mut world = World::new(FILE_BYTES, 1).await;
+    world.config.io = io;
     // Makes the device file on the machine's disk, and then moves it.
     world.start().await.shutdown().await;
     let device_file = world.config.dir.join("shard-0.ebb");
@@ -181,21 +184,32 @@ async fn power_cuts(
     Some(Ok((acked.load(Ordering::Relaxed), disk.counts())))
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn acked_writes_survive_power_cuts_of_a_real_node() {
+async fn check_that_acked_writes_survive(io: IoSetting) {
     let seed =
         std::env::var("EBB_SEED").map_or_else(|_| rand::random(), |s| s.parse().expect("a seed"));
     let power_losses = std::env::var("EBB_POWER_CUTS").map_or(8, |n| n.parse().expect("a number"));
     println!("EBB_SEED={seed}");
-    let Some(outcome) = power_cuts(power_losses, seed, false).await else { return };
+    let Some(outcome) = power_cuts(io, power_losses, seed, false).await else { return };
     let (acked, counts) = outcome.unwrap_or_else(|lost| panic!("{lost}"));
     println!("{acked} acked writes, {counts:?}");
 }
 
-/// Proves that the test above finds lost writes.
+#[tokio::test(flavor = "multi_thread")]
+async fn acked_writes_survive_power_cuts_of_a_real_node() {
+    check_that_acked_writes_survive(IoSetting::IoUring).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn acked_writes_survive_power_cuts_of_a_node_without_io_uring() {
+    check_that_acked_writes_survive(IoSetting::Threads).await;
+}
+
+/// Proves that the tests above find lost writes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_lies_about_its_syncs_is_found_out() {
-    // The node may also refuse to start, which makes the test task panic.
-    let run = tokio::spawn(power_cuts(4, 7, true)).await;
-    assert!(!matches!(run, Ok(Some(Ok(_)))), "nothing was lost: {run:?}");
+    for io in [IoSetting::IoUring, IoSetting::Threads] {
+        // The node may also refuse to start, which makes the test task panic.
+        let run = tokio::spawn(power_cuts(io, 4, 7, true)).await;
+        assert!(!matches!(run, Ok(Some(Ok(_)))), "nothing was lost with {io:?}: {run:?}");
+    }
 }

@@ -141,6 +141,7 @@ impl TestCluster {
                 ports: Vec::new(),
                 cores: 1,
                 cpus: Vec::new(),
+                io: Default::default(),
                 connections_max: 1_536,
                 devices: Vec::new(),
                 memory: false,

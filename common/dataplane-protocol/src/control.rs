@@ -9,6 +9,7 @@
 
 use crate::grant::{ByteRange, SignedGrant};
 use crate::ids::*;
+use crate::io::IoFallbacks;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of inodes in one control request or reply.
@@ -447,6 +448,8 @@ pub struct CoreStats {
     /// on the device, space for the on-device index, and RAM. The value is for the fullest of them.
     /// 1000 means that a write was just refused for lack of space.
     pub pressure_permille: u16,
+    /// Whether the core runs without io_uring, or without O_DIRECT.
+    pub io_fallbacks: IoFallbacks,
 }
 
 /// A data node's reply to a [`ControlRequest`] from the metadata leader.

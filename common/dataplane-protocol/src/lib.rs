@@ -32,6 +32,7 @@ pub mod header;
 #[cfg(feature = "testing")]
 pub mod hostile;
 pub mod ids;
+pub mod io;
 pub mod map;
 pub mod read_many;
 pub mod replica;

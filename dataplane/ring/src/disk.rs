@@ -5,9 +5,14 @@
 //! device operation is never retried: after a failed write or sync, the contents of the device are
 //! unknown, so the data node thread that uses the device must stop with an error.
 //!
+//! A file that uses the page cache has one sync or durable write in flight at a time. Linux reports
+//! a failed writeback to only one of the syncs that wait for it, so another one would succeed
+//! although its bytes are lost. In turns, the failure always comes first.
+//!
 //! Operations on a tmpfs file are plain system calls. Both backends would hand each such operation
 //! to another thread, and that takes longer than copying the bytes.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
@@ -53,6 +58,9 @@ pub enum Durability {
 pub(crate) struct DeviceFileSlot {
     pub(crate) file: DeviceFile,
     pub(crate) ops_in_flight: u32,
+    /// The syncs and durable writes of a file that uses the page cache. Only the first one is
+    /// submitted.
+    syncs_in_turn: VecDeque<SlabKey>,
 }
 
 impl Reactor {
@@ -63,7 +71,7 @@ impl Reactor {
             return Err(RejectedOp { reason: OpRejectReason::ShuttingDown, returned_input: file });
         }
         let fd = file.as_file().as_raw_fd();
-        let slot = DeviceFileSlot { file, ops_in_flight: 0 };
+        let slot = DeviceFileSlot { file, ops_in_flight: 0, syncs_in_turn: VecDeque::new() };
         let key = match self.files.insert(slot) {
             Ok(key) => key,
             Err(slot) => {
@@ -230,6 +238,7 @@ impl Reactor {
         }
         let in_memory = self.files.get(file.0).filter(|slot| slot.file.is_on_tmpfs);
         let copied = in_memory.map(|slot| run_disk_op_inline_on_tmpfs(&slot.file, &mut op));
+        let is_sync = matches!(op, Op::Sync { .. } | Op::Write(DiskWriteOp { is_dsync: true, .. }));
         let key = self.start_op(op)?;
         self.disk_ops_in_flight += 1;
         if self.disk_ops_in_flight == DISK_SATURATION_QUEUE_DEPTH {
@@ -237,6 +246,12 @@ impl Reactor {
         }
         if let Some(slot) = self.files.get_mut(file.0) {
             slot.ops_in_flight += 1;
+            if is_sync && slot.file.uses_page_cache() {
+                slot.syncs_in_turn.push_back(key);
+                if slot.syncs_in_turn.len() > 1 {
+                    self.ops_to_submit.pop_back();
+                }
+            }
         }
         if let Some(result) = copied {
             self.ops_to_submit.pop_back();
@@ -246,7 +261,7 @@ impl Reactor {
         Ok(key)
     }
 
-    fn on_disk_op_finished(&mut self, file: SlabKey) {
+    fn on_disk_op_finished(&mut self, key: SlabKey, file: SlabKey) {
         if self.disk_ops_in_flight == DISK_SATURATION_QUEUE_DEPTH {
             self.stats.disk_saturated_time = self.stats().disk_saturated_time;
             self.disk_saturated_since = None;
@@ -254,6 +269,9 @@ impl Reactor {
         self.disk_ops_in_flight -= 1;
         if let Some(slot) = self.files.get_mut(file) {
             slot.ops_in_flight -= 1;
+            if slot.syncs_in_turn.pop_front_if(|first| *first == key).is_some() {
+                self.ops_to_submit.extend(slot.syncs_in_turn.front());
+            }
         }
     }
 
@@ -289,7 +307,7 @@ impl Reactor {
             }
             Ok(op.transferred_bytes)
         };
-        self.on_disk_op_finished(op.file);
+        self.on_disk_op_finished(key, op.file);
         let DiskReadOp { file, token, buf, buf_range, .. } = op;
         let (op, file) = (OpId(key), FileId(file));
         self.ready_events.push(Event::Read { op, file, token, buf, range: buf_range, result });
@@ -321,7 +339,7 @@ impl Reactor {
                 })
             }
         };
-        self.on_disk_op_finished(op.file);
+        self.on_disk_op_finished(key, op.file);
         let DiskWriteOp { file, token, segments, .. } = op;
         let (op, file) = (OpId(key), FileId(file));
         self.ready_events.push(Event::Written { op, file, token, segments, result });
@@ -335,7 +353,7 @@ impl Reactor {
         token: CompletionToken,
         res: i32,
     ) {
-        self.on_disk_op_finished(file);
+        self.on_disk_op_finished(key, file);
         let result = if res < 0 { Err(disk_error(DiskOpKind::Sync, 0, 0, res)) } else { Ok(()) };
         self.ready_events.push(Event::Synced { op: OpId(key), file: FileId(file), token, result });
     }

@@ -71,8 +71,9 @@ pub enum SetupError {
     /// The kernel lacks io_uring or a required feature: it returned ENOSYS or EINVAL even with the
     /// fewest setup flags.
     #[error(
-        "{what}: this kernel ({kernel}) is too old ({errno}). Linux 5.19 is the least, 6.1 or newer \
-         is recommended; a sandbox such as gVisor may also lack io_uring"
+        "{what}: this kernel ({kernel}) is too old ({errno}). io_uring needs Linux 5.19, and \
+         6.1 or newer is recommended; a sandbox such as gVisor, or a seccomp profile, may also \
+         hide io_uring"
     )]
     KernelTooOld {
         /// The step that failed.
@@ -102,6 +103,14 @@ pub enum SetupError {
         /// The operating system's error.
         source: io::Error,
     },
+}
+
+impl SetupError {
+    /// Whether this machine forbids or lacks io_uring, so that only [`crate::Backend::Threads`]
+    /// can run. A limit that is too low doesn't count: it may hold only for a moment.
+    pub fn is_io_uring_unavailable(&self) -> bool {
+        matches!(self, SetupError::Forbidden { .. } | SetupError::KernelTooOld { .. })
+    }
 }
 
 /// The value of the sysctl `kernel.io_uring_disabled`. `Display` prints it as a sentence for an
@@ -336,12 +345,6 @@ pub enum FileError {
         path: PathBuf,
         /// The kind of file.
         kind: &'static str,
-    },
-    /// The file system doesn't support O_DIRECT.
-    #[error("{path}: no direct I/O on this file system; use ext4, XFS or a block device")]
-    NoDirectIo {
-        /// The path of the device file.
-        path: PathBuf,
     },
     /// The device needs an alignment of more than a block.
     #[error("{path}: the device needs {align}-byte alignment, more than the 4096 supported")]

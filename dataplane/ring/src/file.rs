@@ -1,8 +1,11 @@
 //! Opens device files, and does the blocking work on them before a reactor runs.
 //!
-//! A device file is always opened with O_DIRECT and locked exclusively, so that two servers never
-//! share it. Preallocated space is also filled with zeros ([`ZeroFiller`]). Otherwise the file
-//! system must journal the first write to it, which costs 1.6 to 2.7 times as much as an overwrite.
+//! A device file is locked exclusively, so that two servers never share it. It is opened with
+//! O_DIRECT if its file system allows that. If not, it uses the page cache, and keeps the same
+//! alignment (ADR 0026).
+//!
+//! Preallocated space is also filled with zeros ([`ZeroFiller`]). Otherwise the file system must
+//! journal the first write to it, which costs 1.6 to 2.7 times as much as an overwrite.
 
 use std::fs::{File, FileType, OpenOptions};
 use std::io::{self, ErrorKind, Seek, SeekFrom};
@@ -13,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
+use nix::fcntl::{FallocateFlags, Flock, FlockArg, PosixFadviseAdvice, fallocate, posix_fadvise};
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use nix::unistd::{Whence, lseek};
 
@@ -45,13 +48,14 @@ pub struct DirectIoAlignment {
     pub offset_align_bytes: u32,
 }
 
-/// An open, locked, O_DIRECT file or block device.
+/// An open, locked file or block device.
 #[derive(Debug)]
 pub struct DeviceFile {
     file: Arc<Flock<File>>,
     path: PathBuf,
     alignment: DirectIoAlignment,
     is_block_device: bool,
+    uses_page_cache: bool,
     /// The file is on tmpfs.
     pub(crate) is_on_tmpfs: bool,
 }
@@ -100,8 +104,8 @@ fn unsupported_file_kind(t: FileType) -> Option<&'static str> {
 }
 
 impl DeviceFile {
-    /// Opens `path` for reading and writing with O_DIRECT, and locks it exclusively. A block device
-    /// is also opened with O_EXCL, so the open fails if the device is mounted.
+    /// Opens `path` for reading and writing with O_DIRECT if possible, and locks it exclusively. A
+    /// block device is also opened with O_EXCL, so the open fails if the device is mounted.
     pub fn open(path: &Path, mode: OpenMode) -> Result<DeviceFile, FileError> {
         let os = |what, source| FileError::Os { path: path.to_owned(), what, source };
         // Checked before opening, because opening a pipe or a terminal has side effects.
@@ -110,12 +114,9 @@ impl DeviceFile {
             return Err(FileError::NotADevice { path: path.to_owned(), kind });
         }
         let is_block = kind.is_some_and(|t| t.is_block_device());
-        let mut flags = libc::O_DIRECT;
-        if is_block {
-            flags |= libc::O_EXCL;
-        }
+        let flags = if is_block { libc::O_EXCL } else { 0 };
         let mut options = OpenOptions::new();
-        options.read(true).write(true).custom_flags(flags);
+        options.read(true).write(true).custom_flags(flags | libc::O_DIRECT);
         match mode {
             OpenMode::Existing => {}
             OpenMode::CreateNew => {
@@ -125,8 +126,14 @@ impl DeviceFile {
                 options.create(!is_block);
             }
         }
-        let file = options.open(path).map_err(|e| match e.raw_os_error() {
-            Some(libc::EINVAL) => FileError::NoDirectIo { path: path.to_owned() },
+        let mut opened = options.open(path);
+        let mut is_direct = !opened.as_ref().is_err_and(|e| e.raw_os_error() == Some(libc::EINVAL));
+        if !is_direct {
+            // Linux refuses O_DIRECT only after it has created a new file.
+            options.create_new(false).create(mode != OpenMode::Existing && !is_block);
+            opened = options.custom_flags(flags).open(path);
+        }
+        let file = opened.map_err(|e| match e.raw_os_error() {
             Some(libc::EBUSY) => FileError::Busy { path: path.to_owned() },
             _ => os("open", e),
         })?;
@@ -137,10 +144,10 @@ impl DeviceFile {
                     errno => os("flock", errno.into()),
                 },
             )?;
-        let align = match sys::direct_io_alignment(file.as_fd())
-            .map_err(|e| os("statx", e.into()))?
-        {
-            Some((0, _) | (_, 0)) => return Err(FileError::NoDirectIo { path: path.to_owned() }),
+        let reported = sys::direct_io_alignment(file.as_fd()).map_err(|e| os("statx", e.into()))?;
+        // Some file systems accept O_DIRECT, and use the page cache all the same.
+        is_direct &= !matches!(reported, Some((0, _) | (_, 0)));
+        let align = match reported.filter(|_| is_direct) {
             Some((memory_align_bytes, offset_align_bytes)) => {
                 DirectIoAlignment { memory_align_bytes, offset_align_bytes }
             }
@@ -159,13 +166,33 @@ impl DeviceFile {
         // their data is not.
         let is_on_tmpfs =
             !is_block && fstatfs(file.as_fd()).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC);
-        Ok(DeviceFile {
+        let device = DeviceFile {
             file: Arc::new(file),
             path: path.to_owned(),
             alignment: align,
             is_block_device: is_block,
+            uses_page_cache: !is_direct && !is_on_tmpfs,
             is_on_tmpfs,
-        })
+        };
+        if device.uses_page_cache {
+            device.drop_cached_pages()?;
+        }
+        Ok(device)
+    }
+
+    /// Makes later reads come from the disk. After a failed sync, Linux keeps pages that count as
+    /// clean, although the disk lacks their bytes. Recovery must not take those for durable.
+    fn drop_cached_pages(&self) -> Result<(), FileError> {
+        // Dirty pages can't be dropped.
+        self.sync_data()?;
+        posix_fadvise(self.as_file(), 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
+            .map_err(|e| self.os_error("fadvise", e.into()))
+    }
+
+    /// Whether reads and writes go through the page cache, because the file system has no direct
+    /// I/O. On tmpfs this is `false`: there the pages are the file, and no second copy.
+    pub fn uses_page_cache(&self) -> bool {
+        self.uses_page_cache
     }
 
     /// The path of the file.

@@ -41,6 +41,7 @@ use conn::{CallerConnKey, IncomingConn};
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::LiveTokenSessions;
 use ebb_dataplane_protocol::hash::HashMap;
+use ebb_dataplane_protocol::io::IoFallbacks;
 use ebb_dataplane_protocol::stats::DiskSyncLatency;
 use ebb_ring::{
     Arena, Buf, ConnId, Event, EventLoopError, FileId, ListenerId, Mailbox, MailboxSender,
@@ -82,6 +83,8 @@ pub struct CoreEventLoopParams {
     /// The CPU to which the core's thread is to be pinned, if any.
     pub pinned_cpu: Option<usize>,
     pub reactor_config: ebb_ring::ReactorConfig,
+    /// What the core reports about its reactor and its device file. The environment sets this.
+    pub io_fallbacks: IoFallbacks,
     pub store: Store,
     pub limits: CoreLimits,
     /// Maximum number of connections from clients.
@@ -231,7 +234,8 @@ impl CoreEventLoop {
         let buffers = Box::new(slots::ArenaBuffers::new(reactor.arena().clone(), dram));
         let CoreIdentity { cluster_key: key, cluster_id: cluster, .. } = &setup.identity;
         let (key, cluster) = (key, *cluster);
-        let core = Core::new(setup.store, key.clone(), cluster, limits, buffers);
+        let mut core = Core::new(setup.store, key.clone(), cluster, limits, buffers);
+        core.stats.io_fallbacks = setup.io_fallbacks;
         let _ = setup.on_started.send(sender);
         Self {
             core_index: setup.core_index,

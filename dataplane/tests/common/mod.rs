@@ -226,6 +226,7 @@ impl World {
             ports: Vec::new(),
             cores,
             cpus: Vec::new(),
+            io: Default::default(),
             connections_max: 0,
             capacity_bytes,
             arena_bytes: 64 << 20,

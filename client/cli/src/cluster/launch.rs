@@ -223,6 +223,7 @@ fn data_node_config_toml(
             config.tuning.cores_per_node
         },
         cpus: vec![],
+        io: config.tuning.io,
         connections_max: config.tuning.connections_max,
         capacity_bytes: if memory {
             config.tuning.memory_bytes

@@ -1,13 +1,15 @@
-//! Device operations on a real O_DIRECT file.
+//! Device operations on a real file, with O_DIRECT and without.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::common::*;
+use crate::seccomp::{deny, deny_direct_io};
 use ebb_ring::{
     Backend, Buf, BufferPool, BufferSizeClass, CompletionToken, DeviceFile, Durability, Event,
     FileError, FileId, IoSegment, OpRejectReason, OpenMode, Reactor, ReactorConfig, SetupWarning,
 };
+use nix::sys::resource::{UsageWho, getrusage};
 
 fn round_trip(mut reactor: Reactor) {
     let (_dir, file) = device(&mut reactor, 32 << 20);
@@ -54,10 +56,8 @@ fn written_blocks_are_read_back_with_registered_buffers() {
 #[test]
 fn a_file_in_memory_works_the_same_and_keeps_no_connection_waiting() {
     let (mut reactor, dir) = (reactor(), tempfile::tempdir_in("/dev/shm").unwrap());
-    let file = match DeviceFile::open(&dir.path().join("device"), OpenMode::CreateNew) {
-        Err(FileError::NoDirectIo { .. }) => return println!("tmpfs has O_DIRECT from Linux 6.6"),
-        file => reactor.add_file(file.unwrap()).unwrap(),
-    };
+    let file = DeviceFile::open(&dir.path().join("device"), OpenMode::CreateNew).unwrap();
+    let file = reactor.add_file(file).unwrap();
     let (conn, _client) = pair(&mut reactor);
     reactor.send(conn, CompletionToken(0), b"reply".to_vec()).unwrap();
     reactor.sync(file, CompletionToken(0)).unwrap();
@@ -72,6 +72,76 @@ fn a_file_in_memory_works_the_same_and_keeps_no_connection_waiting() {
         false
     });
     round_trip_on(reactor, file);
+}
+
+/// Runs `test` on a thread on which no file can be opened with O_DIRECT.
+fn without_direct_io(test: fn()) {
+    let thread = std::thread::spawn(move || {
+        deny_direct_io();
+        test();
+    });
+    thread.join().unwrap();
+}
+
+#[test]
+fn a_file_without_direct_io_works_the_same_and_keeps_its_alignment() {
+    without_direct_io(|| {
+        let mut reactor = reactor();
+        let (_dir, file) = device(&mut reactor, 32 << 20);
+        assert!(reactor.file(file).unwrap().uses_page_cache());
+        let refused = reactor.read(file, CompletionToken(0), Buf::unpooled(4096), 0..4096, 100);
+        assert_eq!(refused.unwrap_err().reason, OpRejectReason::Misaligned);
+        round_trip_on(reactor, file);
+    });
+}
+
+#[test]
+fn a_file_without_direct_io_is_not_opened_with_its_cached_pages() {
+    without_direct_io(|| {
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let path = dir.path().join("device");
+        std::fs::write(&path, vec![7; 1 << 20]).unwrap();
+        let blocks_read = || getrusage(UsageWho::RUSAGE_THREAD).unwrap().block_reads();
+        let file = DeviceFile::open(&path, OpenMode::Existing).unwrap();
+        let before = blocks_read();
+        assert_eq!(file.read_at(&mut Buf::unpooled(1 << 20), 0).unwrap(), 1 << 20);
+        assert!(blocks_read() > before, "the bytes came from the page cache");
+        drop(file);
+        deny(libc::SYS_fdatasync, None, libc::EIO);
+        assert!(matches!(DeviceFile::open(&path, OpenMode::Existing), Err(FileError::Os { .. })));
+    });
+}
+
+#[test]
+fn syncs_of_a_file_without_direct_io_take_turns() {
+    without_direct_io(|| {
+        let mut reactor = reactor();
+        let (_dir, file) = device(&mut reactor, 1 << 20);
+        reactor.submit_now();
+        let before = reactor.stats().submitted_op_count;
+        let start = |reactor: &mut Reactor| {
+            for n in [0, 2] {
+                let segment = IoSegment::Buf(heap(&[7; 4096]), 0..4096);
+                reactor.write(file, CompletionToken(n), segment, 0, Durability::Dsync).unwrap();
+                reactor.sync(file, CompletionToken(n + 1)).unwrap();
+            }
+        };
+        start(&mut reactor);
+        for n in 0..4 {
+            let (Event::Written { token, result, .. } | Event::Synced { token, result, .. }) =
+                next(&mut reactor)
+            else {
+                panic!()
+            };
+            assert_eq!((token, result), (CompletionToken(n), Ok(())));
+            assert_eq!(reactor.stats().submitted_op_count - before, n + 1);
+        }
+        // A shutdown also ends those that wait for their turn.
+        start(&mut reactor);
+        let mut events = Vec::new();
+        reactor.shutdown(&mut events);
+        assert_eq!(events.len(), 4, "{events:?}");
+    });
 }
 
 #[test]

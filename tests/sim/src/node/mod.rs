@@ -57,6 +57,7 @@ pub fn node_config(
         encrypt: true,
         cores,
         cpus: Vec::new(),
+        io: Default::default(),
         capacity_bytes,
         arena_bytes: IO_BUFFER_ARENA_BYTES_MIN,
         dram_bytes: 1 << 20,

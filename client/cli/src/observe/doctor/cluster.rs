@@ -38,7 +38,7 @@ const ADDED_BUCKET_ADVICE: &str =
 /// Classifies the warnings in the cluster's status. Each row has the prefix of a warning's text,
 /// and the check name, severity and advice to report. Only the prefix is compared, because the rest
 /// of a warning may contain any file name.
-const ADVICE_BY_WARNING_PREFIX: [(&str, &str, Severity, &str); 7] = [
+const ADVICE_BY_WARNING_PREFIX: [(&str, &str, Severity, &str); 9] = [
     (
         "the bucket fails",
         "bucket",
@@ -56,6 +56,8 @@ const ADVICE_BY_WARNING_PREFIX: [(&str, &str, Severity, &str); 7] = [
         "`df` on the leader's machine shows it",
     ),
     ("the disk of", "disk", Severity::Warning, "`ebb doctor` on that machine times its syncs"),
+    (watch::NO_IO_URING_NOTE, "io_uring", Severity::Warning, TROUBLESHOOTING_DOC_ADVICE),
+    (watch::NO_DIRECT_IO_NOTE, "disk", Severity::Warning, TROUBLESHOOTING_DOC_ADVICE),
 ];
 
 /// Checks the S3 bucket: credentials, permissions, conditional requests and clock skew. Returns

@@ -3,6 +3,7 @@
 use super::{DoctorCheckTargets, Findings, Severity};
 use ebb_cli::output::format_bytes;
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
+use ebb_dataplane_protocol::io::IoSetting;
 use ebb_ring::{DeviceFile, OpenMode};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
@@ -26,15 +27,15 @@ const DISK_TEST_TIMEOUT: Duration = Duration::from_secs(20);
 const MOUNT_STATS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs all checks of this machine, except the check of free ports. Blocks the calling thread.
-pub(super) fn check_machine(dirs: &[PathBuf]) -> Findings {
+pub(super) fn check_machine(dirs: &[PathBuf], io: IoSetting) -> Findings {
     let mut findings = Findings::default();
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     check_kernel_version(release.trim(), &mut findings);
-    check_io_uring_and_rlimits(&mut findings);
+    let uses_io_uring = check_io_uring(io, &mut findings);
+    check_rlimits(uses_io_uring, &mut findings);
     if dirs.is_empty() {
         // There are no data directories of servers to check, so assume that this machine is only a
-        // client. A client needs neither a recent kernel nor io_uring, so downgrade the errors of
-        // those two checks to warnings.
+        // client. A client needs no io_uring, so downgrade the errors of that check to warnings.
         let errors = findings.0.iter_mut().filter(|finding| finding.level == Severity::Error);
         errors.for_each(|finding| finding.level = Severity::Warning);
     }
@@ -56,19 +57,36 @@ fn check_kernel_version(release: &str, findings: &mut Findings) {
     let mut numbers = release.split(['.', '-']).map(|n| n.parse::<u32>().unwrap_or(0));
     let (found, advice) = (format!("Linux {release}"), "use Linux 6.1 or newer for data nodes");
     match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {
-        version if version < (5, 19) => findings.add_error("kernel", found, advice),
         version if version < (6, 1) => findings.add_warning("kernel", found, advice),
         _ => findings.add_ok("kernel", found),
     }
 }
 
-fn check_io_uring_and_rlimits(findings: &mut Findings) {
-    match ebb_ring::check_setup(&ebb_ring::ReactorConfig::default()) {
-        Ok(()) => findings.add_ok("io_uring", "a ring can be set up"),
-        Err(e) => {
-            findings.add_error("io_uring", e, "allow it as above; a mount alone doesn't need it")
-        }
+/// Returns whether data nodes with this setting would use io_uring here.
+fn check_io_uring(io: IoSetting, findings: &mut Findings) -> bool {
+    // Don't try a ring then: a seccomp filter may kill the process that does.
+    if io == IoSetting::Threads {
+        findings.add_ok("io_uring", "not checked, because the setting `io` is \"threads\"");
+        return false;
     }
+    let result = ebb_ring::check_setup(&ebb_ring::ReactorConfig::default());
+    match &result {
+        Ok(()) => findings.add_ok("io_uring", "a ring can be set up"),
+        Err(e) if e.is_io_uring_unavailable() && io == IoSetting::Auto => findings.add_warning(
+            "io_uring",
+            e,
+            "allow it as above; until then data nodes use threads, with more processor time",
+        ),
+        Err(e) => findings.add_error(
+            "io_uring",
+            e,
+            "allow it as above, or set `io = \"threads\"`; a mount alone doesn't need it",
+        ),
+    }
+    result.is_ok()
+}
+
+fn check_rlimits(uses_io_uring: bool, findings: &mut Findings) {
     // Servers raise their soft limit of open files by themselves, so the hard one counts.
     let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(_, hard)| hard);
     match files < OPEN_FILES_LIMIT_MIN {
@@ -79,7 +97,7 @@ fn check_io_uring_and_rlimits(findings: &mut Findings) {
         ),
         false => findings.add_ok("limits", format!("{files} open files")),
     }
-    if !nix::unistd::geteuid().is_root() {
+    if uses_io_uring && !nix::unistd::geteuid().is_root() {
         check_memlock_limit(getrlimit(Resource::RLIMIT_MEMLOCK).unwrap_or_default(), findings);
     }
 }
@@ -176,9 +194,14 @@ fn check_disk(dir: &Path, findings: &mut Findings) {
     let owned_path = dir.to_owned();
     let advice = "each write waits for a sync: use an SSD, or find what keeps this disk busy";
     match run_in_thread_with_timeout(DISK_TEST_TIMEOUT, move || {
-        measure_median_fsync_time(&owned_path)
+        let file = create_test_file(&owned_path)?;
+        measure_median_fsync_time(&file).map(|time| (time, file.uses_page_cache()))
     }) {
-        Some(Ok(time)) => {
+        Some(Ok((time, uses_page_cache))) => {
+            if uses_page_cache {
+                let found = format!("{name} has no direct I/O: data nodes use the page cache");
+                findings.add_warning("disk", found, "use a directory on ext4 or XFS");
+            }
             let found = format!("{name}: a write and its sync take {time:.1?}");
             match time > SLOW_FSYNC_THRESHOLD {
                 true => findings.add_warning("disk", format!("the disk is slow. {found}"), advice),
@@ -197,13 +220,17 @@ fn check_disk(dir: &Path, findings: &mut Findings) {
     }
 }
 
-/// The median time to write a block and sync it. The test file is unlinked first, so nothing is
-/// left behind.
-fn measure_median_fsync_time(dir: &Path) -> Result<Duration, ebb_ring::FileError> {
+/// Creates a file in `dir` as a data node does, and unlinks it, so that nothing is left behind.
+fn create_test_file(dir: &Path) -> Result<DeviceFile, ebb_ring::FileError> {
     let path = dir.join(format!(".ebb-doctor-{}", std::process::id()));
     let file = DeviceFile::open(&path, OpenMode::CreateNew);
     let _ = std::fs::remove_file(&path);
-    let (file, begun, mut times) = (file?, Instant::now(), Vec::new());
+    file
+}
+
+/// The median time to write a block and sync it.
+fn measure_median_fsync_time(file: &DeviceFile) -> Result<Duration, ebb_ring::FileError> {
+    let (begun, mut times) = (Instant::now(), Vec::new());
     let zeros = file.zero_filler();
     while times.len() < 3
         || times.len() < TEST_FSYNCS_MAX && begun.elapsed() < FSYNC_TEST_DURATION_MAX
@@ -258,7 +285,7 @@ mod tests {
             check_kernel_version(release, &mut findings);
         }
         let levels = Vec::from_iter(findings.0.iter().map(|finding| finding.level));
-        assert_eq!(levels[..3], [Severity::Error, Severity::Warning, Severity::Warning]);
+        assert_eq!(levels[..3], [Severity::Warning; 3]);
         assert_eq!(levels[3..], [Severity::Ok; 3]);
     }
 }

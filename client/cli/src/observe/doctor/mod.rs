@@ -23,6 +23,7 @@ use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::process;
+use ebb_dataplane_protocol::io::IoSetting;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
@@ -115,6 +116,8 @@ impl Findings {
 struct DoctorCheckTargets {
     /// Directories for data or metadata. They need not exist yet.
     storage_dirs: Vec<PathBuf>,
+    /// The setting `io` of this machine's data nodes.
+    io: IoSetting,
     /// The addresses on which the configured servers listen when they run. If the cluster doesn't
     /// answer, `ebb doctor` checks that these ports are free.
     listen_addresses: Vec<String>,
@@ -170,6 +173,7 @@ impl DoctorCheckTargets {
             found.cluster_key_files.push(cluster_dir.cluster_key_path());
             match cluster_dir.load_config() {
                 Ok(config) => {
+                    found.io = config.tuning.io;
                     // Check each server's directory separately, because each may be a symbolic link
                     // to another disk.
                     dirs.extend(
@@ -256,6 +260,7 @@ impl DoctorCheckTargets {
         } else {
             let node: ebb_dataplane::NodeConfig = toml::from_str(&text).map_err(message_only)?;
             node.validate().map_err(|e| e.to_string())?;
+            self.io = node.io;
             self.listen_addresses
                 .extend(node.ports.iter().map(|port| format!("{}:{port}", node.listen)));
             self.meta_addresses.extend(node.meta);
@@ -275,7 +280,8 @@ pub(crate) async fn doctor_command(cli: &GlobalOptions, args: &DoctorArgs) -> Re
     let targets = DoctorCheckTargets::from_args_and_config_files(cli, args, &mut findings)?;
     let spinner = output::spinner("checking", cli.json);
     let (dirs, mut bucket_findings) = (targets.storage_dirs.clone(), Findings::default());
-    let machine = tokio::task::spawn_blocking(move || machine::check_machine(&dirs));
+    let io = targets.io;
+    let machine = tokio::task::spawn_blocking(move || machine::check_machine(&dirs, io));
     let mut cluster_findings = Findings::default();
     let (status, has_credentials) = tokio::join!(
         Box::pin(cluster::check_cluster(cli, &targets, &mut cluster_findings)),

@@ -7,7 +7,7 @@
 //! 2. [`ClusterWatcher::fetch_overview`] (`overview.rs`) fetches the status, the load history, and
 //!    the lists of jobs, users and volumes.
 //! 3. `safety.rs` derives the headline and the warnings from the status. `disk_loss.rs` says which
-//!    data a failed disk would lose.
+//!    data a failed disk would lose, and `fallbacks.rs` which nodes use slower I/O.
 //!
 //! `files.rs` has the page's file browser, which can also flush, warm and evict files.
 //!
@@ -17,11 +17,13 @@
 //! polled without limit.
 
 mod disk_loss;
+mod fallbacks;
 mod files;
 mod overview;
 mod safety;
 
 pub(crate) use disk_loss::{describe_disk_loss_risk, embedded_s3_disk_loss_warning};
+pub(crate) use fallbacks::{NO_DIRECT_IO_NOTE, NO_IO_URING_NOTE};
 pub(crate) use files::{CacheOperation, ENTRIES_PER_PAGE_MAX, FileBrowserEntry};
 pub(crate) use overview::{
     ChartPoint, ClusterOverview, OperatorOverview, TrafficSummary, TruncatedJsonList,

@@ -1,5 +1,6 @@
 //! Answers "is my data safe?" from the status, in one sentence.
 
+use super::fallbacks::describe_io_fallbacks;
 use super::{describe_disk_loss_risk, embedded_s3_disk_loss_warning};
 use crate::cluster::local::dead_controller_warning_for_dir;
 use ebb_cli::output::{self, format_count};
@@ -54,7 +55,8 @@ pub(crate) struct DataSafetyReport {
     pub(crate) s3_failing: bool,
     pub(crate) s3_errors: Vec<RecentS3Error>,
     pub(crate) warnings: Vec<String>,
-    /// Warnings that an operator can't resolve: features that the S3 server lacks.
+    /// Warnings that an operator often can't resolve: features that the S3 server or a data node's
+    /// machine lacks.
     pub(crate) notes: Vec<String>,
 }
 
@@ -151,8 +153,9 @@ impl DataSafetyReport {
         let (level, headline, detail) = assess_data_safety(s, dirty_bytes);
         let is_permanent =
             |text: &String| split_bucket_warning(s, text).1.starts_with("the S3 server lacks");
-        let (notes, mut warnings): (Vec<_>, Vec<_>) =
+        let (mut notes, mut warnings): (Vec<_>, Vec<_>) =
             s.warnings.iter().cloned().partition(is_permanent);
+        notes.extend(describe_io_fallbacks(s));
         let is_silent = |v: &&VoterStatus| {
             v.role != VoterRole::Leader && v.heard_ms.is_none_or(|ms| ms > VOTER_SILENCE_WARNING_MS)
         };
