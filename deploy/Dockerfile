@@ -7,10 +7,12 @@ COPY --from=go /usr/local/go /usr/local/go
 ENV PATH=/usr/local/go/bin:$PATH
 WORKDIR /ebbtide
 COPY . .
-RUN scripts/image
+RUN scripts/image && mkdir /state
 
 FROM scratch
 COPY --from=build /ebbtide/target/image /
+# For compose.yaml: a new volume gets the owner of the directory on which it is mounted.
+COPY --from=build --chown=7400:7400 /state /state
 ENV PATH=/bin HOME=/
 USER 7400:7400
 CMD ["ebb", "--help"]

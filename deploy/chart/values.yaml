@@ -76,7 +76,7 @@ data:
   # Time in which a pod that is told to stop hands its data over.
   handOverSeconds: 570
   # true: the chart installs a seccomp profile that allows io_uring. false: the nodes use the
-  # container runtime's default profile, which must allow io_uring.
+  # container runtime's default profile. If that forbids io_uring, they use threads in its place.
   ownSeccompProfile: true
   # Further keys of data.toml.
   config: {}

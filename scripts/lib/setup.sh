@@ -134,11 +134,22 @@ need_crates() {
   cargo install --quiet --debug --locked --root "$ebb_tools" "${missing[@]}"
 }
 
+# why_no_fuse   prints why nothing can be mounted here, and what to do; nothing if FUSE works
+why_no_fuse() {
+  [ -e /dev/fuse ] || (as_root modprobe fuse) >/dev/null 2>&1 || true
+  if [ ! -c /dev/fuse ]; then
+    echo "/dev/fuse is missing: load the fuse module (modprobe fuse), or pass the device into the container (--device /dev/fuse --cap-add SYS_ADMIN)"
+  elif ! (: <>/dev/fuse) 2>/dev/null; then
+    echo "this user may not open /dev/fuse: as root, run chmod 666 /dev/fuse, or pass the device into the container (--device /dev/fuse --cap-add SYS_ADMIN)"
+  fi
+}
+
 # need_fuse   /dev/fuse, or an error that says what to do
 need_fuse() {
   need_debian fusermount3:fuse3
-  [ -e /dev/fuse ] || as_root modprobe fuse 2>/dev/null || true
-  [ -e /dev/fuse ] || fail "/dev/fuse is missing: load the fuse module (modprobe fuse), or pass the device into the container (--device /dev/fuse --cap-add SYS_ADMIN)"
+  local why
+  why=$(why_no_fuse)
+  [ -z "$why" ] || fail "$why"
 }
 
 # need_go PROGRAM:MODULE@VERSION …   builds cmd/PROGRAM of Go modules below target/. `go install`

@@ -216,7 +216,8 @@ def test_a_wrong_release_says_why():
         apply(
             of_kind("Secret", "wrong", "ebb", stringData=kube.KEY | {"AWS_SECRET_ACCESS_KEY": "x"})
         )
-        kube.install({"s3.secret": "wrong", "data.ownSeccompProfile": "false"}, wait=False)
+        demand = {"data.ownSeccompProfile": "false", "data.config.io": "io_uring"}
+        kube.install({"s3.secret": "wrong"} | demand, wait=False)
         described("SignatureDoesNotMatch", *voter)
         again({"bucket": "s3://none", "s3.secret": "s3"}, "meta")
         described("'none'", *voter)
@@ -226,13 +227,15 @@ def test_a_wrong_release_says_why():
         check(kube.nodes() == [], "no node has registered")
         memory = "data.pod.resources.{}.memory".format
         values = {memory("requests"): "100Mi", memory("limits"): "128Mi"}
-        again(values | {"data.ownSeccompProfile": "true"}, "data")
+        again(values | {"data.config.io": "auto"}, "data")
         described("limit is 128 MiB", *node)
         again({memory("limits"): "244Mi", "data.pod.resources.requests.cpu": 999}, "data")
         described("Insufficient cpu", *SET)
         check(get(*SET)["spec"]["replicas"] == 2, "pods that never run bring no more")
         again({"data.pod.resources.requests.cpu": "100m"}, "data")
         kube.wait_for_nodes(2)
+        log = kubectl("-n", "ebb", "logs", "ebb-data-0")
+        check("no io_uring: threads do the I/O" in log, f"under the default profile: {log}")
         the_least_memory_is_enough()
         for values, text in ({"meta.voters": 1}, "lowered"), ({"data.size": "2Gi"}, "changed"):
             check(text in kube.helm("upgrade", values, "--reuse-values", ok=False), f"{values}")

@@ -111,6 +111,7 @@ MODULES = [
     "access",
     "clocks",
     "doctor",
+    "fallbacks",
     "thorough",
     "packages",
     "metrics",

@@ -1,0 +1,122 @@
+"""Clusters on machines that forbid io_uring, or whose disk has no direct I/O (ADR 0026).
+
+Any other test runs without io_uring as `scripts/without-io-uring tests/e2e/run.py …`.
+"""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import tempfile
+from pathlib import Path
+
+import harness
+from doctor import findings, names
+from harness import Skipped, check, cluster, wait_for
+
+ROOT = Path(__file__).resolve().parents[2]
+WITHOUT_IO_URING = [ROOT / "scripts/without-io-uring"]
+
+
+def fallbacks(c):
+    """For each core of each data node, the names of the fallbacks that it reports."""
+    cores = [core for node in c.settle()["nodes"] for core in node["cores"]]
+    return [[name for name, is_on in core["io_fallbacks"].items() if is_on] for core in cores]
+
+
+def node_log(c):
+    return (c.dir / "log/node-1.log").read_text()
+
+
+def check_that_a_write_survives_a_kill(c):
+    """The bucket doesn't have the file yet, so it comes back from the nodes' devices."""
+    data, sent, got = os.urandom(9 << 20), c.dir.parent / "sent", c.dir.parent / "got"
+    sent.write_bytes(data)
+    c.ebb("cp", sent, "ebb:/file")
+    check(c.status()["dirty_inodes"] > 0, "the file is in the bucket already")
+    c.kill9("node-1")
+    c.ebb("cp", "ebb:/file", got)
+    check(got.read_bytes() == data, "the file has other bytes after the kill")
+
+
+def test_a_cluster_falls_back_to_threads_and_says_so():
+    with cluster(start=False, nodes=2, replicas=2) as c:
+        c.up(inside=WITHOUT_IO_URING)
+        check(fallbacks(c) == [["uses_threads"]] * 2, f"{fallbacks(c)}")
+        for words in ("no io_uring: threads do the I/O", "is forbidden here", "seccomp"):
+            check(words in node_log(c), f"the log lacks {words!r}")
+        status = c.ebb("status").stdout
+        check(re.search(r"note: no io_uring on nodes \d, \d: .* seccomp", status), status)
+        names(c, "warning", "no io_uring on nodes")
+        found = findings(c, inside=WITHOUT_IO_URING)
+        check(not any(f["level"] == "error" for f in found), str(found))
+        check(any("is forbidden here" in f["found"] for f in found), str(found))
+        check_that_a_write_survives_a_kill(c)
+
+
+def test_the_setting_demands_io_uring_or_never_calls_it():
+    with cluster(start=False, nodes=1) as c:
+        killing = [*WITHOUT_IO_URING, "--kill"]
+        c.up(inside=killing, io="threads")
+        check(fallbacks(c) == [["uses_threads"]], f"{fallbacks(c)}")
+        found = findings(c, inside=killing)
+        check(not any(f["level"] == "error" for f in found), str(found))
+        c.down("--keep")
+        said = c.up(inside=WITHOUT_IO_URING, ok=False, io="io_uring")
+        check(said.returncode != 0 and "io_uring is forbidden here" in said.stderr, said.stderr)
+
+
+def test_a_node_without_direct_io_uses_the_page_cache_and_says_so():
+    with tempfile.TemporaryDirectory() as ramfs:
+        if subprocess.run(["mount", "-t", "ramfs", "ramfs", ramfs], capture_output=True).returncode:
+            raise Skipped("only root can mount a ramfs")
+        try:
+            with cluster(nodes=1, size="256MiB") as c:
+                check("uses_page_cache" not in fallbacks(c)[0], f"{fallbacks(c)}")
+                # A ramfs reports no free space, so `ebb up` wouldn't make a node there.
+                c.down("--keep")
+                node = c.dir / "nodes/node-1"
+                node.symlink_to(shutil.move(node, ramfs))
+                c.up()
+                check("uses_page_cache" in fallbacks(c)[0], f"{fallbacks(c)}")
+                check("no direct I/O on this file system" in node_log(c), node_log(c))
+                status = c.ebb("status").stdout
+                check(re.search(r"note: no direct I/O on node \d: .* ext4", status), status)
+                names(c, "warning", "no direct I/O on node")
+                names(c, "warning", "has no direct I/O", "--config", c.dir / "run/node-1.toml")
+                check_that_a_write_survives_a_kill(c)
+        finally:
+            subprocess.run(["umount", "--lazy", ramfs], check=True)
+
+
+def test_the_command_of_the_compose_file_serves_s3_tools_and_flushes_at_its_stop_signal():
+    compose = (ROOT / "deploy/compose.yaml").read_text()
+    words = re.findall(r"- (.*)", re.search(r"command:\n((?: +- .*\n)+)", compose)[1])
+    stop_signal = signal.Signals[re.search(r"stop_signal: (\w+)", compose)[1]]
+    with cluster(start=False, s3="any") as c:
+        c.runs_final_fsck = False
+        tuning, port = c.dir.parent / "compose-tuning.toml", harness.free_port()
+        settings = (ROOT / "deploy" / tuning.name).read_text().replace("9000", str(port))
+        tuning.write_text(settings + "flush_after_ms = 600000\n")
+        values = {"EBB_BUCKET": "s3://ebb", "EBB_SIZE": "256MiB"}
+        args = [re.sub(r"\$\{(\w+).*\}", lambda m: values[m[1]], word) for word in words[1:]]
+        args = [arg.replace("/tuning.toml", str(tuning)) for arg in args]
+        env = c.env() | {"AWS_ENDPOINT_URL": c.s3.options["s3_endpoint"]}
+        command = [*WITHOUT_IO_URING, harness.EBB, *args]
+        with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True) as up:
+            try:
+                check(any("in the foreground" in line for line in up.stdout), "it has ended")
+                url, data = f"http://127.0.0.1:{port}", os.urandom(2 << 20)
+                keys = json.loads(c.ebb("env", "--json", "--gateway", url).stdout)
+                put = ["s5cmd", "pipe", "s3://ebb/object"]
+                subprocess.run(
+                    put, env=os.environ | keys, input=data, stdout=subprocess.PIPE, check=True
+                )
+                up.send_signal(stop_signal)
+                wait_for("the end of `ebb up`", lambda: up.poll() is not None)
+                check(up.returncode == 0, f"exit {up.returncode}")
+                check(c.s3.get("object") == data, "the bucket lacks the object")
+            finally:
+                up.kill()
