@@ -58,14 +58,14 @@ def test_a_cluster_falls_back_to_threads_and_says_so():
 
 def test_the_setting_demands_io_uring_or_never_calls_it():
     with cluster(start=False, nodes=1) as c:
+        # The next start must work, although this one has left the metadata of a new cluster.
+        said = c.up(inside=WITHOUT_IO_URING, ok=False, io="io_uring")
+        check(said.returncode != 0 and "io_uring is forbidden here" in said.stderr, said.stderr)
         killing = [*WITHOUT_IO_URING, "--kill"]
         c.up(inside=killing, io="threads")
         check(fallbacks(c) == [["uses_threads"]], f"{fallbacks(c)}")
         found = findings(c, inside=killing)
         check(not any(f["level"] == "error" for f in found), str(found))
-        c.down("--keep")
-        said = c.up(inside=WITHOUT_IO_URING, ok=False, io="io_uring")
-        check(said.returncode != 0 and "io_uring is forbidden here" in said.stderr, said.stderr)
 
 
 def test_a_node_without_direct_io_uses_the_page_cache_and_says_so():

@@ -368,7 +368,10 @@ fn parse_address_option(args: &UpArgs) -> Result<(String, u16), CliError> {
 /// Stops the servers that a failed `ebb up` left running. If that `ebb up` created the cluster
 /// (`is_new`), also removes the configuration file, so that the next attempt may name another
 /// bucket. Older data in the directory stays.
+///
+/// The file stays if the metadata servers have started, because their state belongs to it.
 async fn undo_failed_start(cluster_dir: &ClusterDir, is_new: bool) {
+    let has_started = cluster_dir.load_endpoints().is_ok() && cluster_dir.has_metadata();
     if let Some(pid) = process::running_pid(cluster_dir, "controller") {
         let _ = kill(pid, Signal::SIGTERM);
         let deadline = Instant::now() + Duration::from_secs(30);
@@ -377,7 +380,7 @@ async fn undo_failed_start(cluster_dir: &ClusterDir, is_new: bool) {
             tokio::time::sleep(CLUSTER_START_POLL_INTERVAL).await;
         }
     }
-    if is_new {
+    if is_new && !has_started {
         let _ = std::fs::remove_file(cluster_dir.config_path());
     }
 }
