@@ -456,8 +456,8 @@ async fn a_scrub_finds_rot_in_unread_blocks_and_drops_it_where_s3_has_the_bytes(
     let node = world.start().await;
     world.beats(2).await;
     let meta = MetaPeer::new(&world, node.port()).await;
-    // No client reads anything.
-    eventually_stats(&meta, "a pass", |s| s.scrub_passes >= 1).await;
+    // No client reads anything. The first pass drops the clean chunk, and so skips its rest.
+    eventually_stats(&meta, "two passes", |s| s.scrub_passes >= 2).await;
     let stats = meta.stats().await;
     assert_eq!((stats.checksum_repairs, stats.damaged_blocks), (1, 2), "{stats:?}");
     assert!(stats.scrubbed_bytes >= 500_000, "{stats:?}");
