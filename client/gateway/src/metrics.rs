@@ -17,12 +17,8 @@ impl MetricsSource for GatewayMetrics {
         ebb_http::metrics::write_http_reply_metrics(sheet, &self.reply_counters);
         if let Some(cache) = self.gateway.upgrade().and_then(|gateway| gateway.local_cache_stats())
         {
-            sheet
-                .counter("ebb_local_cache_reads", "Reads of a client that has a local cache.")
-                .set_by_label("result", cache.reads_by_result());
-            sheet
-                .counter("ebb_local_cache_bytes", "Bytes read from that cache, or offered to it.")
-                .set_by_label("result", cache.bytes_by_result());
+            let (reads, bytes) = (cache.reads_by_result(), cache.bytes_by_result());
+            ebb_http::metrics::write_local_cache_metrics(sheet, &reads, &bytes);
         }
     }
 

@@ -48,12 +48,8 @@ impl MetricsSource for MountMetrics {
             .gauge("ebb_mount_buffer_bytes", "Bytes that were read ahead, or wait to be written.")
             .set_by_label("op", [("read", c.read_buffer_bytes), ("write", c.write_buffer_bytes)]);
         if let Some(cache) = &stats.local_cache {
-            sheet
-                .counter("ebb_local_cache_reads", "Reads of a client that has a local cache.")
-                .set_by_label("result", cache.reads_by_result());
-            sheet
-                .counter("ebb_local_cache_bytes", "Bytes read from that cache, or offered to it.")
-                .set_by_label("result", cache.bytes_by_result());
+            let (reads, bytes) = (cache.reads_by_result(), cache.bytes_by_result());
+            ebb_http::metrics::write_local_cache_metrics(sheet, &reads, &bytes);
         }
     }
 

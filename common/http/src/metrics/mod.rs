@@ -28,5 +28,5 @@ pub use monitor::{
 };
 pub use process::{
     cgroup_memory_limit_bytes, current_and_peak_rss_bytes, process_cpu_time, usable_memory_bytes,
-    write_http_reply_metrics,
+    write_http_reply_metrics, write_local_cache_metrics,
 };

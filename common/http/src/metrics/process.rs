@@ -48,6 +48,20 @@ pub fn write_http_reply_metrics(metrics: &mut MetricSet, replies: &ReplyCounters
         .set_value(replies.total_latency().as_secs_f64());
 }
 
+/// Writes the counters of a client's local cache, each with the value of its label `result`.
+pub fn write_local_cache_metrics(
+    metrics: &mut MetricSet,
+    reads: &[(&str, u64)],
+    bytes: &[(&str, u64)],
+) {
+    metrics
+        .counter("ebb_local_cache_reads", "Reads of a client that has a local cache.")
+        .set_by_label("result", reads.iter().copied());
+    metrics
+        .counter("ebb_local_cache_bytes", "Bytes read from that cache, or offered to it.")
+        .set_by_label("result", bytes.iter().copied());
+}
+
 /// Returns the memory that this process may use, in bytes: the machine's memory, or the limit of
 /// the process's cgroup if that is lower. Several default limits are derived from it.
 pub fn usable_memory_bytes() -> u64 {
