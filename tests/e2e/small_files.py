@@ -119,17 +119,29 @@ TIMED_BATCHES_PER_S = 1 / 0.03 + 1 / 0.25
 
 @slow
 def test_untar_and_rm_take_a_round_trip_and_a_synced_write_for_five_files():
-    """On any machine it is one for ten files, plus the most that the timers can add."""
+    """On any machine it is one for ten files, plus the most that the timers can add.
+
+    The staged files of a batch are written all at once, which is one round trip. Such a batch takes
+    two changes at the leader."""
     files, said = 2000, []
     with cluster(s3="any", nodes=1) as c:
         (source, untar), first, second = archive(c, files), c.mount(), c.mount("second")
 
+        sizes = [path.stat().st_size for path in source.rglob("*.txt")]
+        staged_files = sum(16 << 10 < size <= 1 << 20 for size in sizes)
+
+        def leader_changes(mount):
+            return mount_stats(mount)["leader_changes"]["count"]
+
         def counted(what, mount, command):
             writes, trips = synced_writes(c.settle()), round_trips(c, mount)
+            changes = leader_changes(mount)
             begun = time.monotonic()
             subprocess.run(command, cwd=mount, check=True)
             seconds = time.monotonic() - begun
             writes, trips = synced_writes(c.settle()) - writes, round_trips(c, mount) - trips
+            if command is untar:
+                trips += (leader_changes(mount) - changes) // 2 - staged_files
             said.append(f"{what} {trips / files:.2f}, {writes / files:.2f} in {seconds:.1f} s")
             check(min(trips, writes) > 0, said[-1])
             check(max(trips, writes) <= files / 10 + seconds * TIMED_BATCHES_PER_S, said[-1])
