@@ -30,9 +30,14 @@ def test_a_clock_that_jumps_stops_nothing():
             new.write_text(to)
             new.replace(off)
 
+        def warnings(words):
+            return [warning for warning in c.status()["warnings"] if words in warning]
+
         for name, to in (("before", "+0"), ("ahead", "+3600"), ("after", "+0"), ("later", "+0")):
             turn(to)
             c.ebb("cp", data, f"ebb:/{name}")
             wait_for(f"'{name}' to be in S3", lambda: c.status()["dirty_inodes"] == 0, 20)
-            said = [w for w in c.status()["warnings"] if "clock" in w]
-            check(bool(said) == (to != "+0"), f"{name}: {c.status()['warnings']}")
+            # S3 refuses a request that was signed by its time before the jump. The node repeats the
+            # request, but the leader learns of the success only with the next heartbeat.
+            wait_for("the bucket's warning to end", lambda: not warnings("the bucket fails"), 20)
+            check(bool(warnings("clock")) == (to != "+0"), f"{name}: {c.status()['warnings']}")
