@@ -17,9 +17,11 @@ from pathlib import Path
 
 from harness import (
     Skipped,
+    also_delegated,
     calls_begun,
     check,
     cluster,
+    directory,
     large,
     mount_stats,
     paused_process,
@@ -204,13 +206,16 @@ def grow_beside_readers(writer, path, size, is_remote):
 def check_growing_files(local_bytes, remote_bytes):
     with cluster(nodes=1) as c:
         m, second, third = c.mount(), c.mount("second"), c.mount("third")
+        d, sizes = directory(m / "d"), {}
         for name, mount, mode in ("new", m, "xb"), ("appended", m, "ab"), ("remote", second, "ab"):
-            size = local_bytes if mount == m else remote_bytes
-            with open(mount / name, mode, 0) as writer:
-                grow_beside_readers(writer, m / name, size, mount != m)
-            check((third / name).read_bytes() == b"x" * size, f"{name}: a write is lost")
+            sizes[name] = local_bytes if mount == m else remote_bytes
+            with open(mount / "d" / name, mode, 0) as writer:
+                grow_beside_readers(writer, d / name, sizes[name], mount != m)
+        for name, size in sizes.items():
+            check((third / "d" / name).read_bytes() == b"x" * size, f"{name}: a write is lost")
 
 
+@also_delegated
 def test_a_growing_file_shows_no_zeros_and_a_mapping_writes_none_back():
     """The bytes come past the page cache: by direct writes, and from another mount. The new size
     must not uncover the end of an old page."""
