@@ -208,7 +208,7 @@ impl MountState {
         let mut reply_flags = fopen_reply_flags(flags);
         // Through the page cache, the kernel splits a write that begins inside a page, and first
         // asks for `security.capability`. The next open would drop these pages anyway. But a direct
-        // write must wait for the file's readers, which is slow if their threads are unknown (R256).
+        // write must wait for the file's readers, which is slow for unknown threads (R256).
         if opened.created
             && mode == libc::O_WRONLY
             && thread != UNKNOWN_THREAD

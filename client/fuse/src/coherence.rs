@@ -25,8 +25,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 
-/// How long a growth waits for the file's last byte. Without it, it only drops the last page, so
-/// that a `stat` doesn't wait for a silent data node.
+/// How long a growth waits for the file's last byte. After that time the mount only drops the last
+/// page, so that a `stat` doesn't wait for a silent data node.
 const LAST_BYTE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a growth waits for a reader that is ready to run, but gets no processor.
 const STARVED_READER_TIMEOUT: Duration = Duration::from_secs(1);

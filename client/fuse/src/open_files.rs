@@ -185,8 +185,8 @@ impl KernelOpenFiles {
         });
     }
 
-    /// Records a write up to the offset `end` that has bypassed the page cache. Returns the kernel's
-    /// size before the write if a program may use the file's pages, and else `None`.
+    /// Records a write up to the offset `end` that has bypassed the page cache. Returns the
+    /// kernel's size before the write if a program may use the file's pages, and else `None`.
     pub(crate) fn record_direct_write(&self, node: u64, end: u64) -> Option<u64> {
         self.with_file(node, |file| {
             if !file.may_use_pages() {

@@ -99,7 +99,7 @@ impl FileSystem {
     }
 
     /// Prefetches the leases of `ahead`, and with `with_bytes` also the small files' bytes, unless
-    /// such a prefetch is running. The request names the file `opened`, which has its lease already.
+    /// such a prefetch is running. The request names the file `opened`, which has a lease already.
     fn prefetch_in_background(
         &self,
         opened: InodeId,

@@ -20,7 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// A batch of queued metadata changes is sent to the leader after this time without a new change,
-/// unless it has staged files. The batch is sent earlier if it is full, or if a caller waits for it.
+/// unless it has staged files. The batch is sent earlier if it is full or a caller waits for it.
 const BATCH_SEND_DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 /// Maximum time from the first change in a batch of queued metadata changes until the batch is
 /// sent, unless an earlier batch is still unanswered. It is long enough for a slow machine to

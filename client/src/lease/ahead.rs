@@ -235,8 +235,8 @@ impl LeasedMetadataCache {
         OpenPrefetchRequest { candidate_inodes: next, files_max }
     }
 
-    /// Records a prefetch whose first file is `first`. If the streak is fast and at its full length,
-    /// the open of that file will start the next prefetch.
+    /// Records a prefetch whose first file is `first`. If the streak is fast and at its full
+    /// length, the open of that file will start the next prefetch.
     pub fn record_prefetch(&mut self, first: InodeId, now: Instant) {
         let is_fast = self
             .last_prefetch_at
