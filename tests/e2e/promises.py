@@ -492,6 +492,7 @@ def test_a_revoked_token_changes_nothing_from_then_on_and_loses_the_nodes_in_tim
         d, seen = directory(bob.mount() / "users/bob/d"), c.mount() / "users/bob/d"
         (d / "large").write_bytes(bytes(1 << 20))
         fd = os.open(d / "large", os.O_RDONLY | os.O_DIRECT)
+        os.fsync(fd)  # A revoke drops the calls that are still queued.
         expect_delegated(d)
         c.ebb("user", "revoke", "bob")
         begun, numbers = time.monotonic(), itertools.count()
