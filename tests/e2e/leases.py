@@ -348,11 +348,12 @@ def test_open_files_and_mappings_show_the_changes_of_another_mount():
 
 
 # Reads the start of a mapping while the file is short, and its end when the file is whole again.
+# It doesn't sleep, so that it also finds a size that comes only a moment after the new start.
 MAPS_A_FILE_THAT_IS_WRITTEN_ANEW = """
-import mmap, time
+import mmap
 with open(sys.argv[1], "rb") as file: mapped = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
 def until(start):
-    while mapped[:1] != start: time.sleep(0.02)
+    while mapped[:1] != start: pass
 mapped[:]; wait(); until(b"1"); print(flush=True); until(b"2"); print(mapped[-1:].decode())
 """
 

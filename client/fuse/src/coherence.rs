@@ -136,7 +136,7 @@ impl MountState {
 
     /// Raises the kernel's size of an open file to `size` bytes. Returns `false` if that isn't
     /// needed.
-    async fn grow_in_kernel(self: &Arc<Self>, node: u64, size: u64) -> bool {
+    pub(crate) async fn grow_in_kernel(self: &Arc<Self>, node: u64, size: u64) -> bool {
         let files = &self.kernel_cache.open_files;
         let Some(lock) = files.growth_lock(node, size) else { return false };
         let _one_at_a_time = lock.lock().await;

@@ -30,12 +30,13 @@ impl MountState {
             let mount = mount.upgrade();
             Box::pin(async move {
                 let Some(mount) = mount else { return };
-                let files = &mount.kernel_cache.open_files;
-                files.lower_size(current_fuse_node_id(&attr), attr.size);
+                let node = current_fuse_node_id(&attr);
+                mount.kernel_cache.open_files.lower_size(node, attr.size);
                 mount.preloader.stop_preload(attr.inode).await;
+                // A page fault asks for no size. So the size comes first, or a mapping that has
+                // seen the file's new start would get SIGBUS at its new end.
+                mount.grow_in_kernel(node, attr.size).await;
                 mount.kernel_cache.invalidate_pages(attr.inode).await;
-                // A page fault asks for no size, so a mapping would get SIGBUS in the new bytes.
-                mount.prepare_kernel_for_size(&attr).await;
             })
         }));
     }
