@@ -361,15 +361,18 @@ mapped[:]; wait(); until(b"1"); print(flush=True); until(b"2"); print(mapped[-1:
 def test_a_mapping_has_the_whole_file_again_after_it_was_short():
     with cluster(nodes=1) as c:
         writer, reader, size = c.mount("writer"), c.mount("reader"), 400_000
-        (writer / "f").write_bytes(b"0" * size)
-        program = python(MAPS_A_FILE_THAT_IS_WRITTEN_ANEW, reader / "f")
-        with paused_process(server_of(reader)):
-            (writer / "f").write_bytes(b"1" * 8192)
-        print(file=program.stdin, flush=True)
-        program.stdout.readline()
-        with paused_process(server_of(reader)), open(writer / "f", "r+b") as file:
-            file.write(b"2" * size)
-        check(finish(program) == "2", "the end of the mapping")
+        # With 100 bytes, the file's start is in its last page.
+        for short_size in 8192, 100:
+            name = f"f{short_size}"
+            (writer / name).write_bytes(b"0" * size)
+            program = python(MAPS_A_FILE_THAT_IS_WRITTEN_ANEW, reader / name)
+            with paused_process(server_of(reader)):
+                (writer / name).write_bytes(b"1" * short_size)
+            print(file=program.stdin, flush=True)
+            program.stdout.readline()
+            with paused_process(server_of(reader)), open(writer / name, "r+b") as file:
+                file.write(b"2" * size)
+            check(finish(program) == "2", "the end of the mapping")
 
 
 def test_a_file_that_another_mount_keeps_open_ends_no_delegation():

@@ -10,8 +10,8 @@
 //!    the size next, and can lose its processor in between.
 //! 3. It stores the file's last byte in the page cache. That raises the kernel's size.
 //!
-//! A writeback clears a page beyond the kernel's size. So if a mapping may change the file, the
-//! kernel gets the last page only after step 3 has raised the size.
+//! The kernel gets the last page only after step 3 has raised the size. Otherwise a writeback would
+//! clear the new bytes in that page, and a mapping that has seen them could get SIGBUS in the next.
 
 use crate::kernel::{Device, ReadWriteArgs};
 use crate::kernel_cache::REPLY_DELIVERY_DELAY_MAX;

@@ -270,12 +270,9 @@ impl KernelOpenFiles {
     }
 
     /// Makes reads of the page at the file's `old_size` wait for `thread`, until that value is
-    /// dropped. Does nothing if no mapping can change the file.
+    /// dropped.
     pub(crate) fn set_read_barrier(&self, node: u64, old_size: u64, thread: &Arc<ThreadWatch>) {
-        self.with_file(node, |file| {
-            let may_be_changed = file.opens.values().any(|open| open.may_read && open.may_write);
-            file.read_barrier = may_be_changed.then(|| (old_size, Arc::downgrade(thread)));
-        });
+        self.with_file(node, |file| file.read_barrier = Some((old_size, Arc::downgrade(thread))));
     }
 
     /// Returns the thread for which a read of `range` must wait ([`Self::set_read_barrier`]).
