@@ -138,7 +138,7 @@ fn a_late_batch_needs_no_space_in_a_full_table_of_inline_data() {
     let job = w.new_job(operator);
     assert_eq!([job, ROOT].map(|dir| w.fill_with_inline_files(operator, dir)), [127, 127]);
     // The last bytes.
-    for length in (0..15).rev().map(|bits| (2 << 10) + (1 << bits)) {
+    for length in (0..LARGE.len().ilog2()).rev().map(|bits| (2 << 10) + (1 << bits)) {
         let _ = w.put(
             operator,
             ROOT,
