@@ -62,7 +62,7 @@ impl BackgroundPrefetch {
     /// Returns a future for the end of the running prefetch, if that has asked for `inode`.
     pub(crate) fn end_if_fetching(&self, inode: InodeId) -> Option<impl Future<Output = ()>> {
         let is_fetching = self.running.try_lock().is_err() && self.inodes().contains(&inode);
-        is_fetching.then(|| async { drop(self.running.lock().await) })
+        is_fetching.then_some(async { drop(self.running.lock().await) })
     }
 }
 
