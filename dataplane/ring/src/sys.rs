@@ -134,7 +134,7 @@ pub(crate) fn tcp_socket(addr: &std::net::SocketAddr) -> Result<OwnedFd, Errno> 
     socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)
 }
 
-/// Two MiB, the size and alignment of a huge page.
+/// Two MiB, the size and alignment of the huge pages that we ask for.
 pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Private anonymous zeroed memory, aligned to [`HUGE_PAGE_BYTES`], unmapped on drop.
@@ -155,8 +155,8 @@ unsafe impl Sync for AnonymousMmap {}
 
 #[cfg(not(miri))]
 impl AnonymousMmap {
-    /// Maps `len` bytes, rounded up to whole huge pages. Uses reserved huge pages if there are
-    /// enough, else transparent ones if the kernel allows them.
+    /// Maps `len` bytes, rounded up to whole huge pages. Uses reserved huge pages of that size if
+    /// there are enough, else transparent ones if the kernel allows them.
     pub(crate) fn new(len: usize) -> Result<AnonymousMmap, Errno> {
         let len = len.max(1).next_multiple_of(HUGE_PAGE_BYTES);
         let map = |bytes: usize, extra: libc::c_int| {
@@ -174,7 +174,9 @@ impl AnonymousMmap {
             };
             if p == libc::MAP_FAILED { Err(Errno::last()) } else { Ok(p) }
         };
-        let (raw, raw_len, reserved) = match map(len, libc::MAP_HUGETLB) {
+        // Name the size. The default huge page has 512 MiB on arm64 with pages of 64 KiB: the
+        // kernel would round `len` up to that, and refuse to unmap only `len` bytes.
+        let (raw, raw_len, reserved) = match map(len, libc::MAP_HUGETLB | libc::MAP_HUGE_2MB) {
             Ok(p) => (p, len, true),
             Err(_) => (map(len + HUGE_PAGE_BYTES, 0)?, len + HUGE_PAGE_BYTES, false),
         };
