@@ -89,8 +89,8 @@ need_python() {
   "$ebb_tools/venv/bin/pip" install -q --no-compile --disable-pip-version-check "${missing[@]}"
 }
 
-# need_conda PROGRAM:PACKAGE   installs a package of conda-forge below target/, if its program is
-# missing. Without micromamba the program stays missing: the caller must do without it.
+# need_conda PROGRAM:PACKAGE[=VERSION]   installs a package of conda-forge below target/, if its
+# program is missing. Without micromamba the program stays missing: the caller must do without it.
 need_conda() {
   local program=${1%%:*} package=${1##*:}
   command -v "$program" >/dev/null && return 0
@@ -99,9 +99,10 @@ need_conda() {
     return 0
   fi
   say "installing $package (conda-forge)"
-  micromamba create -y -q -p "$ebb_tools/conda/$package" -c conda-forge "$package" >/dev/null
+  local home=$ebb_tools/conda/${package%%=*}
+  micromamba create -y -q -p "$home" -c conda-forge "$package" >/dev/null
   mkdir -p "$ebb_tools/bin"
-  ln -sf "$ebb_tools/conda/$package/bin/$program" "$ebb_tools/bin/"
+  ln -sf "$home/bin/$program" "$ebb_tools/bin/"
 }
 
 # need_conda_python PACKAGE VERSION PIP_PACKAGE …   makes an environment below target/ with a
@@ -132,6 +133,27 @@ need_crates() {
   [ ${#missing[@]} = 0 ] && return 0
   say "building ${missing[*]}"
   cargo install --quiet --debug --locked --root "$ebb_tools" "${missing[@]}"
+}
+
+# need_cargo_deny   installs cargo-deny from conda-forge if micromamba is there, else from crates.io
+need_cargo_deny() {
+  local version=0.19.0
+  need_conda "cargo-deny:cargo-deny=$version"
+  command -v cargo-deny >/dev/null || need_crates "cargo-deny@$version"
+}
+
+# need_spark   installs the Spark of docs/use/SPARK.md. An empty job makes it download its connector
+# for S3 from Maven Central.
+need_spark() {
+  local page=$ebb_root/docs/use/SPARK.md ivy=$ebb_tools/ivy connector said
+  need_debian java:default-jre-headless
+  need_python "$(grep -o 'pyspark==[0-9.]*' "$page")"
+  connector=$(grep -o 'org.apache.hadoop:hadoop-aws:[0-9.]*' "$page")
+  [ "$(cat "$ivy/made" 2>/dev/null)" != "$connector" ] || return 0
+  say "installing $connector (Maven)"
+  mkdir -p "$ivy" && : >"$ivy/empty.py"
+  said=$(spark-submit --conf "spark.jars.ivy=$ivy" --packages "$connector" "$ivy/empty.py" 2>&1) || fail "$said"
+  echo "$connector" >"$ivy/made"
 }
 
 # why_no_fuse   prints why nothing can be mounted here, and what to do; nothing if FUSE works

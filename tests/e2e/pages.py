@@ -22,6 +22,9 @@ import harness
 from harness import Skipped, check, cluster, free_port, slow
 
 ROOT = Path(__file__).resolve().parents[2]
+TOOLS = Path(os.environ.get("EBB_TOOLS", ROOT / "target/tools"))
+# scripts/test makes this environment, with PyTorch, dask and `datasets`.
+LARGE = TOOLS / "conda/pytorch-cpu/bin/python"
 
 # Commands with one of these texts don't run.
 NOT_RUN = {
@@ -122,7 +125,8 @@ def shell(c, *arguments, **more):
 
 def run(page, before="", instead=None, s3=None, needs=(), compare=True):
     """Runs `before`, then the page. `instead` has texts of the page, and those for this machine."""
-    if missing := [n for n in needs if not (shutil.which(n) or importlib.util.find_spec(n))]:
+    is_module = lambda name: isinstance(name, str) and importlib.util.find_spec(name)
+    if missing := [n for n in needs if not (shutil.which(n) or is_module(n))]:
         raise Skipped(f"{missing[0]} is not installed")
     with cluster(start=False) as c:
         home = c.dir.parent
@@ -167,6 +171,21 @@ def test_serve_a_model():
 @slow
 def test_train_with_checkpoints():
     return run("docs/use/TRAIN.md", s3="any")
+
+
+@slow
+def test_distributed_checkpoints_of_pytorch():
+    torchrun = LARGE.with_name("torchrun")
+    before = f'torchrun() {{ {shlex.quote(str(torchrun))} "$@"; }}'
+    return run("docs/use/TORCH.md", before, s3="any", needs=[torchrun])
+
+
+@slow
+def test_spark_through_the_gateway():
+    # scripts/test has downloaded the connector into this directory.
+    ivy = shlex.quote(f"spark.jars.ivy={TOOLS / 'ivy'}")
+    before = f'spark-submit() {{ command spark-submit --conf {ivy} "$@"; }}'
+    return run("docs/use/SPARK.md", before, s3="any", needs=["java", "spark-submit"])
 
 
 def test_a_pipeline_with_jobs():

@@ -18,12 +18,10 @@ import access
 import harness
 import pages
 from harness import Skipped, also_timed, check, cluster, slow, time_limit, wait_for
+from pages import LARGE, TOOLS
 from users import team
 
 PACKAGE = pages.ROOT / "client/python"
-TOOLS = Path(os.environ.get("EBB_TOOLS", pages.ROOT / "target/tools"))
-# scripts/test makes this environment, with PyTorch, dask and `datasets`.
-LARGE = TOOLS / "conda/pytorch-cpu/bin/python"
 
 
 def need(*modules, python=sys.executable):
