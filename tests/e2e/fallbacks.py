@@ -14,7 +14,7 @@ from pathlib import Path
 
 import harness
 from doctor import findings, names
-from harness import Skipped, check, cluster, wait_for
+from harness import Skipped, check, cluster, slow, wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
 WITHOUT_IO_URING = [ROOT / "scripts/without-io-uring"]
@@ -89,6 +89,42 @@ def test_a_node_without_direct_io_uses_the_page_cache_and_says_so():
                 check_that_a_write_survives_a_kill(c)
         finally:
             subprocess.run(["umount", "--lazy", ramfs], check=True)
+
+
+@slow
+def test_servers_without_a_controller_serve_a_put_and_a_get_on_threads():
+    """scripts/arm64 runs this under qemu, where `ebb up` can't start programs."""
+    with cluster(start=False, s3="ebb") as c:
+        home, address = c.dir.parent, f"127.0.0.1:{harness.free_port()}"
+        (c.dir / "log").mkdir(parents=True)
+        (home / "key").write_text(os.urandom(32).hex())
+        settings = {
+            "meta": f'listen = "{address}"\nservers = ["{address}"]\nnodes = 1\npg_count = 4\n'
+            f'bucket = {{ bucket = "ebb", endpoint = "{c.s3.url}" }}\n'
+            "timings = { flush_after_ms = 600000 }\n",
+            "data": f'meta = ["{address}"]\ncapacity_bytes = {256 << 20}\n',
+        }
+        for kind, text in settings.items():
+            (home / f"{kind}.toml").write_text(f'dir = "{kind}"\nkey_file = "key"\n{text}')
+            with open(c.dir / f"log/{kind}.log", "w") as log:
+                command = [*WITHOUT_IO_URING, harness.EBB, "serve", kind, f"--config={kind}.toml"]
+                subprocess.Popen(command, env=c.env(), cwd=home, stderr=log)
+
+        def ebb(*arguments, ok=True):
+            return c.ebb("--cluster", address, "--key-file", home / "key", *arguments, ok=ok).stdout
+
+        nodes = lambda: json.loads(ebb("--json", "node", "list", ok=False) or "[]")
+        wait_for("the node", lambda: [n["groups"] for n in nodes()] == [4], 300, pause=1)
+        said = (c.dir / "log/data.log").read_text()
+        check("no io_uring: threads do the I/O" in said, said)
+
+        data = os.urandom((5 << 20) + 77)
+        (home / "sent").write_bytes(data)
+        ebb("cp", home / "sent", "ebb:/file")
+        ebb("cp", "ebb:/file", home / "got")
+        check((home / "got").read_bytes() == data, "the node returns other bytes")
+        ebb("flush", "--wait")
+        check(c.s3.get("file") == data, "the bucket has other bytes")
 
 
 def test_the_command_of_the_compose_file_serves_s3_tools_and_flushes_at_its_stop_signal():
