@@ -64,7 +64,7 @@ pub use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry, StatFs};
 pub use ebb_metaplane_protocol::xattr::{SetXattrCondition, Xattrs};
 pub use ebb_rpc::Credential;
 pub use journal::call::Syscall;
-pub use journal::file::{InheritedJournal, JOURNAL_FORMAT_MAGIC, Journal, TakeoverNote};
+pub use journal::file::{InheritedJournal, Journal, TakeoverNote};
 pub use journal::sequence::first_unused_id_since_boot;
 pub use known::leased::{CacheInvalidationCause, InvalidationCallback};
 pub use lease::MetadataCacheStats as LeaseCounts;

@@ -18,8 +18,8 @@
 //!    For nodes on other machines, [`machines`] decides and [`exec`] runs the operator's
 //!    provisioning program. In Kubernetes, [`pods`] decides.
 //!
-//! [`layout`] has the directory of a local cluster, and [`tuning`] the settings of `ebb up
-//! --config`.
+//! [`roll`] decides in which order the servers restart in an upgrade. [`layout`] has the directory
+//! of a local cluster, and [`tuning`] the settings of `ebb up --config`.
 
 pub mod capacity;
 pub mod error;
@@ -32,6 +32,7 @@ pub mod plan;
 pub mod pods;
 pub mod process;
 pub mod program;
+pub mod roll;
 pub mod run;
 pub mod size;
 pub mod sizer;

@@ -7,6 +7,8 @@ use crate::layout::{
 use crate::memory;
 use crate::plan::NodeProcess;
 use crate::process::{CommandSpec, SupervisedProcess};
+use crate::program;
+use crate::roll::LocalServer;
 use crate::voters::{LocalVoters, process_name};
 use ebb_dataplane_protocol::{NodeId, StorageMedium};
 use std::borrow::Cow;
@@ -358,6 +360,41 @@ impl<L: ServerLauncher> LocalCluster<L> {
             remove_dir_if_exists(&target)?;
         }
         remove_dir_if_exists(&dir)
+    }
+
+    /// Lists all servers of this machine, for a rolling upgrade.
+    pub fn servers(&self) -> Vec<LocalServer> {
+        let s3 = self.embedded_s3_process.iter().map(|p| (ServerRole::S3, p));
+        let voters = self.voter_processes_by_id.iter().map(|(id, p)| (ServerRole::Meta(*id), p));
+        let nodes = self.data_nodes_by_name.iter().map(|(n, p)| (ServerRole::Data(n.clone()), p));
+        let has_gateway =
+            !self.config.tuning.gateway.is_empty() || self.gateway_process.pid().is_some();
+        let gateway = has_gateway.then_some((ServerRole::Gateway, &self.gateway_process));
+        let describe = |(role, process): (ServerRole, &SupervisedProcess)| {
+            let ready = process.read_ready_file(&self.cluster_dir);
+            let node = ready.as_ref().and_then(|ready| ready.get("node")?.as_u64());
+            LocalServer {
+                role,
+                node: node.map(|id| NodeId(id as u32)),
+                is_ready: ready.is_some(),
+                is_outdated: process.pid().is_some_and(program::is_outdated),
+            }
+        };
+        s3.chain(voters).chain(nodes).chain(gateway).map(describe).collect()
+    }
+
+    /// Stops a server, and starts it again from this controller's executable, with its data.
+    pub async fn restart(&mut self, role: &ServerRole) -> Result<(), Error> {
+        let process = match role {
+            ServerRole::S3 => self.embedded_s3_process.as_mut(),
+            ServerRole::Meta(id) => self.voter_processes_by_id.get_mut(id),
+            ServerRole::Data(name) => self.data_nodes_by_name.get_mut(name),
+            ServerRole::Gateway => Some(&mut self.gateway_process),
+        };
+        if let Some(process) = process {
+            process.stop(&self.cluster_dir, STOP_GRACE).await;
+        }
+        self.supervise()
     }
 
     /// A warning for each data node that has failed, and has not served since.

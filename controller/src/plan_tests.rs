@@ -18,6 +18,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
     };
     ClusterStatus {
         added_buckets: Vec::new(),
+        upgrade: Default::default(),
         map,
         replicas: 1,
         min_in_sync: 1,

@@ -223,6 +223,8 @@ impl SupervisedProcess {
         let _ = std::fs::remove_file(layout.path_in_run_dir(&format!("{}.pid", self.name)));
         let _ = std::fs::remove_file(self.ready_file_path(layout));
         let _ = std::fs::remove_file(self.exit_error_file_path(layout));
+        // This end was no crash, so a new start needs no pause.
+        self.next_start_at = None;
     }
 }
 

@@ -1,13 +1,15 @@
-//! Keeps a local cluster on the executable that it was started with, even across an upgrade.
+//! The executable from which a local cluster's servers are started: always the controller's own.
 //!
-//! An upgrade replaces the file at the program's path. The new version may use another wire
-//! protocol or on-disk format, so it must not mix with running servers. Servers are therefore
-//! started from `/proc/PID/exe`, which refers to the file that a running process uses, even if that
-//! file was unlinked (proc(5)).
+//! An installation replaces the file at the program's path, but that must not upgrade a server that
+//! happens to restart. Servers are therefore started from `/proc/self/exe`, which refers to the
+//! file that a process runs, even if that file was unlinked (proc(5)). Only `ebb up` changes the
+//! controller's executable ([`crate::roll`]).
 
 use crate::layout::ClusterDir;
 use crate::process::running_pid;
-use nix::unistd::geteuid;
+use nix::unistd::{Pid, geteuid};
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -28,23 +30,45 @@ pub fn command_with_own_argv0(program: impl AsRef<Path>) -> Command {
     command
 }
 
-/// Returns the executable that the cluster's processes run, if it differs from that of this process
-/// ([`OWN_EXECUTABLE_PATH`]).
-///
-/// Processes of other users are ignored: root must not run a program that a user has chosen.
-pub fn cluster_executable_if_different(layout: &ClusterDir) -> Option<PathBuf> {
-    let files = std::fs::read_dir(layout.dir().join("run")).ok()?.flatten();
-    let names = files.filter_map(|file| {
-        Some(file.file_name().into_string().ok()?.strip_suffix(".pid")?.to_owned())
-    });
-    let mut names = std::iter::once("controller".to_owned()).chain(names);
-    let (name, pid) = names.find_map(|name| running_pid(layout, &name).map(|pid| (name, pid)))?;
-    let process = Path::new("/proc").join(pid.to_string());
-    let is_own = |path: &Path| path.metadata().is_ok_and(|m| m.uid() == geteuid().as_raw());
-    if !is_own(&process) || !is_own(&layout.path_in_run_dir(&format!("{name}.pid"))) {
-        return None;
-    }
+fn proc_dir(pid: Pid) -> PathBuf {
+    Path::new("/proc").join(pid.to_string())
+}
+
+fn is_of_this_user(path: &Path) -> bool {
+    path.metadata().is_ok_and(|m| m.uid() == geteuid().as_raw())
+}
+
+/// Whether a process runs another executable than this process. Processes of other users never
+/// count: root must neither run a user's program, nor move a user's servers to root's account.
+pub fn is_outdated(pid: Pid) -> bool {
     let identity = |path: &Path| path.metadata().ok().map(|m| (m.dev(), m.ino()));
-    let program = process.join("exe");
-    (identity(&program)? != identity(Path::new(OWN_EXECUTABLE_PATH))?).then_some(program)
+    let (theirs, own) =
+        (identity(&proc_dir(pid).join("exe")), identity(OWN_EXECUTABLE_PATH.as_ref()));
+    is_of_this_user(&proc_dir(pid)) && theirs.zip(own).is_some_and(|(theirs, own)| theirs != own)
+}
+
+/// Returns the executable of the cluster's controller, if [`is_outdated`] holds for it.
+pub fn controller_executable_if_different(layout: &ClusterDir) -> Option<PathBuf> {
+    let (_, pid) = outdated_processes(layout).into_iter().find(|(name, _)| name == "controller")?;
+    Some(proc_dir(pid).join("exe"))
+}
+
+/// Returns the name and id of each process of the cluster for which [`is_outdated`] holds.
+pub fn outdated_processes(layout: &ClusterDir) -> Vec<(String, Pid)> {
+    let files = std::fs::read_dir(layout.dir().join("run")).into_iter().flatten().flatten();
+    let running = files.filter(|file| is_of_this_user(&file.path())).filter_map(|file| {
+        let name = file.file_name().into_string().ok()?.strip_suffix(".pid")?.to_owned();
+        running_pid(layout, &name).map(|pid| (name, pid))
+    });
+    running.filter(|(_, pid)| is_outdated(*pid)).collect()
+}
+
+/// Returns the environment variables with which a process was started. `None`: it has ended.
+pub fn environment_of(pid: Pid) -> Option<Vec<(OsString, OsString)>> {
+    let all = std::fs::read(proc_dir(pid).join("environ")).ok().filter(|all| !all.is_empty())?;
+    let variable = |entry: &[u8]| {
+        let (name, value) = entry.split_at(entry.iter().position(|byte| *byte == b'=')?);
+        Some((OsStr::from_bytes(name).to_owned(), OsStr::from_bytes(&value[1..]).to_owned()))
+    };
+    Some(all.split(|byte| *byte == 0).filter_map(variable).collect())
 }

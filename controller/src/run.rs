@@ -10,11 +10,14 @@ use crate::plan::{
     plan_scaling_of_remote_nodes,
 };
 use crate::process;
+use crate::roll::{
+    RestartPacer, RestartPermit, are_others_healthy, broken_outdated_server, next_outdated_server,
+};
 use crate::size::{NodeCountRecommendation, NodeLimitCause};
 use crate::sizer::{Autoscaler, NodeProvisioningLimits};
 use ebb_dataplane_protocol::auth::CallerRole as PeerRole;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, StorageMedium};
-use ebb_metaplane_protocol::admin::AutoscaleLimits;
+use ebb_metaplane_protocol::admin::{AutoscaleLimits, VoterRole};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, MetaClient};
@@ -46,6 +49,10 @@ const CONCURRENT_NODE_STARTS_MAX: usize = 8;
 /// exits only once the metadata leader reports that the shutdown is confirmed, and can no longer be
 /// cancelled.
 pub const SHUTDOWN_REQUEST_FILE: &str = "down";
+
+/// The name of a file in `run/` that exists from the first restart of a rolling upgrade until the
+/// last restarted server is ready. `ebb up` waits for its end.
+pub const ROLL_IN_PROGRESS_FILE: &str = "rolling";
 
 /// Locks the cluster's directory for as long as the returned value lives. If the former controller
 /// is just ending, this waits for its lock.
@@ -98,6 +105,8 @@ pub async fn run(
     let mut resumed = false;
     let mut pace = LoopPacer::default();
     let (mut sizer, mut poller) = (Autoscaler::default(), StatusPoller::default());
+    // Only a controller's start can make a server outdated, so the roll ends for good.
+    let mut roll = Some(RestartPacer::default());
     let started = Instant::now();
     tokio::pin!(stop);
     let is_clean = loop {
@@ -111,6 +120,14 @@ pub async fn run(
         }
         if let Err(error) = cluster.retire_removed_voters().await {
             tracing::error!(%error, "cannot delete a removed voter's directory");
+        }
+        if let Some(pacer) = &mut roll {
+            let now_ms = started.elapsed().as_millis() as u64;
+            match roll_once(&mut cluster, meta.as_ref(), pacer, now_ms).await {
+                Ok(true) => roll = None,
+                Ok(false) => {}
+                Err(error) => tracing::warn!(%error, "the upgrade waits"),
+            }
         }
         let Some(addresses) = cluster.meta_addresses() else { continue };
         let endpoints = ClusterEndpoints {
@@ -171,10 +188,63 @@ pub async fn run(
     }
     // The pid file stays: `ebb down` waits for this process, and must not assume that it has ended
     // while it still holds the lock.
-    for file in [SHUTDOWN_REQUEST_FILE, "endpoints.json"] {
+    for file in [SHUTDOWN_REQUEST_FILE, ROLL_IN_PROGRESS_FILE, "endpoints.json"] {
         let _ = std::fs::remove_file(layout.path_in_run_dir(file));
     }
     Ok(())
+}
+
+/// Restarts the next outdated server if that is safe now. Returns `true` when none is left, and all
+/// restarted servers are ready.
+async fn roll_once<L: ServerLauncher>(
+    cluster: &mut LocalCluster<L>,
+    meta: Option<&MetaClient>,
+    pacer: &mut RestartPacer,
+    now_ms: u64,
+) -> Result<bool, Error> {
+    let servers = cluster.servers();
+    let marker = cluster.cluster_dir.path_in_run_dir(ROLL_IN_PROGRESS_FILE);
+    let Some(mut next) = next_outdated_server(&servers, None) else {
+        let is_done = !marker.exists() || servers.iter().all(|server| server.is_ready);
+        if is_done {
+            let _ = std::fs::remove_file(marker);
+        }
+        return Ok(is_done);
+    };
+    // A server that isn't ready serves nobody, so it may restart at once.
+    if next.is_ready {
+        let mut reported = None;
+        let ask = async {
+            let Some(meta) = meta else { return Ok(false) };
+            let status = fetch_cluster_status(meta).await?;
+            let reported = reported.insert(status.upgrade.servers);
+            let AdminReply::Voters(voters) = send_admin_call(meta, AdminCall::Voters).await? else {
+                return Ok(false);
+            };
+            let leader = voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id);
+            next = next_outdated_server(&servers, leader).unwrap_or(next);
+            let is_serving = |node: &_| status.cut_off.iter().all(|lost| lost.node != *node);
+            let is_in_sync = match next.node.filter(is_serving) {
+                Some(node) => {
+                    send_admin_call(meta, AdminCall::UnsyncedPgs(node)).await?
+                        == AdminReply::UnsyncedPgs(0)
+                }
+                None => true,
+            };
+            Ok(is_in_sync && are_others_healthy(next, &servers, reported))
+        };
+        let health: Result<bool, Error> = ask.await;
+        let permitted = match pacer.permit(matches!(health, Ok(true)), now_ms) {
+            RestartPermit::Wait => None,
+            RestartPermit::Next => Some(next),
+            RestartPermit::Broken => broken_outdated_server(&servers, reported.as_deref()),
+        };
+        let Some(permitted) = permitted else { return health.map(|_| false) };
+        next = permitted;
+    }
+    tracing::info!(name = %next.role.process_name(), "restarting from this program");
+    write_atomically(&marker, b"")?;
+    cluster.restart(&next.role).await.map(|()| false)
 }
 
 /// Whether the controller should exit because of `ebb down`. That command must have created

@@ -16,7 +16,9 @@ use ebb_dataplane_protocol::auth::{LiveTokenSessions, SessionListVersion};
 use ebb_dataplane_protocol::replica::{
     MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX, PgMembershipRequestLists,
 };
-use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState};
+use ebb_dataplane_protocol::{
+    ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, Program, ProtocolVersion,
+};
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, NodeCall, NodeReply, Request, Response,
 };
@@ -61,6 +63,8 @@ pub(crate) struct NodeRegistrationReply {
     pub(crate) node: NodeId,
     pub(crate) map: ClusterMap,
     pub(crate) bucket_config_json: String,
+    /// The protocol version in which the cluster has recorded the registration.
+    pub(crate) logged_in: ProtocolVersion,
 }
 
 /// Why a node must not serve.
@@ -103,16 +107,27 @@ pub(crate) async fn register(
         ports: who.core_listen_ports.clone(),
         capacity_bytes: who.capacity_bytes,
         boot: who.boot_id,
+        program: Program::own(),
     });
     loop {
         match meta.call(&request, REGISTER_TIMEOUT).await {
-            Ok(Response::Node(Ok(NodeReply::Registered { node, map, bucket_config }))) => {
+            Ok(Response::Node(Ok(NodeReply::Registered {
+                node,
+                map,
+                bucket_config,
+                logged_in,
+            }))) => {
                 if map.pgs.is_empty() {
                     tracing::info!("the cluster has no placement groups yet; trying again");
                     tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                     continue;
                 }
-                return Ok(NodeRegistrationReply { node, map, bucket_config_json: bucket_config });
+                return Ok(NodeRegistrationReply {
+                    node,
+                    map,
+                    bucket_config_json: bucket_config,
+                    logged_in,
+                });
             }
             Ok(Response::Node(Err(FsError::Again { .. }))) => {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await
@@ -124,9 +139,14 @@ pub(crate) async fn register(
                 let why = "it was removed, and other nodes have its groups".to_owned();
                 return Err(HeartbeatError::Removed { why, may_be_needed: false });
             }
+            Ok(Response::Node(Err(FsError::NotSupported(why)))) => {
+                return Err(HeartbeatError::Refused(why));
+            }
             Ok(Response::Node(Err(e))) => return Err(HeartbeatError::Refused(e.to_string())),
             Ok(other) => return Err(HeartbeatError::Refused(format!("it answered {other:?}"))),
-            Err(e @ (RpcError::WrongKey { .. } | RpcError::Malformed(_))) => {
+            Err(
+                e @ (RpcError::WrongKey { .. } | RpcError::Version { .. } | RpcError::Malformed(_)),
+            ) => {
                 return Err(HeartbeatError::Refused(e.to_string()));
             }
             Err(error) => {
@@ -178,6 +198,8 @@ pub(crate) async fn leave_cluster(
 pub(crate) struct HeartbeatTask {
     pub(crate) meta_client: MetaClient,
     pub(crate) registration: NodeRegistrationRequest,
+    /// See [`NodeRegistrationReply::logged_in`].
+    pub(crate) registered_in: ProtocolVersion,
     pub(crate) node: NodeId,
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) live_sessions: Option<Arc<LiveTokenSessions>>,
@@ -224,22 +246,22 @@ impl HeartbeatTask {
                     // would let a delayed reply extend the lease past the time that the metadata
                     // plane granted.
                     self.send_lease_to_cores(sent_ms.saturating_add(lease_ms));
+                    // The log has dropped the fields that its version lacked at the time (V5).
+                    if self.meta_client.cluster_version() > self.registered_in
+                        && let Err(refusal) = self.register_again().await
+                    {
+                        return refusal;
+                    }
                 }
                 Ok(Response::Node(Err(FsError::NotFound))) => {
                     // The metadata plane has lost its state and does not know this node, so
                     // register again.
-                    match register(&self.meta_client, &self.registration).await {
-                        Ok(r) if r.node == self.node => {
-                            if r.map.version > self.map.version {
-                                self.map = Arc::new(r.map);
-                            }
-                        }
-                        Ok(r) => {
-                            let text = format!("it calls this node {}, not {}", r.node, self.node);
-                            return HeartbeatError::Refused(text);
-                        }
-                        Err(e) => return e,
+                    if let Err(refusal) = self.register_again().await {
+                        return refusal;
                     }
+                }
+                Ok(Response::Node(Err(FsError::NotSupported(why)))) => {
+                    return HeartbeatError::Refused(why);
                 }
                 Ok(other) => tracing::warn!(?other, "unexpected answer to a heartbeat"),
                 Err(e @ (RpcError::WrongKey { .. } | RpcError::Malformed(_))) => {
@@ -269,6 +291,19 @@ impl HeartbeatTask {
                 .await;
             }
         }
+    }
+
+    async fn register_again(&mut self) -> Result<(), HeartbeatError> {
+        let reply = register(&self.meta_client, &self.registration).await?;
+        if reply.node != self.node {
+            let text = format!("it calls this node {}, not {}", reply.node, self.node);
+            return Err(HeartbeatError::Refused(text));
+        }
+        if reply.map.version > self.map.version {
+            self.map = Arc::new(reply.map);
+        }
+        self.registered_in = reply.logged_in;
+        Ok(())
     }
 
     fn build_request(&self) -> NodeCall {
@@ -312,13 +347,18 @@ impl HeartbeatTask {
 
     fn send_lease_to_cores(&self, lease_until_ms: u64) {
         self.node_lease_expires_at_ms.store(lease_until_ms, Ordering::Relaxed);
+        let cluster_version = self.registered_in;
         for (core, mailbox) in self.core_mailboxes.get().into_iter().flatten().enumerate() {
             let me = CoreRef { node: self.node, core: CoreId(core as u16) };
             let (map, sessions) = (Arc::clone(&self.map), self.live_sessions.clone());
             // A full mailbox means that the core is behind; the next heartbeat sends this again.
-            if let Err(MailboxSendError::Gone(_)) =
-                mailbox.try_send(CoreMessage::Placement { me, map, sessions, lease_until_ms })
-            {
+            if let Err(MailboxSendError::Gone(_)) = mailbox.try_send(CoreMessage::Placement {
+                me,
+                map,
+                sessions,
+                lease_until_ms,
+                cluster_version,
+            }) {
                 tracing::debug!(core, "the core has ended");
             }
         }

@@ -25,6 +25,8 @@ pub(crate) enum CoreMessage {
         sessions: Option<Arc<LiveTokenSessions>>,
         /// When the node's lease expires, on the clock of [`crate::clock::now_ms`].
         lease_until_ms: u64,
+        /// The cluster version, which all other data nodes support.
+        cluster_version: ebb_dataplane_protocol::ProtocolVersion,
     },
     /// A DNS lookup that the core asked for has ended.
     Resolved {

@@ -268,6 +268,7 @@ pub async fn run_in<E: NodeEnvironment>(
         live_sessions_version: None,
         meta_client: meta,
         registration: who,
+        registered_in: registered.logged_in,
         node,
         map: Arc::new(registered.map),
         core_reports: reports,

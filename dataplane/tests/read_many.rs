@@ -18,7 +18,7 @@ async fn send(client: &Client, files: &[FileRead], missing_bytes: u32) -> Frame 
     let request = ReadManyRequest { map_version: client.map_version, files: files.to_vec() };
     let length_in_chunk = request.padded_bytes() as u32 - missing_bytes;
     let header = Header { length_in_chunk, ..Header::request(Opcode::ReadMany, 0) };
-    let body = codec::encode(&request).into();
+    let body = codec::encode(&request, ProtocolVersion::NEWEST).into();
     client.connection.call(header, body, bytes::Bytes::new(), TIMEOUT).await.expect("answered")
 }
 
@@ -56,7 +56,11 @@ async fn a_read_of_many_files_leaves_out_those_that_are_refused_or_not_cached() 
     newer.layout.version = LayoutVersion(2);
     assert_eq!(writer.present(&newer).await, ReplyStatus::Ok);
     let good = file_read(&reader, &file, 10);
-    let forged = SignedGrant::sign(&file.grant(reader.session), &ClusterKey::new([9; 32]));
+    let forged = SignedGrant::sign(
+        &file.grant(reader.session),
+        &ClusterKey::new([9; 32]),
+        ProtocolVersion::NEWEST,
+    );
     let left_out = [
         FileRead { grant: forged, ..good.clone() },
         FileRead { grant: file.signed(writer.session), ..good.clone() },

@@ -26,13 +26,17 @@ async fn forged_and_stale_grants_are_refused_and_counted() {
     let meta = MetaPeer::new(&world, node.port()).await;
     let file = File::new(1);
     // Signed with another key, altered, of another cluster, and of another session.
-    let forged = SignedGrant::sign(&file.grant(client.session), &ClusterKey::new([9; 32]));
+    let forged = SignedGrant::sign(
+        &file.grant(client.session),
+        &ClusterKey::new([9; 32]),
+        ProtocolVersion::NEWEST,
+    );
     assert_eq!(client.present_signed(&forged).await, ReplyStatus::Forbidden);
     let mut altered = file.signed(client.session);
     altered.encoded_grant[3] ^= 1;
     assert_eq!(client.present_signed(&altered).await, ReplyStatus::Forbidden);
     let other = FileAccessGrant { cluster: ClusterId(1), ..file.grant(client.session) };
-    let other = SignedGrant::sign(&other, &key());
+    let other = SignedGrant::sign(&other, &key(), ProtocolVersion::NEWEST);
     assert_eq!(client.present_signed(&other).await, ReplyStatus::Forbidden);
     assert_eq!(client.present_signed(&file.signed(SessionId(6))).await, ReplyStatus::Forbidden);
     assert_eq!(meta.stats().await.refused_grants, 4);

@@ -5,7 +5,10 @@ use crate::config::MetaConfig;
 use crate::disk_space::DiskSpace;
 use crate::peers::ShardLeaderClients;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_dataplane_protocol::{ClusterId, ClusterMap, ClusterMapUpdate, InodeId, MapVersion};
+use ebb_dataplane_protocol::{
+    ClusterId, ClusterMap, ClusterMapUpdate, FileAccessGrant, InodeId, MapVersion, ProtocolVersion,
+    SignedGrant,
+};
 use ebb_metaplane_protocol::shards::ShardIdentity;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::StateReader;
@@ -167,6 +170,7 @@ pub(crate) fn fs_error(e: ProposeError) -> FsError {
         ProposeError::NotLeader(hint) => FsError::NotLeader(hint),
         ProposeError::Stopped(why) => FsError::Again { retry_after_ms: 100, why },
         ProposeError::Busy => FsError::Again { retry_after_ms: 200, why: e.to_string() },
+        ProposeError::VersionTooLow(e) => FsError::NotSupported(e.to_string()),
     }
 }
 
@@ -218,6 +222,20 @@ impl ShardContext {
             CommandReply::Refused(why) => Err(FsError::Invalid(why)),
             reply => Ok(reply),
         }
+    }
+
+    /// Raises this shard's cluster version, if another shard has named a higher one. Call this
+    /// before using anything else from that shard's message (V5).
+    pub(crate) async fn adopt_cluster_version(&self, version: ProtocolVersion) -> FsResult<()> {
+        if version <= self.voter.cluster_version().min(self.voter.recorded_cluster_version()) {
+            return Ok(());
+        }
+        self.voter.raise_cluster_version(version).await.map_err(fs_error)
+    }
+
+    /// Signs a grant, in the version that all data nodes support.
+    pub(crate) fn sign_grant(&self, grant: &FileAccessGrant) -> SignedGrant {
+        SignedGrant::sign(grant, &self.cluster_key, self.voter.cluster_version())
     }
 
     /// Returns the cluster map from this server's state machine, which may lag behind the Raft log.

@@ -4,7 +4,7 @@ use crate::error::MetaError;
 use crate::seats::initial_voters;
 use ebb_bucket::BucketConfig;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_dataplane_protocol::{ClusterId, PgCount};
+use ebb_dataplane_protocol::{ClusterId, PgCount, ProtocolVersion, VersionRange};
 use ebb_metaplane_protocol::shards::SHARDS_MAX;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_namespace::limits::SESSIONS_MAX;
@@ -87,6 +87,11 @@ pub struct MetaConfig {
     /// cluster gets [`PgCount::DEFAULT_POOL_SIZE`], and an existing cluster may have any number.
     #[serde(default)]
     pub pg_count: Option<u16>,
+    /// The protocol version with which a new cluster starts, for example so that data nodes of the
+    /// previous release can join it. Default: the version of the bucket's last cluster, or else the
+    /// newest that all metadata servers support.
+    #[serde(default)]
+    pub initial_cluster_version: Option<ProtocolVersion>,
     /// The number of members of each placement group. Each member is on a different data node, and
     /// has a copy of the group's dirty data.
     #[serde(default = "replica_count_default")]
@@ -186,6 +191,9 @@ pub struct MetaServerTimings {
     /// Pause before each step of a rename between metadata shards. 0, except in tests that stop a
     /// server at each step.
     pub rename_rest_ms: u64,
+    /// The cluster version rises when all servers have supported the next one for this long. Until
+    /// then the previous release can be put back.
+    pub finish_upgrade_after_ms: u64,
 }
 
 impl Default for MetaServerTimings {
@@ -201,6 +209,7 @@ impl Default for MetaServerTimings {
             request_valid_ms: 15 * 60 * 1_000,
             token_valid_ms: 60 * 60 * 1_000,
             rename_rest_ms: 0,
+            finish_upgrade_after_ms: 60 * 60 * 1_000,
         }
     }
 }
@@ -265,6 +274,7 @@ impl MetaConfig {
             voters: 0,
             shard: 0,
             pg_count: None,
+            initial_cluster_version: None,
             replicas: replica_count_default(),
             min_in_sync: replica_count_default(),
             nodes: 0,
@@ -407,6 +417,13 @@ impl MetaConfig {
     pub fn validate(&self) -> Result<(), MetaError> {
         self.cluster_id()?;
         self.bucket.validate().map_err(MetaError::Config)?;
+        if let Some(Err(e)) = self.initial_cluster_version.map(ProtocolVersion::check_supported) {
+            return Err(MetaError::Config(format!(
+                "initial_cluster_version is {}, but this program supports {}",
+                e.0,
+                VersionRange::OWN
+            )));
+        }
         let pg_count_max = PgCount::DEFAULT_POOL_SIZE_MAX;
         if self.pg_count.is_some_and(|count| !(1..=pg_count_max).contains(&count)) {
             return Err(MetaError::Config(format!("pg_count must be 1 to {pg_count_max}")));

@@ -46,4 +46,6 @@ pub use bucket::attributes::attrs_from_head_reply;
 pub use bucket::probe_bucket_for_warnings;
 pub use config::{MetaConfig, MetaServerTimings, NodeScalingPlanner};
 pub use error::MetaError;
-pub use start::{MetaEnvironment, run_metadata_server, run_metadata_server_in};
+pub use start::{
+    MetaEnvironment, check_data_dir_version, run_metadata_server, run_metadata_server_in,
+};

@@ -64,7 +64,7 @@ pub(crate) async fn choose_voter_id(
     let mut own = VoterIdentity::load_or_create(disk, &config.dir, place, ebb_voter::random_u128())
         .map_err(failed)?;
     if !own.joined && own.id < VOTER_ID_INCREMENT_ON_REPLACE {
-        let network = Network::new(Arc::new(identity.clone()), own.clone());
+        let network = Network::new(Arc::new(identity.clone()), own.clone(), Arc::default());
         let others = Vec::from_iter(config.servers.iter().filter(|s| *s != address).cloned());
         let greetings =
             join_all(others.iter().map(|other| network.fetch_peer_identity(other))).await;

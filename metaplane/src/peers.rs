@@ -100,10 +100,13 @@ impl ShardContext {
     ) -> FsResult<Response> {
         let peer = self.shard_leader_clients.0.get(usize::from(shard));
         let peer = peer.ok_or_else(|| FsError::Invalid(format!("no metadata shard {shard}")))?;
-        peer.call(request, timeout).await.map_err(|e| FsError::Again {
+        peer.announce_cluster_version(self.voter.cluster_version());
+        let response = peer.call(request, timeout).await.map_err(|e| FsError::Again {
             retry_after_ms: 100,
             why: format!("metadata shard {shard}: {e}"),
-        })
+        })?;
+        self.adopt_cluster_version(peer.cluster_version()).await?;
+        Ok(response)
     }
 
     /// Sends the same request to the leaders of all other shards.

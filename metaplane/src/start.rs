@@ -33,6 +33,7 @@ use ebb_rpc::awake::Instant;
 use ebb_rpc::host::Listener;
 use ebb_voter::raft::disk::{Disk, HostDisk};
 use ebb_voter::raft::environment::{RaftTuning, VoterEnvironment};
+use ebb_voter::raft::identity::VoterIdentity;
 use ebb_voter::{Voter, VoterError};
 use futures::future::{join_all, select_all};
 use nix::fcntl::{Flock, FlockArg};
@@ -99,6 +100,12 @@ pub fn run_metadata_server_in(
     Box::pin(run_server_until_shutdown(environment, config, shutdown))
 }
 
+/// Checks that this program supports the protocol version of a metadata server's directory. Writes
+/// nothing, so the server may be running. A missing or empty directory passes.
+pub fn check_data_dir_version(dir: &Path) -> Result<(), MetaError> {
+    VoterIdentity::load(&HostDisk, dir).map(drop).map_err(|e| MetaError::io(dir, e))
+}
+
 async fn run_on_this_machine(
     mut config: MetaConfig,
     shutdown: BoxedFuture<()>,
@@ -107,6 +114,7 @@ async fn run_on_this_machine(
     let open_files = ebb_rpc::limits::open_files_for_connections();
     config.fit_clients_max(ebb_http::metrics::usable_memory_bytes(), open_files);
     let cluster_key = config.read_cluster_key()?;
+    check_data_dir_version(&config.dir)?;
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
     let _lock = lock_data_dir(&config.dir)?;
     let background_runtime = BackgroundRuntime::start().map_err(MetaError::Threads)?;
@@ -257,6 +265,7 @@ impl ProcessResources {
             load_history: Default::default(),
             controller_warnings: Default::default(),
             delegation_backoff: Default::default(),
+            upgrade_timer: Default::default(),
             warm_runs: Default::default(),
             current_fsck: Default::default(),
             running_cross_shard_renames: Default::default(),
@@ -309,8 +318,11 @@ async fn serve_shards(
         shutdown.await;
         told.cancel();
     });
+    let mut unsupported_version =
+        select_all(shards.iter().map(|s| Box::pin(s.voter.wait_for_unsupported_version())));
     let began = tokio::select! {
         () = ending.cancelled() => Ok(None),
+        (error, ..) = &mut unsupported_version => Err(error.into()),
         attached = start_all_shards(&shards, &stop) => attached.map(Some),
     };
     let result = match began {
@@ -345,6 +357,7 @@ async fn serve_shards(
                         Ok(())
                     }
                     (why, ..) = failed => Err(MetaError::Failed(why)),
+                    (error, ..) = &mut unsupported_version => Err(error.into()),
                 }
             } else {
                 written

@@ -166,7 +166,6 @@ class Wire:
     """Frames by hand, for the ports of one cluster."""
 
     def __init__(self, c):
-        self.version = int(re.search(r"wire (\d+)", c.ebb("--version").stdout)[1])
         self.key = bytes.fromhex((c.dir / "key").read_text().strip())
         endpoints = json.loads((c.dir / "run/endpoints.json").read_text())
         self.meta = int(endpoints["meta"][0].rsplit(":")[-1])
@@ -177,7 +176,7 @@ class Wire:
         head = struct.pack(
             "<4sBBHQII24xIII",
             b"EBB1",
-            self.version,
+            1,
             opcode,
             0,
             1,
@@ -189,12 +188,17 @@ class Wire:
         )
         return head + struct.pack("<I", crc32c(head)) + body
 
+    def hello(self, port, oldest=1, newest=1):
+        """Sends the hello of a client with these protocol versions. Returns the connection."""
+        s = tls.Client(port)
+        signed = b"".join(struct.pack("<Q", len(part)) + part for part in [b"ebb-hello", s.binding])
+        fields = bytes([oldest, newest, 0, 0, 0]) + hmac.digest(self.key, signed, "sha256")
+        s.sendall(self.frame(HELLO, fields.ljust(HELLO_BYTES, b"\0") + b"\1"))
+        return s
+
     def authenticated(self):
         """A connection to the data node, after its handshake."""
-        s = tls.Client(self.data)
-        signed = b"".join(struct.pack("<Q", len(part)) + part for part in [b"ebb-hello", s.binding])
-        proof = b"\0" + hmac.digest(self.key, signed, "sha256")
-        s.sendall(self.frame(HELLO, proof.ljust(HELLO_BYTES, b"\0")))
+        s = self.hello(self.data)
         reply = s.receive()
         check(reply[24:26] == b"\0\0", f"refused: {reply}")
         return s

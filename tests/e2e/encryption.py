@@ -10,7 +10,8 @@ import subprocess
 import sys
 import threading
 
-from attacks import HELLO, Wire
+import harness
+from attacks import Wire
 from harness import HANG_SECONDS, check, cluster, wait_for
 from partitions import NODES, in_namespaces, machines, write
 
@@ -177,7 +178,7 @@ def test_a_relay_that_replays_a_command_changes_nothing():
         check(c.status()["desired_nodes"] == 1, "the relay has resized the cluster")
 
 
-def test_an_old_program_a_wrong_key_and_junk_are_refused_with_advice():
+def test_a_distant_release_a_wrong_key_and_junk_are_refused_with_advice():
     """Each case has servers of its own, because a server logs few refusals."""
     with cluster(meta=3, nodes=3) as c:
         wire, key = Wire(c), c.dir.parent / "wrong"
@@ -187,29 +188,26 @@ def test_an_old_program_a_wrong_key_and_junk_are_refused_with_advice():
             for a in json.loads((c.dir / "run/endpoints.json").read_text())["meta"]
         ]
         nodes = [node["ports"][0] for node in c.status()["map"]["nodes"]]
-        now, wire.version = wire.version, 26
 
         def reply(port, data):
             with socket.create_connection(("127.0.0.1", port), HANG_SECONDS) as s:
                 s.sendall(data)
                 return s.makefile("rb").read()
 
-        for old, wrong, junk in (voters, nodes):
-            said = reply(old, wire.frame(HELLO, bytes(160)))
-            advice = f"wire version {now}, this program 26: install the same version"
-            check(
-                said[:5] == b"EBB1\x1a" and any(said[24:26]) and advice.encode() in said, f"{said}"
-            )
+        for distant, wrong, junk in (voters, nodes):
+            said = wire.hello(distant, oldest=98, newest=99).receive()
+            check(tuple(said[64:66]) == harness.protocol_versions(), f"its versions: {said}")
             said = c.ebb(
                 "--cluster", f"127.0.0.1:{wrong}", "--key-file", key, "ls", "/", ok=False
             ).stderr
             check("another cluster key: check --key-file" in said, said)
             check(reply(junk, b"GET / HTTP/1.1\r\n\r\n") == b"", "junk gets no reply")
+        release = c.ebb("--version").stdout.strip().removeprefix("ebb ")
         for kind in ("meta", "node"):
             for advice in (
-                f"wire version 26, this program {now}: install the same version",
+                f"versions 98 to 99, and this program {release}: upgrade this program",
                 "another cluster key: give both sides the same key file",
-                "neither TLS nor an older version of ebb: check the address",
+                "does not speak TLS: check the address",
             ):
                 logs = list((c.dir / "log").glob(f"{kind}*.log"))
                 wait_for(

@@ -100,6 +100,15 @@ def paused_process(pid):
         os.kill(pid, signal.SIGCONT)
 
 
+def protocol_versions(program=None):
+    """The oldest and the newest protocol version that a program supports."""
+    said = subprocess.run([program or EBB, "--version"], capture_output=True, text=True).stdout
+    versions = [
+        int(word) for word in said.partition("(")[2].rstrip(")\n").split() if word.isdigit()
+    ]
+    return versions[0], versions[-1]
+
+
 def mount_processes(mount):
     """The running supervisors and servers of a mount, by their names."""
     found = {"ebb-supervisor": [], "ebb": []}
@@ -286,6 +295,7 @@ class Cluster:
         self.extra_env = {}
         self.runs_final_fsck = True
         self.s3 = None
+        self.program = None  # another executable than the one under test
 
     # -- commands ----------------------------------------------------------
     def env(self):
@@ -296,7 +306,7 @@ class Cluster:
 
     def ebb(self, *args, ok=True, timeout=300, inside=()):
         p = self.run(
-            [*inside, EBB, *map(str, args)],
+            [*inside, self.program or EBB, *map(str, args)],
             env=self.env(),
             text=True,
             timeout=timeout,

@@ -13,10 +13,10 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
-import time
 from pathlib import Path
 
 import harness
+import writers
 from harness import Failure, Skipped, check, wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -194,55 +194,18 @@ def s3(*arguments, endpoint=ENDPOINT, key=KEY):
     return run(*inside, "s5cmd", *arguments, env=env, ok=None)
 
 
-class Writer:
+class Writer(writers.Writer):
     """A pod on node1 that writes to the claim `work`, and checks what was acknowledged."""
 
     def __init__(self):
-        self.control, self.phases = STATE / "node1/control", 0
-        self.control.mkdir(exist_ok=True)
-        self.control.chmod(0o777)
-        (self.control / "state").unlink(missing_ok=True)
-        self.set(0, wait=False)
         volumes = {"data": "work", "control": {"hostPath": {"path": "/control"}}}
-        command = ["python", "/kube_writer.py", "write", "/data", "/control"]
-        start(claim("work"), pod("writer", volumes, command=command, restartPolicy="Never"))
-        wait_for("the writer", (self.control / "state").exists)
+        command = ["python", "/checking_writer.py", "write", "/data", "/control"]
+        writer = pod("writer", volumes, command=command, restartPolicy="Never")
+        super().__init__(STATE / "node1/control", lambda: start(claim("work"), writer))
 
-    def state(self):
-        return json.loads((self.control / "state").read_text())
-
-    def set(self, size, wait=True):
-        """Sets the bytes of each file, and forgets the longest call."""
-        self.phases += 1
-        mode = f"{size} {self.phases}"
-        (self.control / "next").write_text(mode)
-        (self.control / "next").rename(self.control / "mode")
-        wait_for("the writer", lambda: not wait or self.state()["mode"] == mode, 90)
-
-    def goes_on(self):
-        before = self.state()["acknowledged"]
-        wait_for("more writes", lambda: self.state()["acknowledged"] > before + 2, 90)
-        check(not self.state()["failed"] and not self.state()["lost"], f"{self.state()}")
-
-    @contextlib.contextmanager
-    def during(self, what):
-        self.set(20_000)
-        began = time.monotonic()
-        yield
-        self.goes_on()
-        took, longest = time.monotonic() - began, self.state()["longest"]
-        print(f"{what}: {took:.0f} s, the longest call {longest:.1f} s", flush=True)
-
-    def finish(self):
-        """Checks all files through another mount, and returns the counts."""
-        self.set(0)
-        state = self.state()
+    def count_wrong_files(self, acknowledged):
         start(pod("reader", {"data": "work"}, "node2"))
-        lost = state["lost"] + int(
-            sh("reader", f"python /kube_writer.py check /data {state['acknowledged']}")
-        )
-        check(lost == 0 and not state["failed"], f"{lost} lost; {state}")
-        return f"{state['acknowledged']} files acknowledged, 0 lost, 0 calls failed"
+        return int(sh("reader", f"python /checking_writer.py check /data {acknowledged}"))
 
 
 def add_python():
@@ -264,7 +227,7 @@ def add_python():
         (root / "bin/python").symlink_to("/usr/bin/python")
         (root / "bin/pip").write_text("#!/bin/sh\n")
         (root / "bin/pip").chmod(0o755)
-        shutil.copy(Path(__file__).with_name("kube_writer.py"), root)
+        shutil.copy(writers.PROGRAM, root)
         root.chmod(0o755)
         script("add", PYTHON, root)
 

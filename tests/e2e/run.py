@@ -49,6 +49,7 @@ MODULES = [
     "semantics",
     "mounts",
     "supervisor",
+    "upgrades",
     "syncs",
     "signals",
     "models",

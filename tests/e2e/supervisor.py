@@ -388,12 +388,9 @@ def test_calls_under_way_fail_on_a_kernel_without_resend():
         first.kill()
 
 
-def copy_of_ebb(c, name, old=b"", new=b""):
-    """Another version of the program, in which some bytes differ."""
-    path = c.dir.parent / name
-    path.write_bytes(Path(shutil.which(harness.EBB)).read_bytes().replace(old, new))
-    path.chmod(0o755)
-    return path
+def copy_of_ebb(c, name):
+    """The same program in another file."""
+    return Path(shutil.copy(shutil.which(harness.EBB), c.dir.parent / name))
 
 
 @slow
@@ -410,15 +407,12 @@ def test_a_cluster_keeps_its_program_when_another_is_installed_over_it():
         subprocess.run(up, env=c.env(), check=True, capture_output=True)
         copy_of_ebb(c, "next").rename(installed)
         c.ebb("cp", __file__, "ebb:/f")
-        c.kill9("controller")
-        said = c.ebb("up", "--detach").stdout
         c.kill9("node-1")
         c.ebb("scale", 2, "--wait")
         check(c.ebb("cat", "/f").stdout == Path(__file__).read_text(), "the file")
         for name in ("controller", *c.servers()):
             check(runs_the_old_program(c.pid(name)), f"{name} runs another program")
             check(Path(f"/proc/{c.pid(name)}/comm").read_text() == "ebb\n", f"the name of {name}")
-        check("runs the program that started it" in said, said)
         with paused_process(c.pid("meta")):
             down = subprocess.Popen([new, "down"], env=c.env(), stdout=subprocess.PIPE)
             wait_for("the old program to do the work", lambda: runs_the_old_program(down.pid))
@@ -438,10 +432,15 @@ def test_an_upgrade_replaces_the_program_or_leaves_the_old_one():
             command = [*before, program, "mount", "--upgrade", m]
             return subprocess.run(command, env=c.env(), text=True, capture_output=True)
 
-        other = copy_of_ebb(c, "other", b"ebb-journal-6", b"ebb-journal-0")
-        refused(upgrade(other), 1, "ebb-journal-0", "the old program goes on")
-        other.unlink()
         new = copy_of_ebb(c, "new")
+        fds = Path(f"/proc/{first}/fd").iterdir()
+        path = next(fd for fd in fds if "ebb-journal" in os.readlink(fd))
+        with open(path, "r+b", buffering=0) as journal:
+            # The journal's version is the byte after its magic.
+            own = os.pread(journal.fileno(), 1, 12)
+            os.pwrite(journal.fileno(), bytes([99]), 12)
+            refused(upgrade(new), 1, "has protocol version 99", "the old program goes on")
+            os.pwrite(journal.fileno(), own, 12)
         for above in c.dir.parents[:2]:
             above.chmod(above.stat().st_mode | 0o011)
         refused(upgrade(new, "setpriv", "--reuid=65534"), 1, "only root and the user")

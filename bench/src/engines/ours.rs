@@ -13,7 +13,7 @@ use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::header::{DATA_NODE_BODY_BYTES_MAX, HEADER_BYTES};
 use ebb_dataplane_protocol::{
     CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, FileAccessGrant, Header, InodeId, Opcode,
-    PgEpoch, PgId, ReplyStatus, Sequence, SessionId, SignedGrant, codec,
+    PgEpoch, PgId, ProtocolVersion, ReplyStatus, Sequence, SessionId, SignedGrant, codec,
 };
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, Op, OpReply, Request, Response, SessionCall, SessionReply};
@@ -171,7 +171,11 @@ impl Target for Ours {
         stream.set_nodelay(true).map_err(failed)?;
         stream.set_read_timeout(Some(TIMEOUT)).map_err(failed)?;
         let mut stream = self.prove(stream, lane)?;
-        exchange(&mut stream, Opcode::PresentGrant, &codec::encode(&self.signed))?;
+        exchange(
+            &mut stream,
+            Opcode::PresentGrant,
+            &codec::encode(&self.signed, ProtocolVersion::NEWEST),
+        )?;
         Ok(stream)
     }
 

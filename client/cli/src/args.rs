@@ -72,6 +72,8 @@ pub(crate) enum Command {
     Node(cluster::node::NodeArgs),
     /// List, add, remove or replace metadata servers
     Meta(cluster::meta::MetaArgs),
+    /// Show who runs which release; hold or finish an upgrade
+    Upgrade(cluster::upgrade::UpgradeArgs),
     /// Add, list or remove further buckets
     #[command(subcommand)]
     Bucket(cluster::buckets::BucketCommand),

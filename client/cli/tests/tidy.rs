@@ -5,6 +5,8 @@
 
 #[path = "tidy/imports.rs"]
 mod imports;
+#[path = "tidy/layouts.rs"]
+mod layouts;
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};

@@ -99,7 +99,7 @@ impl Error {
                 ClientError::Fs(FsError::Denied(_)) => ErrorKind::Denied,
                 ClientError::Fs(FsError::TooManyClients(_)) => ErrorKind::TooManyClients,
                 ClientError::NoSpace(_) => ErrorKind::NoSpace,
-                ClientError::WrongKey(_) | ClientError::WireVersion(_) => ErrorKind::NoCluster,
+                ClientError::WrongKey(_) | ClientError::Version(_) => ErrorKind::NoCluster,
                 ClientError::OutcomeLost(_) | ClientError::WriteLost { .. } => {
                     ErrorKind::MayHaveHappened
                 }

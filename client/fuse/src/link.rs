@@ -37,12 +37,12 @@ pub(crate) enum MountFdOrigin {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum SupervisorMessage {
-    /// A server process asks the supervisor for the mount's descriptors. `format` is the journal
-    /// format that the server can read.
-    Take { format: String },
+    /// A server process asks the supervisor for the mount's descriptors.
+    Take,
     /// The supervisor's reply to the message `Take`, with which a FUSE server process asks for the
     /// mount's descriptors. The descriptors of /dev/fuse and of the mount's journal file come with
-    /// the reply, if they exist yet.
+    /// the reply, if they exist yet. An upgrade's new server first gets this message unasked, with
+    /// only the journal's descriptor, to check that it can take the mount over.
     ///
     /// - `origin`: which program opened the descriptors.
     /// - `memo`: the mount's settings, as an earlier FUSE server saved them.
@@ -52,9 +52,9 @@ pub(crate) enum SupervisorMessage {
     /// survives a crash of the server: /dev/fuse, and the journal file with the server's recovery
     /// state.
     ///
-    /// `format` is the journal's format, and `place` identifies the kernel's mount. `memo` has the
-    /// mount's settings as text, which the supervisor passes on to later servers.
-    Keep { format: String, place: MountIdentity, memo: String },
+    /// `place` identifies the kernel's mount. `memo` has the mount's settings as text, which the
+    /// supervisor passes on to later servers.
+    Keep { place: MountIdentity, memo: String },
     /// Reports that the mount is being served. A FUSE server process sends this message to the
     /// supervisor once it has answered the requests that its predecessor left unanswered. The
     /// supervisor sends the same message to `ebb mount --upgrade`, to report success.

@@ -1,6 +1,5 @@
 //! The records that the FUSE layer writes to the mount's journal. If the mount's server process
-//! dies, the process that replaces it restores its state from these records. A change of their
-//! encoding needs a new [`ebb_client::JOURNAL_FORMAT_MAGIC`].
+//! dies, the process that replaces it restores its state from these records.
 
 use ebb_client::{DelegatedInodeAttrs, InodeId, Journal, TakeoverNote};
 use ebb_dataplane_protocol::{VolumeId, codec};
@@ -60,7 +59,7 @@ impl MountJournalWriter {
         build_record: impl FnOnce() -> MountJournalRecord,
     ) {
         let Some(journal) = &self.0 else { return };
-        let bytes = codec::encode(&build_record());
+        let bytes = codec::encode(&build_record(), journal.version());
         match note {
             Some(note) => note.overwrite(&bytes),
             None => *note = Some(journal.add_takeover_note(&bytes)),

@@ -17,9 +17,9 @@ pub enum ClientError {
     /// The cluster key does not match.
     #[error("{0}")]
     WrongKey(String),
-    /// The metadata servers have another wire version.
+    /// The metadata servers are two or more releases apart from this client.
     #[error("{0}")]
-    WireVersion(String),
+    Version(String),
     /// A read from a data node, or a write to one, has failed or timed out.
     #[error("{what} of bytes {start}..{end} of inode {inode}: {why}")]
     Data {
@@ -98,7 +98,7 @@ impl ClientError {
             | Self::ChangesLost(_)
             | Self::OutcomeLost(_) => libc::EIO,
             Self::WrongKey(_) => libc::EACCES,
-            Self::WireVersion(_) => libc::EPROTO,
+            Self::Version(_) => libc::EPROTO,
             Self::NoSpace(_) => libc::ENOSPC,
             Self::Stale => libc::ESTALE,
             Self::BadHandle => libc::EBADF,
@@ -125,10 +125,10 @@ impl ClientError {
         }
     }
 
-    /// Whether the cluster refuses this client, because the client's key, token or wire version is
+    /// Whether the cluster refuses this client, because the client's key, token or release is
     /// wrong. Retries fail until that setting is corrected.
     pub fn is_auth_or_version_error(&self) -> bool {
-        matches!(self, Self::WrongKey(_) | Self::WireVersion(_) | Self::Fs(FsError::Denied(_)))
+        matches!(self, Self::WrongKey(_) | Self::Version(_) | Self::Fs(FsError::Denied(_)))
     }
 
     /// Whether the call has failed because a server or S3 was unavailable or busy, so that a later
@@ -162,7 +162,7 @@ impl From<RpcError> for ClientError {
     fn from(e: RpcError) -> Self {
         match e {
             RpcError::WrongKey { .. } => Self::WrongKey(e.to_string()),
-            RpcError::WireVersion { .. } => Self::WireVersion(e.to_string()),
+            RpcError::Version { .. } => Self::Version(e.to_string()),
             RpcError::Status { status: ReplyStatus::Forbidden, message, .. } => {
                 FsError::Denied(message).into()
             }

@@ -106,7 +106,7 @@ impl std::fmt::Debug for Cluster {
 
 impl Cluster {
     /// Opens a session at one of the metadata servers `addresses` (host:port). `label` is the name
-    /// under which `ebb status` lists the session. A wrong key, token or wire version fails at
+    /// under which `ebb status` lists the session. A wrong key, token or release fails at
     /// once, other errors after `config.call_timeout`.
     pub async fn connect(
         addresses: Vec<String>,
@@ -150,6 +150,7 @@ impl Cluster {
         let until = setup.as_ref().map(|setup| setup.kernel_cache_expires_at);
         let metadata_cache = Arc::new(MetadataCache::new(id_floor.zip(until)));
         let journal = setup.map(|setup| setup.mount_journal);
+        journal.iter().for_each(|journal| journal.follow_cluster_version(meta.cluster_version()));
         let shared = Arc::new_cyclic(|me| ClusterClientState {
             weak_self: Weak::clone(me),
             runtime: Handle::current(),
@@ -409,7 +410,7 @@ impl ClusterClientState {
                 "the session had expired, and a new one was opened"
             );
             self.cluster_map_cache.clear();
-            self.meta_client.reset_membership_log_index();
+            self.meta_client.reset_for_new_cluster();
             self.data_node_connections.drop_all();
             self.metadata_cache.reset();
         }

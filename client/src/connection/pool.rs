@@ -11,7 +11,7 @@
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    ClusterMap, CoreRef, GrantVersion, Header, InodeId, MapVersion, Opcode, codec,
+    ClusterMap, CoreRef, GrantVersion, Header, InodeId, MapVersion, Opcode,
 };
 use ebb_rpc::{CallerIdentity, Connection, Frame, LogLimiter, RpcError};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -93,7 +93,8 @@ impl DataNodeConnection {
     ) -> Result<[Frame; 2], RpcError> {
         let header =
             Header { inode: request.header.inode, ..Header::request(Opcode::PresentGrant, 0) };
-        let present = Frame::new(header, codec::encode(grant).into(), bytes::Bytes::new());
+        let present =
+            Frame::new(header, self.rpc_connection.encode_body(grant)?, bytes::Bytes::new());
         self.rpc_connection.call_pipelined([present, request]).await
     }
 

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 /// Pause before the next watch call, the client's long poll at the metadata leader, if the last
 /// call has not renewed the client's cache lease.
 const LEASE_RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Pause after the server has refused the client's key or wire version, or had no room for the
+/// Pause after the server has refused the client's key or release, or had no room for the
 /// client. Each attempt is expensive for the server, so it is not repeated quickly.
 const REFUSED_CLIENT_PAUSE: Duration = Duration::from_secs(1);
 
@@ -115,6 +115,9 @@ async fn renew_leases_and_handle_recalls(
         }
         answer = leader.call(&request, timeout) => answer,
     };
+    if let Some(journal) = &shared.journal {
+        journal.follow_cluster_version(leader.cluster_version());
+    }
     match answer {
         Ok(Response::Session(Ok(_))) => *last_reply_at = Instant::now(),
         _ => shared.metadata_cache.requeue_unacked_lease_returns(&watch),
@@ -155,10 +158,8 @@ async fn renew_leases_and_handle_recalls(
         }
         Err(e) => {
             tracing::debug!(error = %e, "a watch call failed");
-            if matches!(
-                e,
-                RpcError::WrongKey { .. } | RpcError::WireVersion { .. } | RpcError::Full(_)
-            ) {
+            if matches!(e, RpcError::WrongKey { .. } | RpcError::Version { .. } | RpcError::Full(_))
+            {
                 tokio::time::sleep(REFUSED_CLIENT_PAUSE).await;
             }
             false

@@ -98,7 +98,7 @@ impl JournaledBatch {
             syscall_id: call.as_ref().map(|c| c.id()),
             change: change.clone(),
         };
-        let bytes = codec::encode(&saved);
+        let bytes = codec::encode(&saved, self.record_and_payload_slot.1.journal.version());
         let framed = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
         self.record_and_payload_slot.1.write_at(self.record.payload_bytes as usize, &framed);
         self.record.payload_bytes += framed.len() as u32;

@@ -12,7 +12,8 @@ use crate::journal::saved::ClientJournalRecord;
 use crate::journal::slots::{
     FIRST_RECORD_SLOT, MappedSlots, RECORD_SLOT_BYTES, finish_interrupted_write,
 };
-use ebb_dataplane_protocol::codec;
+use ebb_dataplane_protocol::version::AtomicVersion;
+use ebb_dataplane_protocol::{ProtocolVersion, codec};
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::unistd::{Whence, lseek};
@@ -24,9 +25,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-/// The first bytes of a journal file, which name its format version. The version must change
-/// whenever the encoding of any record changes.
-pub const JOURNAL_FORMAT_MAGIC: &str = "ebb-journal-6";
+/// The first bytes of a journal file. The next byte is the highest protocol version of any record.
+const JOURNAL_MAGIC: &[u8] = b"ebb-journal\0";
 /// Size in bytes of a payload slot, an area of the journal for data that doesn't fit into a record.
 /// Only the pages that were written take memory.
 pub(crate) const PAYLOAD_SLOT_BYTES: usize = 1 << 20;
@@ -83,6 +83,7 @@ struct FreeSpace {
 /// that replaces it restores this state from the journal.
 pub struct Journal {
     file: Arc<File>,
+    version: AtomicVersion,
     /// `None` after the journal has failed.
     record_slots: Mutex<Option<MappedSlots>>,
     space: Mutex<FreeSpace>,
@@ -119,15 +120,19 @@ impl Journal {
     }
 
     /// Reads the journal in `file`, or starts a new journal if the file is empty. No other process
-    /// may still write to the file. A damaged journal, or one of another version, is logged and
-    /// replaced by an empty journal. Fails if the file holds something other than a journal.
+    /// may still write to the file. A damaged journal is logged and replaced by an empty journal.
+    ///
+    /// # Errors
+    /// As [`Self::check_version`]. The file is then unchanged.
     pub fn open(file: OwnedFd) -> io::Result<InheritedJournal> {
         let file = Arc::new(File::from(file));
+        let version = AtomicVersion::default();
+        version.raise_to(Self::check_version(&file)?);
         let records = match read_records_and_their_indexes(&file)? {
             Some(records) => records,
             None => {
                 file.set_len(0)?;
-                file.write_all_at(JOURNAL_FORMAT_MAGIC.as_bytes(), 0)?;
+                file.write_all_at(&[JOURNAL_MAGIC, &[version.get().0]].concat(), 0)?;
                 Vec::new()
             }
         };
@@ -149,6 +154,7 @@ impl Journal {
         let journal = Arc::new(Self {
             record_slots: Mutex::new(Some(record_slots)),
             file,
+            version,
             space: Mutex::new(space),
             writes_left_before_read_only: u64::MAX.into(),
             simulated_crash_hook: OnceLock::new(),
@@ -156,6 +162,39 @@ impl Journal {
         let entry = |slot_index| JournalRecordGuard { journal: Arc::clone(&journal), slot_index };
         let records = records.into_iter().map(|(record, slot)| (record, entry(slot))).collect();
         Ok(InheritedJournal { journal, records_with_guards: records })
+    }
+
+    /// Returns the protocol version of the journal in `file`. An empty file gets the oldest version
+    /// that this program supports. Another process may be writing to the file.
+    ///
+    /// # Errors
+    /// The file holds no journal, or one of a version that this program doesn't support.
+    pub fn check_version(file: &File) -> io::Result<ProtocolVersion> {
+        let mut head = [0; JOURNAL_MAGIC.len() + 1];
+        if file.read_at(&mut head, 0)? == 0 {
+            return Ok(ProtocolVersion::OLDEST);
+        }
+        let Some(&[version]) = head.strip_prefix(JOURNAL_MAGIC) else {
+            return Err(io::Error::other("the file is neither empty nor a mount's journal"));
+        };
+        ProtocolVersion(version).check_supported().map_err(|e| {
+            io::Error::other(format!("the mount's journal {e}. Or unmount, and mount again"))
+        })
+    }
+
+    /// The protocol version in which records are encoded now.
+    pub fn version(&self) -> ProtocolVersion {
+        self.version.get()
+    }
+
+    /// Encodes further records in the cluster version, or in this program's own version if that is
+    /// older. So the previous release can take the mount over until the cluster version rises (V4).
+    pub(crate) fn follow_cluster_version(&self, cluster_version: ProtocolVersion) {
+        let version = cluster_version.min(ProtocolVersion::NEWEST);
+        if version > self.version() {
+            self.write(JOURNAL_MAGIC.len() as u64, &[version.0]);
+            self.version.raise_to(version);
+        }
     }
 
     /// Makes the journal ignore all further writes, so that the mount's next server process finds
@@ -328,8 +367,8 @@ impl Journal {
     }
 }
 
-/// Reads all records of a journal file, each with its slot number. `None`: the file is empty,
-/// damaged, or of another version.
+/// Reads all records of a journal file, each with its slot number. `None`: the file is empty or
+/// damaged.
 fn read_records_and_their_indexes(
     file: &File,
 ) -> io::Result<Option<Vec<(ClientJournalRecord, u32)>>> {
@@ -349,14 +388,8 @@ fn read_records_and_their_indexes(
     }
     let mut slots = vec![0; end as usize];
     file.read_exact_at(&mut slots, 0)?;
-    if slots.starts_with(JOURNAL_FORMAT_MAGIC.as_bytes()) {
-        finish_interrupted_write(file, &mut slots)?;
-    }
-    let mut slots = slots.chunks(RECORD_SLOT_BYTES);
-    let format = slots.next().and_then(|head| head.split(|b| *b == 0).next()).unwrap_or_default();
-    if !format.starts_with(b"ebb-journal-") {
-        return Err(io::Error::other("the file is neither empty nor a mount's journal"));
-    }
+    finish_interrupted_write(file, &mut slots)?;
+    let slots = slots.chunks(RECORD_SLOT_BYTES).skip(FIRST_RECORD_SLOT as usize);
     let decode = |(slot, number): (&[u8], u32)| {
         let (len, rest) = slot.split_first_chunk()?;
         match u32::from_le_bytes(*len) as usize {
@@ -364,11 +397,9 @@ fn read_records_and_their_indexes(
             len => Some(Some((codec::decode(rest.get(..len)?).ok()?, number))),
         }
     };
-    let records: Option<Vec<_>> = slots.skip(1).zip(FIRST_RECORD_SLOT..).map(decode).collect();
-    let records = records.filter(|_| format == JOURNAL_FORMAT_MAGIC.as_bytes());
+    let records: Option<Vec<_>> = slots.zip(FIRST_RECORD_SLOT..).map(decode).collect();
     if records.is_none() {
-        let found = String::from_utf8_lossy(format);
-        tracing::error!(%found, own = JOURNAL_FORMAT_MAGIC, "the journal is damaged, or of another version: unsynced writes and locks are lost");
+        tracing::error!("the journal is damaged: unsynced writes and locks are lost");
     }
     Ok(records.map(|records| records.into_iter().flatten().collect()))
 }
@@ -428,7 +459,7 @@ pub(crate) struct JournalRecordGuard {
 impl JournalRecordGuard {
     /// Replaces the content of this guard's slot in the mount's journal by `record`.
     pub(crate) fn overwrite(&self, record: &ClientJournalRecord) {
-        let bytes = codec::encode(record);
+        let bytes = codec::encode(record, self.journal.version());
         let slot = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
         self.journal.write_slot(self.slot_index, &slot);
     }
@@ -446,7 +477,7 @@ impl Drop for JournalRecordGuard {
 /// erase the referring record, by dropping its [`JournalRecordGuard`].
 #[derive(Debug)]
 pub(crate) struct JournalPayloadSlot {
-    journal: Arc<Journal>,
+    pub(crate) journal: Arc<Journal>,
     pub(crate) slot_index: u32,
 }
 
@@ -533,16 +564,32 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_journal_of_another_version_is_begun_again_and_another_file_is_left_alone() {
+    fn a_journal_of_an_unsupported_version_and_another_file_are_refused_and_left_alone() {
         let journal = empty();
-        let _note = journal.add_takeover_note(b"old");
-        journal.file.write_all_at(b"ebb-journal-0", 0).expect("a write");
-        assert!(notes(&journal).is_empty());
-        journal.file.write_all_at(b"a letter", 0).expect("a write");
-        assert!(
-            Journal::open(journal.as_fd().try_clone_to_owned().expect("a descriptor")).is_err()
-        );
-        assert!(journal.file.metadata().expect("its size").len() > 0);
+        let _note = journal.add_takeover_note(b"kept");
+        let version_at = JOURNAL_MAGIC.len() as u64;
+        for (at, bytes, says) in [
+            (version_at, &[ProtocolVersion::NEWEST.0 + 1][..], "run the newer release"),
+            (version_at, &[ProtocolVersion::OLDEST.0 - 1], "one release at a time"),
+            (0, b"a letter", "nor a mount's journal"),
+        ] {
+            journal.file.write_all_at(bytes, at).expect("a write");
+            let file = journal.as_fd().try_clone_to_owned().expect("a descriptor");
+            let refusal = Journal::open(file).expect_err("unsupported").to_string();
+            assert!(refusal.contains(says), "{refusal}");
+        }
+        let head = [JOURNAL_MAGIC, &[ProtocolVersion::OLDEST.0]].concat();
+        journal.file.write_all_at(&head, 0).expect("a write");
+        assert_eq!(notes(&journal), [b"kept"]);
+    }
+
+    #[test]
+    fn a_journal_has_the_cluster_version_but_never_a_newer_one_than_its_program() {
+        let journal = empty();
+        for (cluster, expected) in [(0, ProtocolVersion::OLDEST), (99, ProtocolVersion::NEWEST)] {
+            journal.follow_cluster_version(ProtocolVersion(cluster));
+            assert_eq!(Journal::check_version(&journal.file).ok(), Some(expected));
+        }
     }
 
     #[test]

@@ -1,5 +1,4 @@
-//! The records of the mount's journal ([`crate::journal::file`]). A change of their encoding needs
-//! a new [`crate::JOURNAL_FORMAT_MAGIC`].
+//! The records of the mount's journal ([`crate::journal::file`]).
 
 use ebb_dataplane_protocol::{Generation, InodeId, Lineage, Sequence, SessionId};
 use ebb_metaplane_protocol::attr::{SetAttr, UnixNanos};
@@ -176,12 +175,12 @@ pub(crate) struct WriteSegmentRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ebb_dataplane_protocol::{InlineData, codec, crc32c};
+    use ebb_dataplane_protocol::{InlineData, ProtocolVersion, codec, crc32c};
     use ebb_metaplane_protocol::attr::{FileKind, TimeChange};
     use ebb_metaplane_protocol::batch::{DelegatedChangeKind, DelegatedInodeAttrs};
 
     #[test]
-    fn the_encoding_of_records_changes_only_with_the_format() {
+    fn records_of_version_1_keep_their_encoding() {
         let (inode, object_lineage, sequence) = (InodeId(2), Lineage(3), Sequence(4));
         let time = Some(TimeChange::At(UnixNanos(8)));
         let full = OpenInodeRecord {
@@ -234,7 +233,7 @@ mod tests {
                 payload_bytes: 34,
             }),
         ];
-        let encoded = records.map(|record| codec::encode(&record));
+        let encoded = records.map(|record| codec::encode(&record, ProtocolVersion::FIRST));
         assert!(encoded.iter().all(|bytes| bytes.len() <= 1_020), "each record fits into a slot");
         let (name, inline_data) = (vec![b'n'; 9], Some(InlineData(vec![35; 9])));
         let stat = DelegatedInodeAttrs {
@@ -253,25 +252,25 @@ mod tests {
         let change = DelegatedChange { dir: InodeId(40), inode, kind: act };
         let (most, change) = (
             change.encoded_bytes_max(),
-            codec::encode(&QueuedChangeRecord { syscall_id: open_syscall_id, change }),
+            codec::encode(
+                &QueuedChangeRecord { syscall_id: open_syscall_id, change },
+                ProtocolVersion::FIRST,
+            ),
         );
         assert!(change.len() + 4 <= most, "a batch fits into an extent");
-        assert_eq!(
-            (
-                crate::journal::file::JOURNAL_FORMAT_MAGIC,
-                crc32c(&[encoded.concat(), change].concat())
-            ),
-            ("ebb-journal-6", 3_630_260_628)
-        );
+        assert_eq!(crc32c(&[encoded.concat(), change].concat()), 2_752_721_416);
         let change = DelegatedChange::new_return_with_kernel_cache(
             InodeId(40),
             vec![InodeId(41), InodeId(42)],
         );
         let (most, change) = (
             change.encoded_bytes_max(),
-            codec::encode(&QueuedChangeRecord { syscall_id: open_syscall_id, change }),
+            codec::encode(
+                &QueuedChangeRecord { syscall_id: open_syscall_id, change },
+                ProtocolVersion::FIRST,
+            ),
         );
         assert!(change.len() + 4 <= most, "a batch fits into an extent");
-        assert_eq!(crc32c(&change), 91_307_345);
+        assert_eq!(crc32c(&change), 56_490_175);
     }
 }

@@ -4,8 +4,8 @@
 //! InnoDB's doublewrite buffer, and the next server process finishes an interrupted write:
 //!
 //! ```text
-//! slot 0                                          slot 1     slot 2 and further
-//! | the format | at 64: the staged slot's offset | staging  | records          |
+//! slot 0                                              slot 1     slot 2 and further
+//! | magic, version | at 64: the staged slot's offset | staging  | records          |
 //! ```
 
 use std::fs::File;

@@ -182,7 +182,7 @@ async fn read_many(
 ) -> Option<(Header, Vec<Option<Bytes>>)> {
     let length_in_chunk = request.padded_bytes() as u32;
     let header = Header { length_in_chunk, ..Header::request(Opcode::ReadMany, 0) };
-    let frame = Frame::new(header, codec::encode(request).into(), Bytes::new());
+    let frame = Frame::new(header, link.rpc_connection.encode_body(request).ok()?, Bytes::new());
     let [frame] = link.rpc_connection.call_pipelined([frame]).await.ok()?;
     if frame.header.status != ReplyStatus::Ok {
         return None;

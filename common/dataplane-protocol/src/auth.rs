@@ -8,6 +8,7 @@
 use crate::ids::{ClusterId, NodeId, SessionId, UserId};
 use crate::map::CoreRef;
 use crate::token::Claims;
+use crate::version::VersionRange;
 use hmac::{Hmac, KeyInit, Mac};
 use rkyv::{Archive, Deserialize, Serialize};
 use sha2::Sha256;
@@ -230,9 +231,12 @@ impl ConnectionAddresses {
     }
 }
 
-/// First frame of every connection, inside TLS.
+/// First frame of every connection, inside TLS. Like [`HelloReply`], it is always encoded in
+/// protocol version 1, so that any two releases can tell each other their versions (V4).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct HelloRequest {
+    /// The protocol versions that the caller supports.
+    pub versions: VersionRange,
     /// Authenticates the caller.
     pub auth_proof: AuthProof,
     /// The cluster that the caller expects; zero means any (at the first contact).
@@ -304,6 +308,9 @@ impl HelloRequest {
 /// The server's reply to [`HelloRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct HelloReply {
+    /// The protocol versions that the server supports. If the caller supports none of them, the
+    /// server closes the connection after this reply.
+    pub versions: VersionRange,
     /// The cluster the server belongs to.
     pub cluster: ClusterId,
     /// Whether both sides stop using TLS on this connection after this reply.
@@ -328,6 +335,7 @@ mod tests {
             let (cluster, caller_role, node) = (ClusterId(0), CallerRole::Client, NodeId(0));
             let (core_to_core_hello, plaintext_proposal_addresses) = (None, None);
             let hello = HelloRequest {
+                versions: VersionRange::OWN,
                 auth_proof,
                 cluster,
                 caller_role,
@@ -371,6 +379,7 @@ mod tests {
                     (SessionId(1), NodeId(0), there.cloned());
                 let (auth_proof, cluster) = (AuthProof::Key([0; 32]), ClusterId(0));
                 let hello = HelloRequest {
+                    versions: VersionRange::OWN,
                     auth_proof,
                     cluster,
                     caller_role,

@@ -7,6 +7,7 @@
 use crate::auth::{ClusterKey, MAC_BYTES};
 use crate::codec::{self, DecodeError};
 use crate::ids::*;
+use crate::version::ProtocolVersion;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of truncates of one file that the data nodes have not all applied yet. A further
@@ -242,9 +243,9 @@ pub enum BadGrant {
 
 impl SignedGrant {
     /// Encodes a permission to access a file, and signs it with the cluster key, so that data nodes
-    /// can verify it.
-    pub fn sign(grant: &FileAccessGrant, key: &ClusterKey) -> Self {
-        let encoded_grant = codec::encode(grant);
+    /// can verify it. `version` is the cluster version, which all data nodes support.
+    pub fn sign(grant: &FileAccessGrant, key: &ClusterKey, version: ProtocolVersion) -> Self {
+        let encoded_grant = codec::encode(grant, version);
         let mac = key.sign(&[b"ebb-grant", &encoded_grant]);
         Self { encoded_grant, mac }
     }
@@ -256,9 +257,10 @@ impl SignedGrant {
         Ok(codec::decode(&self.encoded_grant)?)
     }
     /// Decodes the grant without checking the MAC. Clients use this, because they trust the
-    /// metadata server that sent the grant.
+    /// metadata server that sent the grant. A client may be older than the cluster. It skips the
+    /// fields that it doesn't know, because only data nodes enforce a grant.
     pub fn decode_unverified(&self) -> Result<FileAccessGrant, DecodeError> {
-        codec::decode(&self.encoded_grant)
+        codec::decode_known_fields(&self.encoded_grant)
     }
 }
 
@@ -279,7 +281,7 @@ mod tests {
             min_map_version: MapVersion(1),
             write_offset_limit: STRIPE_BYTES,
         };
-        let signed = SignedGrant::sign(&grant, &key);
+        let signed = SignedGrant::sign(&grant, &key, ProtocolVersion::NEWEST);
         assert_eq!(signed.verify_and_decode(&key).expect("own signature"), grant);
         assert!(signed.verify_and_decode(&ClusterKey::new([2; 32])).is_err());
         for i in 0..signed.encoded_grant.len() {

@@ -1,10 +1,10 @@
 //! The 64-byte frame header, little-endian, the same on every port.
 //!
 //! ```text
-//!  0 u32 magic "EBB1"   4 u8 version   5 u8 opcode   6 u16 flags
+//!  0 u32 magic "EBB1"   4 u8 protocol version   5 u8 opcode   6 u16 flags
 //!  8 u64 request id (chosen by the caller, echoed)
 //! 16 u32 body bytes    20 u32 payload bytes
-//! 24 u16 status (replies) 26 u16 placement group    28 u32 feature bits
+//! 24 u16 status (replies) 26 u16 placement group    28 u8 cluster version   29..32 zero
 //! 32 u64 inode   40 u32 chunk index     44 u32 byte offset in the chunk
 //! 48 u32 byte length   52 u32 retry-after ms (replies)
 //! 56 u32 CRC-32C of the body         60 u32 CRC-32C of bytes 0..60
@@ -18,13 +18,12 @@
 use crate::checksum::crc32c;
 use crate::ids::{ChunkIndex, InodeId, PgId};
 use crate::status::ReplyStatus;
+use crate::version::{ProtocolVersion, VersionRange};
 
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 64;
 /// "EBB1" read as a little-endian u32.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"EBB1");
-/// Version of the wire protocol.
-pub const WIRE_VERSION: u8 = 45;
 /// Maximum length of a frame's body on a data node's port, in bytes.
 pub const DATA_NODE_BODY_BYTES_MAX: u32 = 256 << 10;
 /// Maximum length of a frame's body on a metadata server's port, in bytes.
@@ -124,12 +123,15 @@ pub enum BadHeader {
     /// Wrong magic: another protocol, or garbage.
     #[error("bad magic {0:#010x}")]
     Magic(u32),
-    /// Another version of the wire protocol.
-    #[error("wire version {0}, this side speaks {WIRE_VERSION}")]
-    Version(u8),
+    /// A protocol version that no handshake with this program can have agreed on.
+    #[error("protocol version {0}, but this program supports {own}", own = VersionRange::OWN)]
+    Version(ProtocolVersion),
     /// The header's checksum does not match.
     #[error("header checksum mismatch")]
     Checksum,
+    /// A byte that must be zero is not.
+    #[error("reserved bytes are in use")]
+    Reserved,
     /// Unknown opcode.
     #[error("unknown opcode {0:#04x}")]
     Opcode(u8),
@@ -151,6 +153,9 @@ pub enum BadHeader {
 /// A parsed frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
+    /// The protocol version that the connection has agreed on. The reply to a request must be
+    /// encoded in the request's version (V4).
+    pub version: ProtocolVersion,
     /// The kind of request.
     pub opcode: Opcode,
     /// A bit set of this module's `FLAG_*` constants, such as [`FLAG_REPLY`]. Unknown bits are
@@ -168,8 +173,9 @@ pub struct Header {
     pub status: ReplyStatus,
     /// Placement group of the chunk.
     pub pg: PgId,
-    /// Bits for optional protocol features that this frame uses. Always 0 in this version.
-    pub features: u32,
+    /// On a metadata server's port: the cluster version, as far as the sender knows it. So the
+    /// receiver learns of a new cluster version before any data of that version (V5). 0: not set.
+    pub cluster_version: ProtocolVersion,
     /// The file that a read or write is for. A metadata server's reply uses this field for
     /// [`Self::raft_membership_index`] instead.
     pub inode: InodeId,
@@ -192,6 +198,7 @@ impl Header {
     /// length) are zero.
     pub const fn request(opcode: Opcode, request_id: u64) -> Self {
         Self {
+            version: ProtocolVersion::FIRST,
             opcode,
             flags: 0,
             request_id,
@@ -199,7 +206,7 @@ impl Header {
             payload_bytes: 0,
             status: ReplyStatus::Ok,
             pg: PgId(0),
-            features: 0,
+            cluster_version: ProtocolVersion(0),
             inode: InodeId(0),
             chunk: ChunkIndex(0),
             offset_in_chunk: 0,
@@ -215,6 +222,7 @@ impl Header {
         Self {
             flags: FLAG_REPLY,
             status,
+            cluster_version: ProtocolVersion(0),
             body_bytes: 0,
             payload_bytes: 0,
             retry_after_ms: 0,
@@ -267,15 +275,9 @@ impl Header {
 
     /// Encodes the header.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
-        self.encode_with_wire_version(WIRE_VERSION)
-    }
-
-    /// Encodes the header with another wire version, so that a peer of that version can read why it
-    /// is refused.
-    pub fn encode_with_wire_version(&self, version: u8) -> [u8; HEADER_BYTES] {
         let mut b = [0u8; HEADER_BYTES];
         b[0..4].copy_from_slice(&MAGIC.to_le_bytes());
-        b[4] = version;
+        b[4] = self.version.0;
         b[5] = self.opcode as u8;
         b[6..8].copy_from_slice(&self.flags.to_le_bytes());
         b[8..16].copy_from_slice(&self.request_id.to_le_bytes());
@@ -283,7 +285,7 @@ impl Header {
         b[20..24].copy_from_slice(&self.payload_bytes.to_le_bytes());
         b[24..26].copy_from_slice(&(self.status as u16).to_le_bytes());
         b[26..28].copy_from_slice(&self.pg.0.to_le_bytes());
-        b[28..32].copy_from_slice(&self.features.to_le_bytes());
+        b[28] = self.cluster_version.0;
         b[32..40].copy_from_slice(&self.inode.0.to_le_bytes());
         b[40..44].copy_from_slice(&self.chunk.0.to_le_bytes());
         b[44..48].copy_from_slice(&self.offset_in_chunk.to_le_bytes());
@@ -307,10 +309,15 @@ impl Header {
         if u32_at(60) != crc32c(&b[0..60]) {
             return Err(BadHeader::Checksum);
         }
-        if b[4] != WIRE_VERSION {
-            return Err(BadHeader::Version(b[4]));
+        let version = ProtocolVersion(b[4]);
+        if !(ProtocolVersion::FIRST..=ProtocolVersion::NEWEST).contains(&version) {
+            return Err(BadHeader::Version(version));
+        }
+        if b[29..32] != [0; 3] {
+            return Err(BadHeader::Reserved);
         }
         let h = Self {
+            version,
             opcode: Opcode::from_u8(b[5]).ok_or(BadHeader::Opcode(b[5]))?,
             flags: u16_at(6),
             request_id: u64_at(8),
@@ -318,7 +325,7 @@ impl Header {
             payload_bytes: u32_at(20),
             status: ReplyStatus::from_u16(u16_at(24)).ok_or(BadHeader::Status(u16_at(24)))?,
             pg: PgId(u16_at(26)),
-            features: u32_at(28),
+            cluster_version: ProtocolVersion(b[28]),
             inode: InodeId(u64_at(32)),
             chunk: ChunkIndex(u32_at(40)),
             offset_in_chunk: u32_at(44),

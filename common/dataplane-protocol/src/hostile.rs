@@ -6,6 +6,7 @@
 //! mutations of the inputs in the normal test suite. `tests/fuzz/` runs the same functions under
 //! libFuzzer. Servers don't use this module.
 
+use crate::ProtocolVersion;
 use crate::auth::{
     AuthProof, CallerRole, ClusterKey, ConnectionAddresses, HelloReply, HelloRequest,
 };
@@ -25,11 +26,6 @@ use crate::map::{ClusterMap, CoreRef, NodeInfo, NodeState, PgEntry};
 use crate::replica::{ReplicationMessage, ReplicationOp};
 use crate::token::{Caveat, Claims, Token};
 use crate::{ReplyStatus, crc32c};
-use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
-use rkyv::bytecheck::CheckBytes;
-use rkyv::rancor::Error as Rancor;
-use rkyv::ser::allocator::ArenaHandle;
-use rkyv::{Archive, Deserialize, Serialize};
 
 /// Longest input that a mutation creates.
 const INPUT_BYTES_MAX: usize = 64 << 10;
@@ -154,16 +150,15 @@ pub fn attack(decoders: &[Decoder], rounds: u64) {
 }
 
 /// Checks an `rkyv` payload: a decoded value must decode to the same value after encoding.
-pub fn archive<T>(bytes: &[u8])
-where
-    T: Archive + for<'a> Serialize<HighSerializer<Vec<u8>, ArenaHandle<'a>, Rancor>>,
-    T::Archived:
-        for<'a> CheckBytes<HighValidator<'a, Rancor>> + Deserialize<T, HighDeserializer<Rancor>>,
-{
+pub fn archive<T: codec::Encode + codec::Decode>(bytes: &[u8]) {
     let Ok(value) = codec::decode::<T>(bytes) else { return };
-    let written = codec::encode(&value);
+    let written = codec::encode(&value, ProtocolVersion::NEWEST);
     match codec::decode::<T>(&written) {
-        Ok(again) => assert_eq!(codec::encode(&again), written, "decoding returned another value"),
+        Ok(again) => assert_eq!(
+            codec::encode(&again, ProtocolVersion::NEWEST),
+            written,
+            "decoding returned another value"
+        ),
         Err(e) => panic!("an encoded value is refused: {e}"),
     }
 }
@@ -250,6 +245,9 @@ pub fn auth(bytes: &[u8]) {
     }
 }
 
+const SOME_VERSIONS: crate::VersionRange =
+    crate::VersionRange { oldest: ProtocolVersion(1), newest: ProtocolVersion(2) };
+
 fn some_grant() -> FileAccessGrant {
     let backing = BackingObject {
         key: "a/b".into(),
@@ -319,7 +317,8 @@ fn controls() -> Vec<Vec<u8>> {
         new_object_valid_bytes: 10,
         old_object_valid_bytes: 20,
     };
-    let signed = SignedGrant::sign(&some_grant(), &ClusterKey::new([7; 32]));
+    let signed =
+        SignedGrant::sign(&some_grant(), &ClusterKey::new([7; 32]), ProtocolVersion::FIRST);
     let range = ByteRange { start: 0, end: 10 };
     let calls = [
         ControlRequest::Seal(
@@ -360,24 +359,33 @@ fn controls() -> Vec<Vec<u8>> {
             moving: false,
         }],
     };
-    let mut all: Vec<_> = calls.iter().map(codec::encode).collect();
+    let mut all: Vec<_> =
+        calls.iter().map(|value| codec::encode(value, ProtocolVersion::NEWEST)).collect();
     let op = ReplicationOp::Stage { inode, chunk: ChunkIndex(1), block_crcs: vec![1, 2, 3] };
     let (pg, epoch, map_version) = (PgId(1), PgEpoch(2), MapVersion(3));
     let shipped =
         ReplicationMessage { pg, epoch, map_version, stream_id: 4, position_in_stream: 5, op };
-    all.extend([codec::encode(&stats), codec::encode(&map), codec::encode(&shipped)]);
+    all.extend([
+        codec::encode(&stats, ProtocolVersion::NEWEST),
+        codec::encode(&map, ProtocolVersion::NEWEST),
+        codec::encode(&shipped, ProtocolVersion::NEWEST),
+    ]);
     all
 }
 
 fn grants() -> Vec<Vec<u8>> {
     let grant = some_grant();
-    let signed = SignedGrant::sign(&grant, &ClusterKey::new([7; 32]));
-    vec![codec::encode(&grant), codec::encode(&signed)]
+    let signed = SignedGrant::sign(&grant, &ClusterKey::new([7; 32]), ProtocolVersion::FIRST);
+    vec![
+        codec::encode(&grant, ProtocolVersion::NEWEST),
+        codec::encode(&signed, ProtocolVersion::NEWEST),
+    ]
 }
 
 fn handshakes() -> Vec<Vec<u8>> {
     let at = ([127, 0, 0, 1], 7401).into();
     let hello = HelloRequest {
+        versions: SOME_VERSIONS,
         auth_proof: AuthProof::Key([4; 32]),
         cluster: ClusterId(5),
         caller_role: CallerRole::Client,
@@ -388,20 +396,29 @@ fn handshakes() -> Vec<Vec<u8>> {
         plaintext_proposal_addresses: None,
     };
     vec![
-        codec::encode(&hello),
-        codec::encode(&HelloRequest {
-            auth_proof: AuthProof::Token("ada 5\nread-only".into(), [4; 32]),
-            ..hello.clone()
-        }),
-        codec::encode(&HelloRequest {
-            plaintext_proposal_addresses: Some(ConnectionAddresses::new(
-                at,
-                at,
-                Some("net".into()),
-            )),
-            ..hello
-        }),
-        codec::encode(&HelloReply { cluster: ClusterId(5), skips_tls: true }),
+        codec::encode(&hello, ProtocolVersion::NEWEST),
+        codec::encode(
+            &HelloRequest {
+                auth_proof: AuthProof::Token("ada 5\nread-only".into(), [4; 32]),
+                ..hello.clone()
+            },
+            ProtocolVersion::NEWEST,
+        ),
+        codec::encode(
+            &HelloRequest {
+                plaintext_proposal_addresses: Some(ConnectionAddresses::new(
+                    at,
+                    at,
+                    Some("net".into()),
+                )),
+                ..hello
+            },
+            ProtocolVersion::NEWEST,
+        ),
+        codec::encode(
+            &HelloReply { versions: SOME_VERSIONS, cluster: ClusterId(5), skips_tls: true },
+            ProtocolVersion::NEWEST,
+        ),
         ClusterKey::new([5; 32]).to_hex().into_bytes(),
     ]
 }

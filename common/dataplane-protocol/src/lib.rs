@@ -15,7 +15,8 @@
 //! Every message on a socket is one *frame* (see [`header`]): a fixed 64-byte header, a small
 //! `body`, and for bulk data a `payload`, which is received directly into an aligned buffer.
 //! Frequent requests have fixed little-endian bodies ([`data`]). All others use `rkyv` and are
-//! validated on arrival ([`codec`]). Every port starts with the same handshake ([`auth`], I12).
+//! validated on arrival ([`codec`]). Every port starts with the same handshake ([`auth`], I12),
+//! which also agrees on a protocol [`version`].
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -35,6 +36,8 @@ pub mod ids;
 pub mod io;
 pub mod map;
 pub mod read_many;
+#[cfg(feature = "testing")]
+pub mod released;
 pub mod replica;
 #[cfg(feature = "testing")]
 pub mod seeds;
@@ -42,6 +45,7 @@ pub mod share;
 pub mod stats;
 pub mod status;
 pub mod token;
+pub mod version;
 
 pub use checksum::{crc32c, crc32c_append};
 pub use grant::{
@@ -52,3 +56,4 @@ pub use header::{Header, Opcode};
 pub use ids::*;
 pub use map::{ClusterMap, ClusterMapUpdate, CoreRef, NodeInfo, NodeState, PgEntry, StorageMedium};
 pub use status::ReplyStatus;
+pub use version::{Program, ProtocolVersion, VersionRange};

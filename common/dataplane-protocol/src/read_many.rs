@@ -109,7 +109,10 @@ mod tests {
             let mut files = vec![file(length, grant_bytes); 300];
             assert_eq!(count_for_one_request(&files), count);
             files.truncate(count);
-            let body = crate::codec::encode(&ReadManyRequest { map_version: MapVersion(1), files });
+            let body = crate::codec::encode(
+                &ReadManyRequest { map_version: MapVersion(1), files },
+                crate::ProtocolVersion::NEWEST,
+            );
             assert!(body.len() <= count * (grant_bytes + FILE_READ_OVERHEAD_BYTES));
         }
     }

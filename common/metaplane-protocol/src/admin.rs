@@ -7,11 +7,13 @@ use crate::check::{FsckProgress, Repair, StrayDirtyDataReport};
 use crate::dump::{DumpLoadStep, DumpPage, DumpRecord};
 use crate::history::ClusterLoadHistory;
 use crate::job::JobTotals;
+use crate::upgrade::{UpgradeCall, UpgradeStatus};
 use crate::user_table::{User, UserTableChange, VolumeStatus};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::stats::S3Requests;
 use ebb_dataplane_protocol::{
-    ClusterMap, CoreRef, Incarnation, InodeId, MapVersion, NodeId, NodeState, PgId, StorageMedium,
+    ClusterMap, CoreRef, Incarnation, InodeId, MapVersion, NodeId, NodeState, PgId, Program,
+    StorageMedium,
 };
 use rkyv::{Archive, Deserialize, Serialize};
 use std::time::Duration;
@@ -231,6 +233,8 @@ pub enum AdminCall {
     },
     /// Adds, removes or lists buckets. Reply [`AdminReply::Buckets`].
     Bucket(BucketCall),
+    /// Holds or finishes a rolling upgrade. Reply `Done`.
+    Upgrade(UpgradeCall),
 }
 
 impl AdminCall {
@@ -278,6 +282,9 @@ pub struct VoterStatus {
     pub lag_bytes: u64,
     /// Time since the voter's last acknowledgement, in ms. `None`: there was none yet.
     pub heard_ms: Option<u64>,
+    /// The program that the voter ran when this leader last connected to it. `None`: this leader
+    /// hasn't reached the voter.
+    pub program: Option<Program>,
 }
 
 /// Outcome of a flush.
@@ -570,6 +577,8 @@ pub struct ClusterStatus {
     /// The metadata leader's statistics as (name, value) pairs, such as the numbers of queries and
     /// of flushed files.
     pub counters: Vec<(String, u64)>,
+    /// The cluster version, and who runs which program.
+    pub upgrade: UpgradeStatus,
 }
 
 /// Request counters of the whole cluster, since the current leader was elected. They include the

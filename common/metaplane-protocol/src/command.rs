@@ -426,6 +426,11 @@ pub enum Command {
     /// Discards the bytes of staged files that have a name, because their placement group must
     /// move. Their clients write them again (R253).
     DiscardStaged(Vec<InodeId>),
+    /// Sets the cluster version, unless it is as high already. The log entry with this command is
+    /// encoded in the new version, so an older program can't apply it (V5).
+    RaiseClusterVersion(ProtocolVersion),
+    /// Keeps the cluster version from rising by itself (`true`), or ends that hold.
+    HoldUpgrade(bool),
 }
 
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).

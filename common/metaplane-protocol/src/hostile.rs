@@ -7,7 +7,7 @@ use crate::lease::{CacheLease, CacheUpdate, RecallWatchReply, RecallWatchRequest
 use crate::lock::{LockMode, RangeLockRequest};
 use crate::*;
 use ebb_dataplane_protocol::hostile::{Decoder, archive};
-use ebb_dataplane_protocol::{Generation, HandleId, InodeId, codec};
+use ebb_dataplane_protocol::{Generation, HandleId, InodeId, ProtocolVersion, codec};
 
 /// Requests on a metadata port.
 pub fn request(bytes: &[u8]) {
@@ -189,7 +189,7 @@ fn requests() -> Vec<Vec<u8>> {
         Request::Admin(AdminCall::Dump(Some((1, vec![7; 9])))),
     ]
     .iter()
-    .map(codec::encode)
+    .map(|value| codec::encode(value, ProtocolVersion::NEWEST))
     .collect()
 }
 
@@ -229,7 +229,7 @@ fn responses() -> Vec<Vec<u8>> {
         ),
     ]
     .iter()
-    .map(codec::encode)
+    .map(|value| codec::encode(value, ProtocolVersion::NEWEST))
     .collect()
 }
 
@@ -249,7 +249,10 @@ fn log_entries() -> Vec<Vec<u8>> {
         Command::EndSessions(vec![SessionId(4)]),
     ];
     let reply = CommandReply::Keys(vec!["a".into()]);
-    vec![codec::encode(&LogEntry { leader_time: UnixNanos(1), commands }), codec::encode(&reply)]
+    vec![
+        codec::encode(&LogEntry { leader_time: UnixNanos(1), commands }, ProtocolVersion::NEWEST),
+        codec::encode(&reply, ProtocolVersion::NEWEST),
+    ]
 }
 
 /// This crate's decoders.

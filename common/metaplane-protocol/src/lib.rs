@@ -23,7 +23,7 @@
 //! - [`query`]: the calls that read metadata.
 //! - [`node`]: the calls of data nodes.
 //! - [`admin`]: the calls of operators, with their data in [`bill`], [`check`], [`dump`],
-//!   [`history`] and [`warm`].
+//!   [`history`], [`upgrade`] and [`warm`].
 //! - [`job`], [`lock`], [`object`], [`xattr`]: the types of one feature each.
 //! - [`placement`]: assigns placement groups to data nodes.
 
@@ -54,6 +54,7 @@ pub mod rights;
 pub mod shards;
 pub mod staging;
 pub mod touches;
+pub mod upgrade;
 pub mod user_table;
 pub mod warm;
 pub mod xattr;

@@ -7,7 +7,8 @@ use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::stats::S3Requests;
 use ebb_dataplane_protocol::{
-    BucketId, ClusterMap, ClusterMapUpdate, CoreId, MapVersion, NodeId, PgId,
+    BucketId, ClusterMap, ClusterMapUpdate, CoreId, MapVersion, NodeId, PgId, Program,
+    ProtocolVersion,
 };
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -48,9 +49,13 @@ pub enum NodeCall {
         /// A random id of this start of the node's process. A newer process replaces an older
         /// process of the same node.
         boot: u128,
+        /// The program that the node runs. The registration fails with `NotSupported` unless the
+        /// program supports the cluster version.
+        program: Program,
     },
     /// A data node's periodic heartbeat. Renews the lease that allows the node to serve its
-    /// placement groups. Reply `Lease`.
+    /// placement groups. Reply `Lease`. Fails with `NotSupported` unless the node's program
+    /// supports the cluster version.
     Heartbeat {
         /// The data node that sends the heartbeat.
         node: NodeId,
@@ -97,6 +102,9 @@ pub enum NodeReply {
         /// The S3 configuration as JSON, which may contain credentials. Data nodes get it from the
         /// leader, so operators have to configure S3 only on the metadata servers.
         bucket_config: String,
+        /// The registration was logged in this protocol version, or a later one. The log drops the
+        /// fields of later versions, so the node registers again when the cluster version rises.
+        logged_in: ProtocolVersion,
     },
     /// Answers `Heartbeat` with the node's lease, which is valid for `lease_ms` from the moment the
     /// heartbeat was *sent*.

@@ -348,6 +348,7 @@ impl AdminCall {
             | Self::History
             | Self::Labels { .. }
             | Self::Bucket(_)
+            | Self::Upgrade(_)
             | Self::SetDesiredNodes { .. }
             | Self::EnableAutoSizing(_)
             | Self::Resize { .. }

@@ -511,10 +511,13 @@ pub struct ShardStats {
     pub write_back_problems: WriteBackProblems,
     /// The metadata shard's warnings for operators.
     pub warnings: Vec<String>,
+    /// The voters and learners of the metadata shard.
+    pub voters: Vec<VoterStatus>,
 }
 
 /// Replies to [`ShardCall`]s.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a reply is sent at once, and never kept")]
 pub enum ShardReply {
     /// The request succeeded, and has no further result.
     Done,

@@ -293,7 +293,7 @@ impl UserTable {
             return Ok(next);
         }
         next.version = version;
-        let bytes = |user_table: &Self| codec::encode(user_table).len();
+        let bytes = codec::encoded_bytes::<Self>;
         if bytes(&next) > USER_TABLE_BYTES_MAX.max(bytes(self)) {
             let most = USER_TABLE_BYTES_MAX >> 10;
             return invalid_argument_error(format!(

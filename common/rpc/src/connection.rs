@@ -14,7 +14,7 @@ use bytes::Bytes;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::header::METADATA_SERVER_BODY_BYTES_MAX;
-use ebb_dataplane_protocol::{ClusterId, Header, Opcode, ReplyStatus, codec};
+use ebb_dataplane_protocol::{ClusterId, Header, Opcode, ProtocolVersion, ReplyStatus, codec};
 use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{Request, Response, SessionCall};
 use std::pin::pin;
@@ -56,6 +56,8 @@ impl WeakConnection {
 struct ConnectionState {
     address: String,
     cluster: ClusterId,
+    /// The highest protocol version that both ends support.
+    version: ProtocolVersion,
     is_encrypted: bool,
     writer: FrameWriter,
     pending_calls: Mutex<HashMap<u64, oneshot::Sender<Frame>>>,
@@ -147,7 +149,7 @@ impl Connection {
             let address = address.to_owned();
             Socket::connect(stream, identity).await.map_err(|e| match e {
                 HandshakeError::WrongKey => RpcError::WrongKey { address },
-                HandshakeError::Version(theirs) => RpcError::WireVersion { address, theirs },
+                HandshakeError::Version(theirs) => RpcError::Version { address, theirs },
                 HandshakeError::Full(why) => RpcError::Full(format!("{address}: {why}")),
                 HandshakeError::Refused(why) if why == crate::handshake::INVALID_TOKEN_MESSAGE => {
                     RpcError::Status {
@@ -159,7 +161,7 @@ impl Connection {
                 e => RpcError::Handshake { address, reason: e.to_string() },
             })
         };
-        let (socket, cluster) =
+        let (socket, hello_reply) =
             crate::awake::timeout_excluding_stalls(timeout, opening).await.map_err(|_| {
                 RpcError::Timeout { address: address.to_owned(), ms: timeout.as_millis() as u64 }
             })??;
@@ -168,7 +170,8 @@ impl Connection {
         let stop = CancellationToken::new();
         let inner = Arc::new(ConnectionState {
             address: address.to_owned(),
-            cluster,
+            cluster: hello_reply.cluster,
+            version: hello_reply.versions.newest.min(ProtocolVersion::NEWEST),
             is_encrypted,
             writer: FrameWriter::new(write, stop.clone()),
             pending_calls: Mutex::default(),
@@ -194,6 +197,23 @@ impl Connection {
     /// The id of the cluster that the peer belongs to.
     pub fn cluster(&self) -> ClusterId {
         self.inner.cluster
+    }
+
+    /// The protocol version that the handshake has agreed on.
+    pub fn version(&self) -> ProtocolVersion {
+        self.inner.version
+    }
+
+    /// Encodes the body of a request in this connection's protocol version.
+    ///
+    /// # Errors
+    /// The server's release doesn't know the request.
+    pub fn encode_body(&self, request: &impl codec::Encode) -> Result<Bytes, RpcError> {
+        codec::try_encode(request, self.version()).map(Bytes::from).map_err(|e| RpcError::Status {
+            status: ReplyStatus::BadRequest,
+            retry_after_ms: 0,
+            message: format!("{} runs an older release: {e}", self.address()),
+        })
     }
 
     /// Whether the connection's frames are encrypted with TLS. Only a connection for file data may
@@ -230,8 +250,8 @@ impl Connection {
         self.inner.stop.cancel();
     }
 
-    /// Makes one call. Fills in the header's request id, lengths and checksum. The reply is
-    /// returned with any status; only failures of the transport are errors.
+    /// Makes one call. Fills in the header's version, request id, lengths and checksum. The reply
+    /// is returned with any status; only failures of the transport are errors.
     pub async fn call(
         &self,
         header: Header,
@@ -264,7 +284,7 @@ impl Connection {
             let calls = frames.each_mut().map(|frame| {
                 let id = inner.next_request_id.fetch_add(1, Ordering::Relaxed);
                 let (tx, rx) = oneshot::channel();
-                frame.header.request_id = id;
+                (frame.header.request_id, frame.header.version) = (id, inner.version);
                 pending_calls.insert(id, tx);
                 (rx, PendingCallGuard(inner, id))
             });
@@ -298,7 +318,7 @@ impl Connection {
     }
 
     /// Checks that the peer is alive, and returns the peer's reply. A metadata server replies with
-    /// the addresses of all voters, separated by commas. Earlier versions reply with an empty body.
+    /// the addresses of all voters, separated by commas.
     ///
     /// Returns `None` without sending if the limit of calls in flight is reached, because the peer
     /// might then not read the ping.
@@ -341,7 +361,7 @@ impl Connection {
         timeout: Duration,
     ) -> Result<ControlReply, RpcError> {
         let header = Header::request(Opcode::Control, 0);
-        let body = codec::encode(control).into();
+        let body = self.encode_body(control)?;
         let reply = self.call_expecting_ok(header, body, Bytes::new(), timeout).await?;
         Ok(codec::decode(&reply.body)?)
     }
@@ -352,16 +372,19 @@ impl Connection {
         request: &Request,
         timeout: Duration,
     ) -> Result<Response, RpcError> {
-        self.call_and_get_membership_log_index(request, timeout).await.map(|(response, _)| response)
+        let called = self.call_and_get_reply_header(request, ProtocolVersion::default(), timeout);
+        called.await.map(|(response, _)| response)
     }
 
-    /// Sends a metadata request like [`Self::call_metadata_server`]. Also returns the Raft log
-    /// index of the last membership change that the server knows.
-    pub(crate) async fn call_and_get_membership_log_index(
+    /// Sends a metadata request like [`Self::call_metadata_server`]. Tells the server the
+    /// `cluster_version` that the caller knows. Also returns the reply's header, which has the
+    /// server's cluster version and its last membership change.
+    pub(crate) async fn call_and_get_reply_header(
         &self,
         request: &Request,
+        cluster_version: ProtocolVersion,
         timeout: Duration,
-    ) -> Result<(Response, u64), RpcError> {
+    ) -> Result<(Response, Header), RpcError> {
         let deadline = crate::awake::Instant::now() + timeout;
         let mut _permit = None;
         if !is_lease_renewal(request) {
@@ -375,8 +398,8 @@ impl Connection {
         let _idle =
             matches!(request, Request::Session(SessionCall::Watch(_, watch)) if watch.is_idle)
                 .then(|| IdleWatchGuard::new(&self.inner.idle_watch_count));
-        let header = Header::request(Opcode::Meta, 0);
-        let body = codec::encode(request).into();
+        let header = Header { cluster_version, ..Header::request(Opcode::Meta, 0) };
+        let body = self.encode_body(request)?;
         let reply = match self
             .call_expecting_ok(header, body, Bytes::new(), deadline.time_remaining())
             .await
@@ -384,7 +407,7 @@ impl Connection {
             Err(RpcError::Timeout { .. }) => return Err(self.timeout_error(timeout)),
             reply => reply?,
         };
-        Ok((codec::decode(&reply.body)?, reply.header.raft_membership_index()))
+        Ok((codec::decode(&reply.body)?, reply.header))
     }
 }
 

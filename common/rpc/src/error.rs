@@ -1,8 +1,7 @@
 //! Errors of calls.
 
-use ebb_dataplane_protocol::ReplyStatus;
 use ebb_dataplane_protocol::codec::DecodeError;
-use ebb_dataplane_protocol::header::WIRE_VERSION;
+use ebb_dataplane_protocol::{ReplyStatus, VersionRange};
 
 /// A failed call.
 #[derive(Debug, thiserror::Error)]
@@ -34,17 +33,14 @@ pub enum RpcError {
         /// Why the handshake failed.
         reason: String,
     },
-    /// The peer is a program of another wire version.
-    #[error(
-        "{address} speaks wire version {theirs}, this program {WIRE_VERSION}: install the same \
-         version of ebb on both sides. A cluster of `ebb up` gets the installed version with \
-         `ebb down` and `ebb up`"
-    )]
-    WireVersion {
+    /// The peer's release is two or more apart from this program's, so they have no protocol
+    /// version in common.
+    #[error("{address} {}", theirs.explain_mismatch())]
+    Version {
         /// The server's address, as host:port.
         address: String,
-        /// The peer's wire version.
-        theirs: u8,
+        /// The protocol versions that the peer supports.
+        theirs: VersionRange,
     },
     /// The server's cluster key isn't the key that this caller has, or that its token was made for.
     /// So the two can't authenticate each other (I12).

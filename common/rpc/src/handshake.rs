@@ -1,5 +1,5 @@
 //! The client's and the server's side of the handshake with which every connection begins. Both
-//! sides authenticate in it (I12; R110, R112).
+//! sides authenticate in it (I12; R110, R112), and agree on a protocol version (V4).
 //!
 //! This module does no I/O, so it serves tokio sockets, blocking sockets and the data node's
 //! io_uring reactor alike. They pass in received bytes, and send what `take_outgoing_bytes`
@@ -7,8 +7,8 @@
 //!
 //! ```text
 //! caller ⇄ server   TLS 1.3; the server proves that it has the cluster's TLS key
-//! caller → server   HelloRequest{auth_proof, caller_role, session, …}
-//! server → caller   HelloReply{cluster, skips_tls}, or a refusal with its reason
+//! caller → server   HelloRequest{versions, auth_proof, caller_role, session, …}
+//! server → caller   HelloReply{versions, cluster, skips_tls}, or a refusal with its reason
 //! ```
 //! If the reply sets `skips_tls`, the connection continues unencrypted. The caller sends nothing
 //! while it waits for the reply, so both ends leave TLS at the same byte.
@@ -19,9 +19,10 @@ use ebb_dataplane_protocol::auth::{
     AuthProof, CallerRole, ClusterKey, ConnectionAddresses, CoreToCoreHello, HelloReply,
     HelloRequest,
 };
-use ebb_dataplane_protocol::header::{BadHeader, HEADER_BYTES, MAGIC, WIRE_VERSION};
+use ebb_dataplane_protocol::header::{BadHeader, HEADER_BYTES};
 use ebb_dataplane_protocol::{
-    ClusterId, Header, NodeId, Opcode, ReplyStatus, SessionId, codec, crc32c,
+    ClusterId, Header, NodeId, Opcode, ProtocolVersion, ReplyStatus, SessionId, VersionRange,
+    codec, crc32c,
 };
 use rustls::{AlertDescription, CertificateError, ServerConfig};
 use std::io::IoSlice;
@@ -100,23 +101,17 @@ pub enum HandshakeError {
     /// The other side has another cluster key.
     #[error("it has another cluster key: give both sides the same key file")]
     WrongKey,
-    /// The other side speaks another version of the wire protocol.
-    #[error(
-        "it speaks wire version {0}, this program {WIRE_VERSION}: install the same version of ebb \
-         on both sides"
-    )]
-    Version(u8),
-    /// The server closed the connection without sending a byte, as versions without TLS do.
-    #[error(
-        "it closed the connection without an answer to TLS. If that lasts, check the address, and \
-         that `ebb --version` says wire {WIRE_VERSION} there, too"
-    )]
+    /// The other side supports only these protocol versions, and this program none of them.
+    #[error("it {}", .0.explain_mismatch())]
+    Version(VersionRange),
+    /// The server closed the connection without sending a byte.
+    #[error("it closed the connection without an answer to TLS. If that lasts, check the address")]
     NoAnswer,
     /// The other side closed the connection in the middle of the handshake.
     #[error("it closed the connection")]
     Closed,
     /// The first bytes are not TLS.
-    #[error("it speaks neither TLS nor an older version of ebb: check the address and the port")]
+    #[error("it does not speak TLS: check the address and the port")]
     NotTls,
     /// TLS failed.
     #[error("{0}; check the address and the port, and that no proxy between the two ends TLS")]
@@ -168,7 +163,7 @@ impl HandshakeTransport {
         self.tls.take_outgoing_records(&mut self.outgoing_bytes);
         let Some((head, body)) = self.frame.split_first_chunk() else { return Ok(None) };
         let header = Header::decode(head, HELLO_BODY_BYTES_MAX).map_err(|e| match e {
-            BadHeader::Version(theirs) => HandshakeError::Version(theirs),
+            BadHeader::Version(_) => HandshakeError::Invalid("the hello of a build before 0.1.0"),
             _ => HandshakeError::Invalid("a bad header"),
         })?;
         if header.opcode != Opcode::Hello || header.payload_bytes > 0 {
@@ -195,6 +190,7 @@ pub struct ClientHandshake {
     identity: CallerIdentity,
     addresses_for_skipping_tls: Option<ConnectionAddresses>,
     has_sent_hello: bool,
+    versions: VersionRange,
 }
 
 impl ClientHandshake {
@@ -215,6 +211,7 @@ impl ClientHandshake {
             identity: identity.clone(),
             addresses_for_skipping_tls: ends,
             has_sent_hello: false,
+            versions: VersionRange::OWN,
         })
     }
 
@@ -226,7 +223,8 @@ impl ClientHandshake {
     }
 
     /// Takes received bytes; an empty slice means that the connection has ended. Returns the
-    /// server's reply at the end of the handshake.
+    /// server's reply at the end of the handshake, which has a protocol version in common with this
+    /// program.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<HelloReply>, HandshakeError> {
         match (self.transport.received_bytes, bytes.first()) {
             (0, None) => return Err(HandshakeError::NoAnswer),
@@ -249,11 +247,13 @@ impl ClientHandshake {
             if header.status == ReplyStatus::Busy {
                 return Err(HandshakeError::Full(why));
             }
-            return Err(wire_version_in_refusal(&why)
-                .map_or(HandshakeError::Refused(why), HandshakeError::Version));
+            return Err(HandshakeError::Refused(why));
         }
         let is_due = self.has_sent_hello && header.is_reply();
         match codec::decode::<HelloReply>(body) {
+            Ok(HelloReply { versions, .. }) if self.versions.highest_common(versions).is_none() => {
+                Err(HandshakeError::Version(versions))
+            }
             Ok(hello_reply)
                 if is_due
                     && (self.addresses_for_skipping_tls.is_some() || !hello_reply.skips_tls) =>
@@ -278,7 +278,8 @@ impl ClientHandshake {
         let auth_proof =
             credential.auth_proof_for_tls_channel(&self.transport.tls.channel_binding()?);
         let plaintext_proposal_addresses = self.addresses_for_skipping_tls.clone();
-        let body = codec::encode(&HelloRequest {
+        let hello = HelloRequest {
+            versions: self.versions,
             auth_proof,
             cluster,
             caller_role,
@@ -287,7 +288,8 @@ impl ClientHandshake {
             connection_index,
             core_to_core_hello: peer_core_hello,
             plaintext_proposal_addresses,
-        });
+        };
+        let body = codec::encode(&hello, ProtocolVersion::FIRST);
         self.has_sent_hello = true;
         self.transport.send(&Header::request(Opcode::Hello, 0).with_body(&body).encode(), &body)
     }
@@ -306,6 +308,7 @@ pub struct ListenerAuth {
     tls_config: Arc<ServerConfig>,
     accepts_user_tokens: bool,
     accepts_data_node_credentials: bool,
+    versions: VersionRange,
 }
 
 impl ListenerAuth {
@@ -317,6 +320,7 @@ impl ListenerAuth {
             cluster,
             accepts_user_tokens: false,
             accepts_data_node_credentials: false,
+            versions: VersionRange::OWN,
         }
     }
 
@@ -335,6 +339,12 @@ impl ListenerAuth {
         Self { accepts_data_node_credentials: true, ..self }
     }
 
+    /// Makes the listener claim the protocol versions of another release, for tests.
+    #[must_use]
+    pub fn with_versions(self, versions: VersionRange) -> Self {
+        Self { versions, ..self }
+    }
+
     /// Begins the handshake of an accepted connection.
     pub fn begin_handshake(&self) -> Result<ServerHandshake, HandshakeError> {
         let transport = HandshakeTransport::new(Tls::new_server(&self.tls_config)?);
@@ -343,7 +353,6 @@ impl ListenerAuth {
             transport,
             listener_auth: self.clone(),
             caller_hello_header,
-            non_tls_bytes: Vec::new(),
             claims_to_be_server: false,
         })
     }
@@ -357,16 +366,13 @@ pub struct ServerHandshake {
     /// The header of the caller's handshake request (`HelloRequest`). Kept to build the header of
     /// the reply.
     caller_hello_header: Header,
-    /// The first bytes of a caller that doesn't speak TLS.
-    non_tls_bytes: Vec<u8>,
     claims_to_be_server: bool,
 }
 
 impl ServerHandshake {
     /// Returns the bytes that must be sent to the connecting peer next, and removes them from the
     /// buffer. After an error, the bytes explain the refusal if the peer is an ebb program with a
-    /// wrong secret, cluster or wire version. A program that speaks neither TLS nor an older
-    /// version of ebb gets no bytes.
+    /// wrong secret, cluster or protocol version. A program that doesn't speak TLS gets no bytes.
     pub fn take_outgoing_bytes(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.transport.outgoing_bytes)
     }
@@ -391,29 +397,21 @@ impl ServerHandshake {
     /// ended. Once the caller is authenticated, returns its handshake request, with its role and
     /// session. The server must then call [`Self::accept_hello`] or [`Self::refuse_hello`].
     pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<HelloRequest>, HandshakeError> {
-        let Some(&first) = bytes.first() else {
-            let is_junk = !self.non_tls_bytes.is_empty();
-            return Err(if is_junk { HandshakeError::NotTls } else { HandshakeError::Closed });
-        };
-        if self.transport.received_bytes == 0 && first != TLS_HANDSHAKE_RECORD_TYPE
-            || !self.non_tls_bytes.is_empty()
-        {
-            return self.receive_without_tls(bytes).map(|()| None);
+        let Some(&first) = bytes.first() else { return Err(HandshakeError::Closed) };
+        if self.transport.received_bytes == 0 && first != TLS_HANDSHAKE_RECORD_TYPE {
+            return Err(HandshakeError::NotTls);
         }
-        let (header, hello) = match self.transport.receive(bytes) {
-            Ok(Some((header, body))) => (header, codec::decode::<HelloRequest>(body)),
-            Ok(None) => return Ok(None),
-            Err(HandshakeError::Version(theirs)) => {
-                let (head, text) = version_refusal(theirs, 0);
-                self.transport.send(&head, text.as_bytes())?;
-                return Err(HandshakeError::Version(theirs));
-            }
-            Err(e) => return Err(e),
-        };
+        let Some((header, body)) = self.transport.receive(bytes)? else { return Ok(None) };
+        let hello = codec::decode::<HelloRequest>(body);
         let (Ok(hello), false) = (hello, header.is_reply()) else {
             return Err(HandshakeError::Invalid("an unreadable hello"));
         };
         self.caller_hello_header = header;
+        if self.listener_auth.versions.highest_common(hello.versions).is_none() {
+            // The caller isn't authenticated, so it learns only the versions.
+            self.send_hello_reply(ClusterId::default(), false)?;
+            return Err(HandshakeError::Version(hello.versions));
+        }
         let (is_proof_kind_accepted, why) = match hello.auth_proof {
             AuthProof::Key(_) => (true, "wrong cluster key"),
             AuthProof::Token(..) => (self.listener_auth.accepts_user_tokens, INVALID_TOKEN_MESSAGE),
@@ -438,24 +436,6 @@ impl ServerHandshake {
             return Err(HandshakeError::Refused(why));
         }
         Ok(Some(hello))
-    }
-
-    /// Handles a caller that doesn't begin with TLS. Versions of ebb before wire version 27 begin
-    /// with a plain frame, and get a refusal that they can read.
-    fn receive_without_tls(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
-        let seen = &mut self.non_tls_bytes;
-        seen.extend(bytes.iter().take(HEADER_BYTES - seen.len()));
-        if seen.iter().zip(MAGIC.to_le_bytes()).any(|(byte, magic)| *byte != magic) {
-            return Err(HandshakeError::NotTls);
-        }
-        let Some(head) = seen.first_chunk() else { return Ok(()) };
-        let Err(BadHeader::Version(theirs)) = Header::decode(head, 0) else {
-            return Err(HandshakeError::NotTls);
-        };
-        let request_id = head[8..].first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
-        let (head, text) = version_refusal(theirs, request_id);
-        self.transport.outgoing_bytes = [&head, text.as_bytes()].concat();
-        Err(HandshakeError::Version(theirs))
     }
 
     /// Queues a refusal of the caller's handshake request. The server must send the bytes from
@@ -483,30 +463,16 @@ impl ServerHandshake {
         mut self,
         skips_tls: bool,
     ) -> Result<(Vec<u8>, Option<Tls>), HandshakeError> {
-        let body = codec::encode(&HelloReply { cluster: self.listener_auth.cluster, skips_tls });
-        self.transport.send(
-            &self.caller_hello_header.reply(ReplyStatus::Ok).with_body(&body).encode(),
-            &body,
-        )?;
+        self.send_hello_reply(self.listener_auth.cluster, skips_tls)?;
         Ok((self.take_outgoing_bytes(), (!skips_tls).then_some(self.transport.tls)))
     }
-}
 
-/// The header and the text of a refusal, in the wire version of the caller.
-fn version_refusal(theirs: u8, request_id: u64) -> ([u8; HEADER_BYTES], String) {
-    let text = format!(
-        "it speaks wire version {WIRE_VERSION}, this program {theirs}: install the same version of \
-         ebb on both sides"
-    );
-    let header = Header::request(Opcode::Hello, request_id).reply(ReplyStatus::Forbidden);
-    (header.with_body(text.as_bytes()).encode_with_wire_version(theirs), text)
-}
-
-/// Parses the server's wire version out of a refusal text from [`version_refusal`]. The refusal's
-/// header can't supply it, because the server writes that header in the caller's version. So future
-/// versions must keep the first words of the text unchanged.
-fn wire_version_in_refusal(refusal: &str) -> Option<u8> {
-    refusal.strip_prefix("it speaks wire version ")?.split_once(',')?.0.parse().ok()
+    fn send_hello_reply(&mut self, cluster: ClusterId, skips_tls: bool) -> Result<(), TlsError> {
+        let reply = HelloReply { versions: self.listener_auth.versions, cluster, skips_tls };
+        let body = codec::encode(&reply, ProtocolVersion::FIRST);
+        let header = self.caller_hello_header.reply(ReplyStatus::Ok).with_body(&body);
+        self.transport.send(&header.encode(), &body)
+    }
 }
 
 #[cfg(test)]
@@ -536,6 +502,7 @@ mod tests {
         assert_eq!(caller.receive(&server.take_outgoing_bytes()).expect("TLS"), None);
         assert_eq!(server.receive(&caller.take_outgoing_bytes()).expect("TLS"), None);
         let hello = HelloRequest {
+            versions: VersionRange::OWN,
             auth_proof: AuthProof::Key(AuthProof::mac_of_tls_channel_binding(
                 &key(1),
                 &caller.transport.tls.channel_binding().expect("after TLS"),
@@ -548,7 +515,7 @@ mod tests {
             core_to_core_hello: None,
             plaintext_proposal_addresses: None,
         };
-        (caller, server, codec::encode(&hello))
+        (caller, server, codec::encode(&hello, ProtocolVersion::FIRST))
     }
 
     fn header_of(hello: &[u8]) -> Header {
@@ -570,7 +537,14 @@ mod tests {
         assert_eq!(hello.expect("proved").caller_role, CallerRole::Client);
         let (reply, _) = server.accept_hello(false).expect("encrypted");
         let welcome = reply.iter().map(|byte| caller.receive(&[*byte]).expect("valid")).last();
-        assert_eq!(welcome, Some(Some(HelloReply { cluster: ClusterId(7), skips_tls: false })));
+        assert_eq!(
+            welcome,
+            Some(Some(HelloReply {
+                versions: VersionRange::OWN,
+                cluster: ClusterId(7),
+                skips_tls: false
+            }))
+        );
     }
 
     #[test]
@@ -638,27 +612,30 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_is_told_in_its_own_frames() {
-        let (mut caller, mut server, hello) = before_hello();
-        let later = WIRE_VERSION + 1;
-        caller
-            .transport
-            .send(&header_of(&hello).encode_with_wire_version(later), &hello)
-            .expect("encrypted");
-        let refused = server.receive(&caller.take_outgoing_bytes());
-        assert!(matches!(refused, Err(HandshakeError::Version(v)) if v == later), "{refused:?}");
-        let told = caller.receive(&server.take_outgoing_bytes());
-        assert!(matches!(told, Err(HandshakeError::Version(v)) if v == later), "{told:?}");
-    }
-
-    #[test]
-    fn a_caller_learns_the_version_of_a_server_that_refuses_its_own() {
-        let (mut caller, mut server, _) = before_hello();
-        let later = WIRE_VERSION + 1;
-        let (_, text) = version_refusal(WIRE_VERSION, 0);
-        server.refuse_hello(&text.replacen(&WIRE_VERSION.to_string(), &later.to_string(), 1));
-        let told = caller.receive(&server.take_outgoing_bytes());
-        assert!(matches!(told, Err(HandshakeError::Version(v)) if v == later), "{told:?}");
+    fn a_neighbouring_release_is_accepted_and_both_ends_refuse_a_further_one() {
+        for (distance, is_caller_newer) in [(1, false), (1, true), (2, false), (2, true)] {
+            let newest = ProtocolVersion(ProtocolVersion::NEWEST.0 + distance);
+            let newer = VersionRange { oldest: ProtocolVersion(newest.0 - 1), newest };
+            let (mut caller, mut server) = pair(1);
+            match is_caller_newer {
+                true => caller.versions = newer,
+                false => server.listener_auth.versions = newer,
+            }
+            let (callers, servers) = (caller.versions, server.listener_auth.versions);
+            server.receive(&caller.take_outgoing_bytes()).expect("TLS");
+            caller.receive(&server.take_outgoing_bytes()).expect("TLS");
+            match server.receive(&caller.take_outgoing_bytes()) {
+                Ok(Some(_)) if distance == 1 => {
+                    let (reply, _) = server.accept_hello(false).expect("encrypted");
+                    assert!(caller.receive(&reply).expect("accepted").is_some());
+                }
+                Err(HandshakeError::Version(theirs)) if distance == 2 && theirs == callers => {
+                    let told = caller.receive(&server.take_outgoing_bytes());
+                    assert!(matches!(told, Err(HandshakeError::Version(v)) if v == servers));
+                }
+                other => panic!("{distance} apart: {other:?}"),
+            }
+        }
     }
 
     #[test]

@@ -15,9 +15,10 @@ use crate::error::RpcError;
 use crate::frame::Frame;
 use crate::handshake::CallerIdentity;
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::ReplyStatus;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::token::Token;
+use ebb_dataplane_protocol::version::AtomicVersion;
+use ebb_dataplane_protocol::{ProtocolVersion, ReplyStatus, VersionRange};
 use ebb_metaplane_protocol::{AdminCall, Request, Response, SessionCall};
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -76,6 +77,8 @@ struct LeaderClientState {
     known_servers: std::sync::Mutex<KnownServers>,
     /// Notified when the voters have changed, or the leader is unknown.
     membership_changed: Arc<Notify>,
+    /// The highest cluster version that this client knows of.
+    cluster_version: AtomicVersion,
 }
 
 #[derive(Default)]
@@ -89,36 +92,36 @@ struct CurrentConnection {
 }
 
 /// The metadata servers that one call has failed to use since it last got any reply. The call
-/// reports a wire version mismatch only when all known servers are in this set. So a single server
-/// of another version can't fail a call that the others would serve.
+/// reports a mismatch of versions only when all known servers are in this set. So a single server
+/// of a distant release can't fail a call that the others would serve.
 #[derive(Default)]
 struct UnusableServers {
     addresses: BTreeSet<String>,
-    /// The address and wire version of a failed server that speaks another wire version, if any.
-    mismatched_server_and_wire_version: Option<(String, u8)>,
+    /// The address and protocol versions of a server that has none in common with this program.
+    mismatched_server_and_versions: Option<(String, VersionRange)>,
 }
 
 impl UnusableServers {
     /// Records a failed attempt. Returns the error with which the call should fail, if all `known`
-    /// servers have failed and one of them has another wire version.
+    /// servers have failed and one of them has no protocol version in common with this program.
     fn record_failure_or_give_up(
         &mut self,
         error: &RpcError,
         known: &[String],
     ) -> Option<RpcError> {
         match error {
-            RpcError::WireVersion { address, theirs } => {
+            RpcError::Version { address, theirs } => {
                 self.addresses.insert(address.clone());
-                self.mismatched_server_and_wire_version = Some((address.clone(), *theirs));
+                self.mismatched_server_and_versions = Some((address.clone(), *theirs));
             }
             RpcError::Connect { address, .. }
             | RpcError::Handshake { address, .. }
             | RpcError::Timeout { address, .. } => drop(self.addresses.insert(address.clone())),
             _ => *self = Self::default(),
         }
-        let (address, theirs) = self.mismatched_server_and_wire_version.clone()?;
+        let (address, theirs) = self.mismatched_server_and_versions.clone()?;
         let have_all_failed = known.iter().all(|address| self.addresses.contains(address));
-        have_all_failed.then_some(RpcError::WireVersion { address, theirs })
+        have_all_failed.then_some(RpcError::Version { address, theirs })
     }
 }
 
@@ -250,6 +253,7 @@ impl LeaderClient {
                 current_connection,
                 known_servers: known,
                 membership_changed,
+                cluster_version: AtomicVersion::default(),
             }),
         }
     }
@@ -266,11 +270,23 @@ impl LeaderClient {
         self.inner.lock_known_servers().addresses.clone()
     }
 
-    /// Forgets the Raft log index of the last known membership change. The client normally ignores
-    /// a list of voters that has a lower index than that. A new cluster starts a new log, so its
-    /// list would be ignored without this reset.
-    pub fn reset_membership_log_index(&self) {
+    /// Forgets the cluster version, and the Raft log index of the last known membership change. The
+    /// client normally ignores lower values of both. But a new cluster starts a new log.
+    pub fn reset_for_new_cluster(&self) {
         self.inner.lock_known_servers().membership_log_index = 0;
+        self.inner.cluster_version.reset();
+    }
+
+    /// The highest cluster version that a reply has named, or 0 before the first reply. For a
+    /// client it may be newer than the program's own version.
+    pub fn cluster_version(&self) -> ProtocolVersion {
+        self.inner.cluster_version.get()
+    }
+
+    /// Makes further requests name at least this cluster version. A metadata shard that gets such a
+    /// request from another shard raises its own version first (V5).
+    pub fn announce_cluster_version(&self, version: ProtocolVersion) {
+        self.inner.cluster_version.raise_to(version);
     }
 
     /// The address of the connected server. After a successful call this is the leader.
@@ -280,7 +296,7 @@ impl LeaderClient {
     }
 
     /// Sends a request to the leader, with retries for at most `timeout`, and returns the reply. A
-    /// wrong cluster key fails the call at once. A wire version mismatch fails the call as soon as
+    /// wrong cluster key fails the call at once. A mismatch of versions fails the call as soon as
     /// all known servers were tried without finding a compatible server. A server that is full
     /// fails the calls of a new client at once; a client that was served before keeps trying.
     #[boxed]
@@ -405,9 +421,11 @@ impl LeaderClient {
             ) => left,
             _ => left.min(CALL_ATTEMPT_TIMEOUT),
         };
-        let result = connection.call_and_get_membership_log_index(request, timeout).await;
-        if let Ok((_, membership)) = &result {
-            self.inner.record_reply_of_leader(*membership);
+        let result =
+            connection.call_and_get_reply_header(request, self.cluster_version(), timeout).await;
+        if let Ok((_, header)) = &result {
+            self.inner.record_reply_of_leader(header.raft_membership_index());
+            self.inner.cluster_version.raise_to(header.cluster_version);
         }
         let result = result.map(|(response, _)| response);
         let refused = |e: &RpcError| matches!(e, RpcError::Status { status, .. } if *status != ReplyStatus::Superseded);
@@ -609,7 +627,10 @@ mod tests {
     #[test]
     fn another_version_fails_a_call_only_if_no_server_of_this_version_replies() {
         let known = ["a", "b", "c"].map(str::to_owned);
-        let other = |address: &str| RpcError::WireVersion { address: address.into(), theirs: 1 };
+        let other = |address: &str| RpcError::Version {
+            address: address.into(),
+            theirs: VersionRange::OWN,
+        };
         let silent = |address: &str| RpcError::Timeout { address: address.into(), ms: 1 };
         let follower = || RpcError::Status {
             status: ReplyStatus::NotLeader,

@@ -72,14 +72,18 @@ impl MetaClient {
         self.other_shards.total_shard_count.store(count.max(1), Ordering::Relaxed);
     }
 
-    /// Makes the client accept the next list of Raft voters from each metadata shard. Normally it
-    /// ignores a list with a lower Raft log index than the last list. Must be called when a new
-    /// cluster may run at the same addresses, because that cluster starts a new log.
-    pub fn reset_membership_log_index(&self) {
-        self.first_shard.reset_membership_log_index();
+    /// The cluster version, as the first shard has last named it. 0 before the first reply.
+    pub fn cluster_version(&self) -> ebb_dataplane_protocol::ProtocolVersion {
+        self.first_shard.cluster_version()
+    }
+
+    /// Calls [`LeaderClient::reset_for_new_cluster`] for each metadata shard. Must be called when a
+    /// new cluster may run at the same addresses.
+    pub fn reset_for_new_cluster(&self) {
+        self.first_shard.reset_for_new_cluster();
         let clients =
             self.other_shards.clients_by_shard.lock().unwrap_or_else(PoisonError::into_inner);
-        clients.values().for_each(LeaderClient::reset_membership_log_index);
+        clients.values().for_each(LeaderClient::reset_for_new_cluster);
     }
 
     /// Returns the client for one metadata shard, and creates that client on first use.
@@ -100,7 +104,7 @@ impl MetaClient {
     }
 
     /// Sends a request to the leader of the responsible metadata shard, with retries for at most
-    /// `timeout`, and returns the reply. A wrong cluster key fails the call at once. A wire version
+    /// `timeout`, and returns the reply. A wrong cluster key fails the call at once. A version
     /// mismatch fails it once all known servers were tried.
     pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
         self.call_and_detect_lost_reply(request, timeout).await.map(|(response, _)| response)

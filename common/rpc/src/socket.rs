@@ -11,8 +11,7 @@ use crate::handshake_queue::HandshakeQueue;
 use crate::host::{Stream, StreamReader, StreamWriter};
 use crate::tls::{ENCRYPT_BATCH_BYTES, Tls};
 use bytes::{Buf, Bytes};
-use ebb_dataplane_protocol::ClusterId;
-use ebb_dataplane_protocol::auth::HelloRequest;
+use ebb_dataplane_protocol::auth::{HelloReply, HelloRequest};
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -81,12 +80,11 @@ async fn send_then_receive(stream: &mut Stream, output: &[u8]) -> Vec<u8> {
 }
 
 impl Socket {
-    /// Runs the caller's side of the handshake. Returns the socket, and the id of the cluster that
-    /// the server belongs to.
+    /// Runs the caller's side of the handshake. Returns the socket, and the server's reply.
     pub(crate) async fn connect(
         mut stream: Stream,
         identity: &CallerIdentity,
-    ) -> Result<(Self, ClusterId), HandshakeError> {
+    ) -> Result<(Self, HelloReply), HandshakeError> {
         let mut handshake =
             ClientHandshake::new(identity, stream.local_address, stream.peer_address)?;
         loop {
@@ -94,10 +92,7 @@ impl Socket {
             match handshake.receive(&input) {
                 Ok(None) => {}
                 Ok(Some(hello_reply)) => {
-                    return Ok((
-                        Self { stream, tls: handshake.finish(&hello_reply) },
-                        hello_reply.cluster,
-                    ));
+                    return Ok((Self { stream, tls: handshake.finish(&hello_reply) }, hello_reply));
                 }
                 Err(e) => {
                     let _ = stream.write_all(&handshake.take_outgoing_bytes()).await;

@@ -215,28 +215,32 @@ async fn a_user_with_many_connections_does_not_come_first_with_all_of_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_to_a_server_of_another_wire_version_fails_at_its_first_attempt() {
+async fn a_call_to_a_server_of_a_distant_release_fails_at_its_first_attempt() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("its address").to_string();
     // The server takes one connection. A second attempt would end with another error.
     tokio::spawn(async move {
         let (mut socket, _) = listener.accept().await.expect("a caller");
         let port = ebb_rpc::handshake::ListenerAuth::new(ClusterKey::new([1; 32]), ClusterId(7));
+        let [oldest, newest] = [99, 100].map(ebb_dataplane_protocol::ProtocolVersion);
+        let port = port.with_versions(ebb_dataplane_protocol::VersionRange { oldest, newest });
         let (mut handshake, mut bytes) = (port.begin_handshake().expect("begun"), [0; 4096]);
         loop {
             let length = socket.read(&mut bytes).await.expect("read");
-            if handshake.receive(&bytes[..length]).expect("valid").is_some() {
-                handshake
-                    .refuse_hello("it speaks wire version 200, this program 1: install the same");
-                return socket.write_all(&handshake.take_outgoing_bytes()).await.expect("written");
-            }
+            let is_refused = handshake.receive(&bytes[..length]).is_err();
             socket.write_all(&handshake.take_outgoing_bytes()).await.expect("written");
+            if is_refused {
+                return;
+            }
         }
     });
     let client = ebb_rpc::MetaClient::new(vec![address], me([1; 32]));
     let status = ebb_metaplane_protocol::Request::Admin(ebb_metaplane_protocol::AdminCall::Status);
-    let refused = client.call(&status, 20 * SECOND).await;
-    assert!(matches!(refused, Err(RpcError::WireVersion { theirs: 200, .. })), "{refused:?}");
+    let refused = client.call(&status, 20 * SECOND).await.expect_err("no common version");
+    let own = ebb_dataplane_protocol::Program::own();
+    let says = format!("protocol versions 99 to 100, and this program {own}: upgrade this program");
+    assert!(matches!(refused, RpcError::Version { .. }), "{refused:?}");
+    assert!(refused.to_string().contains(&says), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

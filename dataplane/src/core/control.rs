@@ -295,7 +295,7 @@ impl<B: Buffer> Core<B> {
     }
 
     pub(crate) fn send_control_reply(&mut self, reply_to: ReplyTo, reply: &ControlReply) {
-        self.io.reply(reply_to, ReplyStatus::Ok, codec::encode(reply));
+        self.io.reply(reply_to, ReplyStatus::Ok, codec::encode(reply, reply_to.header.version));
     }
 
     /// Refuses a request that was routed by an old cluster map. Since that map, a placement group

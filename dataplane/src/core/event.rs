@@ -40,7 +40,7 @@ pub struct Request<B> {
     pub conn: IncomingConnId,
     /// The sender.
     pub peer: PeerInfo,
-    /// The frame's header; its checksum, wire version and lengths were verified.
+    /// The frame's header; its checksum, protocol version and lengths were verified.
     pub header: Header,
     /// The body; its checksum was verified.
     pub body: Vec<u8>,

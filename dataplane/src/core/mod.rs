@@ -77,7 +77,7 @@ use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::{
-    ChunkIndex, ClusterId, InodeId, MapVersion, Opcode, PgId, ReplyStatus,
+    ChunkIndex, ClusterId, InodeId, MapVersion, Opcode, PgId, ProtocolVersion, ReplyStatus,
 };
 use ebb_store::Store;
 use grants::GrantCache;
@@ -428,6 +428,11 @@ impl<B: Buffer> Core<B> {
     /// stalls, but the lease expires in real time.
     pub fn shorten_node_lease_by(&mut self, ms: u64) {
         self.map_view.shorten_node_lease_by(ms);
+    }
+
+    /// Sets the cluster version, which all other data nodes support.
+    pub fn set_cluster_version(&mut self, version: ProtocolVersion) {
+        self.map_view.reported_cluster_version = version;
     }
 
     /// Whether the device failed.

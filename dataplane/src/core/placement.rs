@@ -13,7 +13,7 @@
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
     ChunkIndex, ClusterMap, CoreRef, InodeId, MapVersion, NodeState, PgEntry, PgEpoch, PgId,
-    ReplyStatus, StripeIndex,
+    ProtocolVersion, ReplyStatus, StripeIndex,
 };
 use std::sync::Arc;
 
@@ -61,6 +61,7 @@ pub(crate) struct ClusterMapView {
     map: Option<Arc<ClusterMap>>,
     node_lease_expires_at_ms: u64,
     migrated_away_epoch_by_pg: HashMap<PgId, PgEpoch>,
+    pub(super) reported_cluster_version: ProtocolVersion,
 }
 
 type LocalCoreIfKnown = Option<CoreRef>;
@@ -80,6 +81,11 @@ impl ClusterMapView {
             });
             self.map = Some(map);
         }
+    }
+
+    /// The protocol version of messages to other nodes.
+    pub(crate) fn cluster_version(&self) -> ProtocolVersion {
+        self.reported_cluster_version.max(ProtocolVersion::OLDEST)
     }
 
     /// Returns the newest cluster map that this core has, if any.

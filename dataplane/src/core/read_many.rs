@@ -181,7 +181,8 @@ impl<B: Buffer> Core<B> {
 
     fn reply_to_read_many(&mut self, id: u64) {
         let Some(task) = self.read_many_tasks.remove(&id) else { return };
-        let (body, bytes) = (codec::encode(&task.reply), task.reply.block_crcs.len() * BLOCK_SIZE);
+        let body = codec::encode(&task.reply, task.reply_to.header.version);
+        let bytes = task.reply.block_crcs.len() * BLOCK_SIZE;
         let header = task.reply_to.header.reply(ReplyStatus::Ok);
         let mut header = header.with_body(&body).with_payload_len(bytes as u32);
         header.flags |= if task.is_clean { FLAG_CLEAN_DATA } else { 0 };

@@ -450,7 +450,8 @@ impl CoreEventLoop {
                 CoreMessage::Resolved { host, ip } => {
                     self.peers.on_host_resolved(&mut self.net, &host, ip, self.now_ms);
                 }
-                CoreMessage::Placement { me, map, sessions, lease_until_ms } => {
+                CoreMessage::Placement { me, map, sessions, lease_until_ms, cluster_version } => {
+                    self.core.set_cluster_version(cluster_version);
                     if let Some(sessions) = sessions {
                         self.disconnect_ended_sessions(sessions);
                     }

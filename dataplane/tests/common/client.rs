@@ -1,6 +1,7 @@
 //! A client of one core: presents grants that it signs itself, writes, reads, verifies checksums.
 
 use super::*;
+use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::checksum::{crc32c, per_block_checksums};
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::data::{DataRequestContext, decode_checksums, encode_checksums};
@@ -57,12 +58,12 @@ impl File {
         }
     }
     pub fn signed(&self, session: SessionId) -> SignedGrant {
-        SignedGrant::sign(&self.grant(session), &key())
+        SignedGrant::sign(&self.grant(session), &key(), ProtocolVersion::NEWEST)
     }
     /// The grant for requests of the metadata plane.
     pub fn meta_grant(&self) -> SignedGrant {
         let grant = FileAccessGrant { mode: AccessGrantMode::Read, ..self.grant(SessionId(0)) };
-        SignedGrant::sign(&grant, &key())
+        SignedGrant::sign(&grant, &key(), ProtocolVersion::NEWEST)
     }
 }
 
@@ -102,7 +103,7 @@ impl Client {
 
     pub async fn present_signed(&self, signed: &SignedGrant) -> ReplyStatus {
         let header = Header::request(Opcode::PresentGrant, 0);
-        let body = codec::encode(signed);
+        let body = codec::encode(signed, ProtocolVersion::NEWEST);
         let reply = self.connection.call(header, body.into(), bytes::Bytes::new(), TIMEOUT).await;
         reply.expect("answered").header.status
     }

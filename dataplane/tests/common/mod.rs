@@ -96,6 +96,7 @@ impl RpcRequestHandler for FakeMeta {
                         node: id,
                         map: s.map.clone(),
                         bucket_config: s.bucket.clone(),
+                        logged_in: ProtocolVersion::NEWEST,
                     };
                     (reply, false)
                 }
@@ -130,7 +131,7 @@ impl RpcRequestHandler for FakeMeta {
         if silent {
             std::future::pending::<()>().await;
         }
-        let body = codec::encode(&Response::Node(Ok(reply)));
+        let body = codec::encode(&Response::Node(Ok(reply)), ProtocolVersion::NEWEST);
         Frame::new(frame.header.reply(ReplyStatus::Ok), body.into(), bytes::Bytes::new())
     }
 }

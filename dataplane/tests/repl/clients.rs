@@ -282,7 +282,7 @@ impl World {
             min_map_version: least,
             write_offset_limit: 2 * STRIPE_BYTES,
         };
-        SignedGrant::sign(&grant, &key())
+        SignedGrant::sign(&grant, &key(), ProtocolVersion::NEWEST)
     }
 
     fn context(&self, file: usize, cell: usize, s: usize, sequence: u64) -> DataRequestContext {
@@ -428,7 +428,7 @@ impl World {
             n,
             CallerRole::Client,
             session,
-            (header, codec::encode(&grant), None),
+            (header, codec::encode(&grant, ProtocolVersion::NEWEST), None),
             Request::Present,
         );
     }
@@ -498,7 +498,10 @@ impl World {
             min_map_version: self.map.version,
             write_offset_limit: STRIPE_BYTES,
         };
-        let grant = codec::encode(&SignedGrant::sign(&grant, &key()));
+        let grant = codec::encode(
+            &SignedGrant::sign(&grant, &key(), ProtocolVersion::NEWEST),
+            ProtocolVersion::NEWEST,
+        );
         let header = Header::request(Opcode::PresentGrant, 0);
         self.ask(n, CallerRole::Client, session, (header, grant, None), Request::Ballast);
         let pg = PgId::of_stripe(inode, StripeIndex(0), PGS);

@@ -2,6 +2,7 @@
 
 use super::files::{CHUNK, FILE_MAX, File, SESSIONS, Write, write_range};
 use super::*;
+use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::checksum::per_block_checksums;
 use ebb_dataplane_protocol::data::{DataRequestContext, encode_checksums};
 use ebb_dataplane_protocol::header::{FLAG_PREFETCH, FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ};
@@ -93,7 +94,7 @@ impl Sim {
                 if let Some(generation) = late {
                     let old = File { generation, ..self.files.all[file].clone() };
                     let o = Outstanding { session, what: What::Present };
-                    let body = codec::encode(&old.grant(session));
+                    let body = codec::encode(&old.grant(session), ProtocolVersion::NEWEST);
                     self.send(
                         CallerRole::Client,
                         Header::request(Opcode::PresentGrant, 0),
@@ -125,7 +126,7 @@ impl Sim {
     }
 
     pub fn present(&mut self, file: usize, session: SessionId) {
-        let body = codec::encode(&self.files.all[file].grant(session));
+        let body = codec::encode(&self.files.all[file].grant(session), ProtocolVersion::NEWEST);
         let o = Outstanding { session, what: What::Present };
         self.send(CallerRole::Client, Header::request(Opcode::PresentGrant, 0), body, None, o);
     }
@@ -182,7 +183,7 @@ impl Sim {
         let session = SessionId(9);
         let old = File { layout, generation, ..f.clone() };
         let expected = f.model[at as usize..at as usize + len].to_vec();
-        let body = codec::encode(&old.grant(session));
+        let body = codec::encode(&old.grant(session), ProtocolVersion::NEWEST);
         let o = Outstanding { session, what: What::Present };
         self.send(CallerRole::Client, Header::request(Opcode::PresentGrant, 0), body, None, o);
         let header = self.header(Opcode::Read, file, at, len);

@@ -1,6 +1,7 @@
 //! The files of the simulation: their expected content, and the requests in flight for them.
 
 use super::*;
+use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::control::WriteGenerationSealRequest;
 
 pub(super) const CHUNK: u64 = CHUNK_BYTES as u64;
@@ -219,7 +220,7 @@ impl File {
             min_map_version: MapVersion(1),
             write_offset_limit: FILE_MAX,
         };
-        SignedGrant::sign(&grant, &key())
+        SignedGrant::sign(&grant, &key(), ProtocolVersion::NEWEST)
     }
     pub(super) fn meta_grant(&self) -> SignedGrant {
         let grant = FileAccessGrant {
@@ -232,7 +233,7 @@ impl File {
             min_map_version: MapVersion(1),
             write_offset_limit: FILE_MAX,
         };
-        SignedGrant::sign(&grant, &key())
+        SignedGrant::sign(&grant, &key(), ProtocolVersion::NEWEST)
     }
 }
 

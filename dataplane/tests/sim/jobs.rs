@@ -1,6 +1,7 @@
 //! A job fills the core while S3 is away (R90), and the core crashes now and then (I1).
 
 use super::*;
+use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::checksum::per_block_checksums;
 use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::header::FLAG_JOB_TEMP_FILE_WRITE;
@@ -37,7 +38,10 @@ impl Sim {
                 min_map_version: cluster_map_version,
                 write_offset_limit: CHUNK_BYTES.into(),
             };
-            let body = codec::encode(&SignedGrant::sign(&grant, &key()));
+            let body = codec::encode(
+                &SignedGrant::sign(&grant, &key(), ProtocolVersion::NEWEST),
+                ProtocolVersion::NEWEST,
+            );
             self.send(
                 CallerRole::Client,
                 Header::request(Opcode::PresentGrant, 0),

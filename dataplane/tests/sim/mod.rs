@@ -529,7 +529,13 @@ impl Sim {
     fn control(&mut self, control: &ControlRequest, what: What) {
         let header = Header::request(Opcode::Control, 0);
         let o = Outstanding { session: SessionId(0), what };
-        self.send(CallerRole::Meta, header, codec::encode(control), None, o);
+        self.send(
+            CallerRole::Meta,
+            header,
+            codec::encode(control, ProtocolVersion::NEWEST),
+            None,
+            o,
+        );
     }
 
     fn replied(&mut self, reply: Reply<Slot>) {

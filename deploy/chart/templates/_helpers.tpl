@@ -120,7 +120,9 @@ metadata:
     azure.workload.identity/use: "true"
     {{- end }}
   annotations:
-    ebbtide.dev/config: {{ include (print "ebbtide." $part ".toml") $ | sha256sum }}
+    # The settings are part of the pod, not of a ConfigMap. So a pod of the previous release that
+    # restarts during an upgrade never reads settings that it doesn't know.
+    ebbtide.dev/config: {{ include (print "ebbtide." $part ".toml") $ | quote }}
 spec:
   {{- include "ebbtide.placement" (list $ $values) | nindent 2 }}
   {{- include "ebbtide.restricted" (last .) | nindent 2 }}
@@ -151,7 +153,10 @@ spec:
     {{- end }}
   volumes:
   {{- include "ebbtide.keyVolume" $ | nindent 2 }}
-  - {name: config, configMap: {name: {{ $.Release.Name }}-config, defaultMode: 0440}}
+  - name: config
+    downwardAPI:
+      defaultMode: 0440
+      items: [{path: {{ $part }}.toml, fieldRef: {fieldPath: "metadata.annotations['ebbtide.dev/config']"}}]
   {{- if and $usesBuckets $.Values.credentials.secret }}
   - {name: credentials, secret: {secretName: {{ quote $.Values.credentials.secret }}, defaultMode: 0440}}
   {{- end }}

@@ -71,13 +71,6 @@
 {{- else if and $most (lt (int $most) (int .Values.data.copies)) }}
 {{- fail "each of data.copies needs a node: allow more nodes, or set data.copies=1" }}
 {{- end }}
-apiVersion: v1
-kind: ConfigMap
-metadata: {{- include "ebbtide.metadata" (list $ "config") | nindent 2 }}
-data:
-  {{- range list "meta.toml" "data.toml" "gateway.toml" }}
-  {{ . }}: {{ include (print "ebbtide." .) $ | quote }}
-  {{- end }}
 
 {{- if not .Values.secret }}
 {{- $secret := lookup "v1" "Secret" .Release.Namespace (include "ebbtide.secret" .) }}

@@ -282,6 +282,14 @@ impl CommandContext<'_> {
             Command::Bucket(command) => {
                 command_reply_from_result(self.apply_bucket_command(command))
             }
+            Command::RaiseClusterVersion(version) => {
+                self.kv.raise_cluster_version(*version);
+                CommandReply::Done
+            }
+            Command::HoldUpgrade(is_held) => {
+                self.kv.set_counter(StateCounter::UpgradeHeld, u64::from(*is_held));
+                CommandReply::Done
+            }
             Command::UnmappableGone(keys) => {
                 self.forget_unmappable_s3_keys(keys);
                 CommandReply::Done

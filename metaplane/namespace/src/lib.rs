@@ -62,6 +62,7 @@ pub use clients::session::SessionRecordCounts;
 pub use flush::revert::UnflushedInodeChange;
 pub use flush::walks::SubtreeWalkCursor;
 pub use nodes::abandon::FileDataLossPreview;
+pub use nodes::map::NodeProcessRecord;
 pub use reader::{
     DirPage, DirtyInode, FlushStage, NamespaceStatus, PendingWorkCounts, S3RevalidationInfo,
 };

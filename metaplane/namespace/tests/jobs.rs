@@ -43,6 +43,7 @@ fn register(w: &mut World, store: u128) -> CoreRef {
         ports,
         capacity_bytes: 1 << 30,
         boot: 1,
+        program: ebb_dataplane_protocol::Program::own(),
     };
     match w.apply(Command::RegisterNode(call)) {
         CommandReply::Node(Ok(node)) => CoreRef { node, core: CoreId(0) },

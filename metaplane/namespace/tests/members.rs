@@ -16,6 +16,7 @@ pub(crate) fn register(w: &mut World, store: u128, boot: u128) -> CoreRef {
         ports: vec![10],
         capacity_bytes: 1 << 30,
         boot,
+        program: ebb_dataplane_protocol::Program::own(),
     };
     match w.apply(Command::RegisterNode(call)) {
         CommandReply::Node(Ok(node)) => CoreRef { node, core: CoreId(0) },
@@ -296,6 +297,7 @@ fn a_node_that_was_removed_without_groups_may_erase_its_store() {
         ports: vec![1],
         capacity_bytes: 1,
         boot: 2,
+        program: ebb_dataplane_protocol::Program::own(),
     };
     let stale = CommandReply::Node(Err(ebb_metaplane_protocol::FsError::Stale));
     assert_eq!(w.apply(Command::RegisterNode(call)), stale);

@@ -174,6 +174,7 @@ impl World {
     pub(crate) fn apply(&mut self, shard: u8, command: Command) -> CommandReply {
         self.now += 1_000;
         let entry = LogEntry { leader_time: UnixNanos(self.now), commands: vec![command] };
+        crate::common::record(shard, &entry);
         let reply =
             NamespaceStateMachine::apply_log_entry(&mut self.shards[usize::from(shard)], &entry)
                 .remove(0);

@@ -5,7 +5,8 @@ use super::open::OpenBucket;
 use bytes::Bytes;
 pub(super) use ebb_bucket::BUCKET_OWNER_OBJECT_KEY;
 use ebb_bucket::{ErrorKind, Etag, Metadata, S3Error, WritePrecondition};
-use ebb_dataplane_protocol::BucketId;
+use ebb_dataplane_protocol::version::UnsupportedVersion;
+use ebb_dataplane_protocol::{BucketId, ProtocolVersion};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of bytes to read from `.ebb/owner`, the S3 object that names the bucket's owning
@@ -15,6 +16,13 @@ const BUCKET_OWNER_OBJECT_BYTES_MAX: u64 = 64 << 10;
 /// The JSON content of `.ebb/owner`, which records the cluster that owns the bucket.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct BucketOwnerObject {
+    /// The cluster version of the cluster that wrote the object. A new cluster on the bucket starts
+    /// with this version.
+    #[serde(default = "first_version")]
+    pub(super) cluster_version: ProtocolVersion,
+    /// Whether an operator keeps that version from rising. A new cluster keeps the hold, too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_upgrade_held: bool,
     pub(super) cluster: String,
     pub(super) incarnation: u16,
     /// A version counter, which each write of the S3 object `.ebb/owner` increments.
@@ -40,6 +48,25 @@ pub(crate) struct BucketOwnerObject {
     /// may have a secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) added_to: Option<(String, u32)>,
+}
+
+pub(super) const fn first_version() -> ProtocolVersion {
+    ProtocolVersion::FIRST
+}
+
+/// Fails if the JSON object `key` is from a cluster of a newer version than this program's. Check
+/// this before parsing the object: a newer object must not be taken for a damaged one.
+pub(super) fn refuse_newer_object(key: &str, json: &[u8]) -> Result<(), String> {
+    #[derive(Deserialize)]
+    struct Versioned {
+        cluster_version: ProtocolVersion,
+    }
+    match serde_json::from_slice(json) {
+        Ok(Versioned { cluster_version }) if cluster_version > ProtocolVersion::NEWEST => {
+            Err(format!("{key} in the bucket {}", UnsupportedVersion(cluster_version)))
+        }
+        _ => Ok(()),
+    }
 }
 
 impl OpenBucket {
@@ -101,17 +128,16 @@ impl OpenBucket {
         else {
             return Ok(None);
         };
+        let invalid = |text: String| {
+            let get = ebb_bucket::Operation::Get;
+            S3Error::new(ErrorKind::Invalid, get, BUCKET_OWNER_OBJECT_KEY, text)
+        };
+        refuse_newer_object(BUCKET_OWNER_OBJECT_KEY, &bytes).map_err(invalid)?;
         let owner = serde_json::from_slice(&bytes).map_err(|e| {
-            let text = format!(
+            invalid(format!(
                 "the owner object is unreadable: {e}. Delete it, unless another cluster uses \
                  this bucket"
-            );
-            S3Error::new(
-                ErrorKind::Invalid,
-                ebb_bucket::Operation::Get,
-                BUCKET_OWNER_OBJECT_KEY,
-                text,
-            )
+            ))
         })?;
         Ok(Some((owner, etag)))
     }
@@ -150,5 +176,20 @@ impl OpenBucket {
         owner: &BucketOwnerObject,
     ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
         Ok(self.read_owner_object().await?.filter(|(found, _)| found == owner))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_owner_object_of_release_0_1_0_keeps_its_form() {
+        let released = r#"{"cluster_version":1,"cluster":"c","incarnation":2,"n":3,"asleep":true,"writer":"w","renewed_ms":4,"group":"g","place":"p","added_as":5,"added_to":["u",6]}"#;
+        let owner: BucketOwnerObject = serde_json::from_str(released).expect("readable");
+        assert_eq!(serde_json::to_string(&owner).expect("JSON"), released);
+        assert_eq!(refuse_newer_object("key", released.as_bytes()), Ok(()));
+        let refused = refuse_newer_object("key", br#"{"cluster_version":99}"#).expect_err("newer");
+        assert!(refused.contains("has protocol version 99, but this program is"), "{refused}");
     }
 }

@@ -16,7 +16,7 @@ use crate::base::StopSignal;
 use crate::config::MetaConfig;
 use crate::error::{MetaError, endpoint_for_display};
 use ebb_bucket::{ErrorKind, Etag, S3Error};
-use ebb_dataplane_protocol::Incarnation;
+use ebb_dataplane_protocol::{Incarnation, ProtocolVersion};
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
@@ -167,6 +167,8 @@ impl BucketManager {
     /// Returns the first version of an owner object that names this cluster.
     pub(super) fn new_owner_object(&self, incarnation: u16, writer: u128) -> BucketOwnerObject {
         BucketOwnerObject {
+            cluster_version: self.voter.cluster_version(),
+            is_upgrade_held: self.is_upgrade_held(),
             cluster: self.cluster_id.to_string(),
             incarnation,
             n: 1,
@@ -180,6 +182,22 @@ impl BucketManager {
         }
     }
 
+    fn is_upgrade_held(&self) -> bool {
+        self.voter.read_local_state(|_, r| r.is_upgrade_held() == Ok(true)).unwrap_or(false)
+    }
+
+    /// Returns the protocol version for a new cluster. `last_version` is that of the bucket's last
+    /// cluster. Keeping it lets an operator return to the release that ran there.
+    fn choose_initial_cluster_version(
+        &self,
+        last_version: Option<ProtocolVersion>,
+    ) -> Result<ProtocolVersion, MetaError> {
+        let programs = self.voter.voters().into_iter().filter_map(|voter| voter.program);
+        let of_voters = programs.map(|p| p.versions.newest).fold(ProtocolVersion::NEWEST, Ord::min);
+        let version = self.config.initial_cluster_version.max(last_version).unwrap_or(of_voters);
+        version.check_supported().map_err(|e| MetaError::Config(format!("the bucket {e}")))
+    }
+
     async fn try_acquire_bucket_ownership(
         &self,
         term: u64,
@@ -189,6 +207,14 @@ impl BucketManager {
         let cluster = self.cluster_id.to_string();
         let found = self.first_bucket.read_owner_object().await?;
         let mut next = self.new_owner_object(ours.map_or(1, |i| i.0), writer);
+        if ours.is_none() {
+            next.is_upgrade_held = found.as_ref().is_some_and(|(owner, _)| owner.is_upgrade_held);
+            let last_version = found.as_ref().map(|(owner, _)| owner.cluster_version);
+            match self.choose_initial_cluster_version(last_version) {
+                Ok(version) => next.cluster_version = next.cluster_version.max(version),
+                Err(fatal) => return Ok(Err(fatal)),
+            }
+        }
         let etag = match &found {
             None => None,
             Some((owner, etag)) => {
@@ -392,6 +418,8 @@ impl BucketManager {
         let next = BucketOwnerObject {
             n: owner.n.wrapping_add(1),
             asleep,
+            cluster_version: owner.cluster_version.max(self.voter.cluster_version()),
+            is_upgrade_held: self.is_upgrade_held(),
             renewed_ms: now_ms(),
             ..owner.clone()
         };
@@ -400,6 +428,7 @@ impl BucketManager {
         }
         let age_ms = u128::from(now_ms().abs_diff(held.content.renewed_ms));
         if update == BucketOwnershipUpdate::Renew
+            && next.cluster_version == held.content.cluster_version
             && age_ms < OWNER_OBJECT_REWRITE_INTERVAL.as_millis()
         {
             match self.first_bucket.head(BUCKET_OWNER_OBJECT_KEY).await {
@@ -593,9 +622,21 @@ impl BucketManager {
         };
         match state {
             None => {
+                let (table, table_version) = self.read_user_table().await?.unzip();
+                let owner = self.ownership.cached_owner_object.lock().await;
+                let owner_version = owner.as_ref().map(|held| held.content.cluster_version);
+                let is_held = owner.as_ref().is_some_and(|held| held.content.is_upgrade_held);
+                drop(owner);
+                if is_held {
+                    let hold = Command::HoldUpgrade(true);
+                    self.submit_server_command(hold).await.map_err(|e| raft(e.to_string()))?;
+                }
+                let version =
+                    self.choose_initial_cluster_version(owner_version.max(table_version))?;
+                self.voter.raise_cluster_version(version).await.map_err(|e| raft(e.to_string()))?;
                 let set_identity = Command::Shard(ShardCommand::SetShardIdentity(self.shard));
                 self.submit_server_command(set_identity).await.map_err(|e| raft(e.to_string()))?;
-                if let Some(table) = self.read_user_table().await?.map(Box::new) {
+                if let Some(table) = table.map(Box::new) {
                     let copy = Command::SetUserTable { user_table: table, after: None };
                     self.submit_server_command(copy).await.map_err(|e| raft(e.to_string()))?;
                 }

@@ -10,8 +10,10 @@
 //! user's bucket with himself (R244).
 
 use super::BucketManager;
+use super::own_objects::{first_version, refuse_newer_object};
 use crate::base::fs_error;
 use crate::error::MetaError;
+use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_metaplane_protocol::user_table::{USER_TABLE_BYTES_MAX, UserTable};
 use ebb_metaplane_protocol::{FsError, FsResult};
@@ -27,40 +29,55 @@ const SIGNATURE_CONTEXT: &[u8] = b"ebb-user-table";
 /// The content of `.ebb/users`.
 #[derive(serde::Serialize, serde::Deserialize)]
 struct StoredUserTable {
+    /// The cluster version of the cluster that wrote the object.
+    #[serde(default = "first_version")]
+    cluster_version: ProtocolVersion,
     #[serde(flatten)]
     table: UserTable,
-    /// A MAC of the table's compact JSON, in hexadecimal digits.
+    /// A MAC of the table's compact JSON, in hexadecimal digits. So a field that a later release
+    /// adds must be left out of the JSON while it has its default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     signature: Option<String>,
 }
 
-fn encode_user_table(table: &UserTable, key: &ClusterKey) -> serde_json::Result<Vec<u8>> {
+fn encode_user_table(
+    table: &UserTable,
+    key: &ClusterKey,
+    cluster_version: ProtocolVersion,
+) -> serde_json::Result<Vec<u8>> {
     let mac = key.sign(&[SIGNATURE_CONTEXT, &serde_json::to_vec(table)?]);
     let signature = (!table.buckets.is_empty()).then(|| hex::encode(mac));
-    serde_json::to_vec_pretty(&StoredUserTable { table: table.clone(), signature })
+    serde_json::to_vec_pretty(&StoredUserTable { cluster_version, table: table.clone(), signature })
 }
 
-fn parse_user_table(bytes: &[u8], key: &ClusterKey) -> Result<UserTable, String> {
-    let StoredUserTable { mut table, signature } =
+fn parse_user_table(
+    bytes: &[u8],
+    key: &ClusterKey,
+) -> Result<(UserTable, ProtocolVersion), String> {
+    let StoredUserTable { cluster_version, mut table, signature } =
         serde_json::from_slice(bytes).map_err(|e| e.to_string())?;
     let signed = serde_json::to_vec(&table).map_err(|e| e.to_string())?;
     let mac = signature.and_then(|digits| hex::decode(digits).ok()?.try_into().ok());
     if !mac.is_some_and(|mac| key.verify(&[SIGNATURE_CONTEXT, &signed], &mac)) {
         table.buckets.iter_mut().for_each(|bucket| bucket.is_unverified = true);
     }
-    table.check_invariants().map(|()| table).map_err(|e| e.to_string())
+    table.check_invariants().map(|()| (table, cluster_version)).map_err(|e| e.to_string())
 }
 
 impl BucketManager {
     /// Reads the table of users and volumes from `.ebb/users`, where the cluster that last ran on
-    /// this bucket has saved it.
-    pub(super) async fn read_user_table(&self) -> Result<Option<UserTable>, MetaError> {
+    /// this bucket has saved it. Also returns that cluster's version.
+    pub(super) async fn read_user_table(
+        &self,
+    ) -> Result<Option<(UserTable, ProtocolVersion)>, MetaError> {
         let found = self
             .first_bucket
             .read_internal_s3_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX)
             .await;
         let found = found.map_err(|e| super::owner::s3_down_error(&self.config, &e))?;
-        found.map(|(bytes, _)| parse_user_table(&bytes, &self.cluster_key)).transpose().map_err(|why| {
+        let Some((bytes, _)) = found else { return Ok(None) };
+        refuse_newer_object(USER_TABLE_KEY, &bytes).map_err(MetaError::Config)?;
+        parse_user_table(&bytes, &self.cluster_key).map(Some).map_err(|why| {
             MetaError::Config(format!(
                 "{USER_TABLE_KEY} in the bucket is unreadable ({why}): restore it, or remove it to begin \
                  without users and volumes"
@@ -93,8 +110,8 @@ impl BucketManager {
         // leader then fails either this read or the compare-and-swap below, so it can't overwrite a
         // newer table.
         let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
-        let body =
-            encode_user_table(&table, &self.cluster_key).map_err(|e| FsError::Io(e.to_string()))?;
+        let body = encode_user_table(&table, &self.cluster_key, self.voter.cluster_version())
+            .map_err(|e| FsError::Io(e.to_string()))?;
         if found.as_ref().is_none_or(|(bytes, _)| *bytes != body) {
             let swapped = self
                 .first_bucket
@@ -115,6 +132,7 @@ impl BucketManager {
 mod tests {
     use super::*;
     use ebb_dataplane_protocol::BucketId;
+    use ebb_dataplane_protocol::released::released_files;
     use ebb_metaplane_protocol::buckets::AddedBucket;
     use ebb_metaplane_protocol::user_table::UserTableChange;
     use serde_json::{Value, json};
@@ -143,11 +161,28 @@ mod tests {
     }
 
     fn stored_json(table: &UserTable) -> Value {
-        serde_json::from_slice(&encode_user_table(table, &key(1)).expect("encoded")).expect("JSON")
+        serde_json::from_slice(
+            &encode_user_table(table, &key(1), ProtocolVersion::FIRST).expect("encoded"),
+        )
+        .expect("JSON")
     }
 
     fn parse(stored: &Value, key: &ClusterKey) -> UserTable {
-        parse_user_table(stored.to_string().as_bytes(), key).expect("a valid table")
+        parse_user_table(stored.to_string().as_bytes(), key).expect("a valid table").0
+    }
+
+    #[test]
+    fn the_signed_table_of_each_release_keeps_its_form_and_its_signature() {
+        let freeze = || encode_user_table(&table_with_bucket(), &key(1), ProtocolVersion::NEWEST);
+        for (version, file) in released_files("users.json", || with_newline(freeze())) {
+            let (table, found) = parse_user_table(&file, &key(1)).expect("readable");
+            assert!(found == version && !table.buckets[0].is_unverified, "version {version}");
+            assert_eq!(with_newline(encode_user_table(&table, &key(1), version)), file);
+        }
+    }
+
+    fn with_newline(json: serde_json::Result<Vec<u8>>) -> Vec<u8> {
+        [json.expect("JSON"), vec![b'\n']].concat()
     }
 
     #[test]

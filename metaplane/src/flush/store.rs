@@ -102,7 +102,7 @@ impl Flusher {
             min_map_version: map.version,
             write_offset_limit: plan.attr.size,
         };
-        SignedGrant::sign(&grant, &self.cluster_key)
+        self.sign_grant(&grant)
     }
 
     /// Returns the precondition to send with the plan's S3 request. If the S3 server doesn't

@@ -20,7 +20,7 @@
 //!
 //! `group_moves.rs` and `planner.rs` manage the data nodes, `users.rs` and `bill.rs` the users'
 //! limits and usage. `buckets.rs` starts the loops of each bucket. `history.rs` samples the status,
-//! and `shutdown.rs` undoes an abandoned shutdown.
+//! `shutdown.rs` undoes an abandoned shutdown, and `upgrade.rs` raises the cluster version.
 
 mod bill;
 pub(crate) mod buckets;
@@ -30,6 +30,7 @@ pub(crate) mod open_leases;
 pub(crate) mod planner;
 mod sessions;
 mod shutdown;
+mod upgrade;
 mod users;
 pub(crate) mod walks;
 
@@ -189,6 +190,7 @@ fn spawn_leader_background_loops(
         // These loops run once in the whole cluster, so only the first metadata shard starts them.
         task!(run_leader_balancing);
         task!(run_session_expiry);
+        task!(run_upgrade_timer);
         task!(run_status_sampling);
         task!(run_user_table_upload_loop);
         task!(run_revoked_session_cleanup);

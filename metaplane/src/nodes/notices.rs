@@ -305,10 +305,7 @@ impl DataNodeManager {
                     .read_local_state(|_, r| r.make_read_grant_for_leader(*inode))
                     .map_err(fs_error)?
                 {
-                    Ok(grant) => NotificationPayload::Layouts(vec![SignedGrant::sign(
-                        &grant,
-                        &self.cluster_key,
-                    )]),
+                    Ok(grant) => NotificationPayload::Layouts(vec![self.sign_grant(&grant)]),
                     // The inode was deleted, so the primaries needn't learn of its truncates any
                     // more. A later `Drop` notification tells them to drop the inode's data.
                     Err(FsError::Stale) => return Ok(None),

@@ -207,6 +207,9 @@ impl MetadataShardService {
             AdminCall::Bucket(call) => {
                 Box::pin(self.handle_bucket_call(call)).await.map(AdminReply::Buckets)
             }
+            AdminCall::Upgrade(call) => {
+                self.handle_upgrade_call(call).await.map(|()| AdminReply::Done)
+            }
             AdminCall::Volumes => self.volume_statuses(None).await.map(AdminReply::Volumes),
             AdminCall::Token(user) => self.issue_token(&user).await.map(AdminReply::Token),
             AdminCall::StrayData => {

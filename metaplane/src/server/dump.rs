@@ -6,7 +6,7 @@
 
 use crate::base::fs_error;
 use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::{InodeId, codec};
+use ebb_dataplane_protocol::{InodeId, ProtocolVersion, codec};
 use ebb_metaplane_protocol::dump::{DUMP_RECORDS_PER_PAGE_MAX, DumpPage};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{StateReader, SubtreeWalkCursor};
@@ -77,6 +77,6 @@ fn read_dump_page(
     let (started_at, inode_count) =
         (ebb_voter::raft::clock::now(), r.namespace_status()?.inode_count);
     view.take_storage_error().map_err(|e| FsError::Io(e.to_string()))?;
-    let next_cursor = (!walk.is_done()).then(|| codec::encode(&walk).to_vec());
+    let next_cursor = (!walk.is_done()).then(|| codec::encode(&walk, ProtocolVersion::NEWEST));
     Ok(DumpPage { dump_id, cluster_id, started_at, inode_count, records, next_cursor })
 }

@@ -9,7 +9,7 @@
 use super::query::is_dir_delegated_to_other_session;
 use crate::base::fs_error;
 use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId, SignedGrant};
+use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId};
 use ebb_metaplane_protocol::lease::CacheLease;
 use ebb_metaplane_protocol::query::{
     AttrCompleteness, DIR_PAGE_ENTRIES_MAX, DirEntry, FileWithOpenLease, LeasedDirPage,
@@ -117,7 +117,7 @@ impl MetadataShardService {
                     }
                     let mut files = files.into_iter().map(|(attr, grant)| FileWithOpenLease {
                         attr,
-                        grant: SignedGrant::sign(&grant, &self.cluster_key),
+                        grant: self.sign_grant(&grant),
                     });
                     let Some(opened_file) = files.next() else { break };
                     let fetched = OpenWithLeaseReply {

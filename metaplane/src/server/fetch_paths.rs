@@ -8,7 +8,7 @@ use super::fetch::{PREFETCH_INLINE_BYTES_MAX, PrefetchedFileOrListing, SessionWi
 use crate::base::fs_error;
 use crate::bucket::outside::Use;
 use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId, SignedGrant};
+use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId};
 use ebb_metaplane_protocol::lease::CacheLease;
 use ebb_metaplane_protocol::op::EntryName;
 use ebb_metaplane_protocol::query::{
@@ -90,7 +90,7 @@ impl MetadataShardService {
         let reply = read.await.map_err(fs_error)?.map(|(cache_lease, files)| {
             let sign = |(attr, grant): (Attr, FileAccessGrant)| FileWithOpenLease {
                 attr,
-                grant: SignedGrant::sign(&grant, &self.cluster_key),
+                grant: self.sign_grant(&grant),
             };
             let files = files.into_iter().map(|file| file.map(sign)).collect();
             FetchPathsReply { cache_lease, files }

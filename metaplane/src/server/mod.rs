@@ -13,8 +13,8 @@
 //! 5. `audit.rs` logs the request with its result.
 //!
 //! Data nodes call `nodes.rs`. Operators call `admin.rs`, which uses `status.rs`, `placement.rs`,
-//! `user_table.rs`, `buckets.rs`, `flush.rs`, `cache.rs`, `warm.rs`, `shutdown.rs`, `check.rs` and
-//! `dump.rs`.
+//! `user_table.rs`, `buckets.rs`, `flush.rs`, `cache.rs`, `warm.rs`, `shutdown.rs`, `check.rs`,
+//! `dump.rs` and `upgrade.rs`.
 //!
 //! Reads are linearizable and mutations are done exactly once, both by Raft and the state machine.
 //! Everything that a peer sends is checked before use: an invalid request is refused and counted,
@@ -41,6 +41,7 @@ mod query;
 mod shutdown;
 pub(crate) mod status;
 mod token_check;
+mod upgrade;
 mod user_table;
 mod warm;
 mod watch;
@@ -190,6 +191,11 @@ impl RpcHandler {
                 return Frame::refusal(&frame.header, ReplyStatus::BadRequest, &e.to_string());
             }
         };
+        if peer.hello.caller_role == CallerRole::Meta
+            && service.adopt_cluster_version(frame.header.cluster_version).await.is_err()
+        {
+            return Frame::refusal(&frame.header, ReplyStatus::NotLeader, "");
+        }
         let check = || {
             peer.token_claims_and_hash
                 .as_deref()
@@ -276,11 +282,21 @@ impl RpcHandler {
             };
             return Frame::refusal(&frame.header, status, hint);
         }
-        let body = Bytes::from(codec::encode(&response));
-        let header = frame
+        let body = match codec::try_encode(&response, frame.header.version) {
+            Ok(body) => Bytes::from(body),
+            Err(codec::VersionTooLow { needed, in_use }) => {
+                let why = format!(
+                    "the reply needs protocol version {needed}, but this client has version \
+                     {in_use}: upgrade it"
+                );
+                return Frame::refusal(&frame.header, ReplyStatus::BadRequest, &why);
+            }
+        };
+        let mut header = frame
             .header
             .reply(ReplyStatus::Ok)
             .with_raft_membership_index(service.voter.membership_log_index());
+        header.cluster_version = service.voter.cluster_version();
         Frame::new(header, body, Bytes::new())
     }
 }
@@ -466,10 +482,12 @@ impl MetadataShardService {
                 }
             }
             Request::Session(call) => {
-                Response::Session(Box::pin(self.answer_session_call(caller, call)).await)
+                Response::Session(Box::pin(self.answer_session_call(peer, caller, call)).await)
             }
             Request::Node(call) => Response::Node(match peer.hello.caller_role {
-                CallerRole::Data => Box::pin(self.answer_data_node(call)).await,
+                CallerRole::Data => {
+                    Box::pin(self.answer_data_node(call, peer.hello.versions)).await
+                }
                 _ => Err(FsError::NotPermitted("only data nodes may send this".into())),
             }),
             Request::Admin(call) => Response::Admin(
@@ -484,6 +502,7 @@ impl MetadataShardService {
 
     async fn answer_session_call(
         &self,
+        peer: &Peer,
         caller: Option<&AuthenticatedCaller>,
         call: SessionCall,
     ) -> FsResult<SessionReply> {
@@ -510,6 +529,7 @@ impl MetadataShardService {
                 };
                 let session = opened?;
                 self.session_renewals.renew(session);
+                self.session_renewals.record_client_version(session, peer.hello.versions.newest);
                 Ok(SessionReply::Opened {
                     session,
                     ttl_ms: SESSION_TTL_MS,
@@ -526,6 +546,7 @@ impl MetadataShardService {
             }
             SessionCall::Watch(session, watch) => {
                 self.nodes.cluster_counters.add_local_cache_hits(watch.local_cache_hits);
+                self.session_renewals.record_client_version(session, peer.hello.versions.newest);
                 self.answer_watch_call(session, &watch).await.map(SessionReply::Watch)
             }
         }

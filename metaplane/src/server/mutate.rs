@@ -12,7 +12,7 @@ use crate::bucket::DELETE_DENIED_MESSAGE;
 use crate::bucket::evict::EvictionPin;
 use crate::retry_timer::RetryTimer;
 use crate::service::{MetadataShardService, MutationRequestId};
-use ebb_dataplane_protocol::{AccessGrantMode, InodeId, NAME_BYTES_MAX, SessionId, SignedGrant};
+use ebb_dataplane_protocol::{AccessGrantMode, InodeId, NAME_BYTES_MAX, SessionId};
 use ebb_metaplane_protocol::command::{AbsentNames, OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::lease::CacheUpdate;
@@ -432,7 +432,7 @@ impl MetadataShardService {
                 OpReply::Batched(Box::new(self.build_batch_reply(session, done)))
             }
             OpOutcome::Staged(grants) => {
-                let sign = |grant| SignedGrant::sign(&grant, &self.cluster_key);
+                let sign = |grant| self.sign_grant(&grant);
                 OpReply::Staged(grants.into_iter().map(|grant| grant.map(sign)).collect())
             }
             OpOutcome::Job(job) => OpReply::Job(Box::new(job)),
@@ -450,7 +450,7 @@ impl MetadataShardService {
                 let object_lineage = grant.layout.object_lineage;
                 let changes = is_newly_created || grant.mode != AccessGrantMode::Read;
                 let is_write_through = changes && self.is_write_through(attr.inode);
-                let grant = SignedGrant::sign(&grant, &self.cluster_key);
+                let grant = self.sign_grant(&grant);
                 let has_other_writers =
                     matches!(op, Op::Append { .. }) && self.has_other_writers(session, attr.inode);
                 OpReply::Opened(Box::new(OpenFileReply {

@@ -6,6 +6,7 @@ use crate::base::fs_error;
 use crate::nodes::liveness::LastHeartbeat;
 use crate::nodes::tally::ReportingProcessId;
 use crate::service::MetadataShardService;
+use ebb_dataplane_protocol::VersionRange;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_metaplane_protocol::admin::RequestTotals;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, NodeCall, NodeReply};
@@ -13,9 +14,14 @@ use ebb_rpc::awake::Instant;
 use ebb_voter::raft::clock;
 
 impl MetadataShardService {
-    pub(super) async fn answer_data_node(&self, call: NodeCall) -> FsResult<NodeReply> {
+    pub(super) async fn answer_data_node(
+        &self,
+        call: NodeCall,
+        versions: VersionRange,
+    ) -> FsResult<NodeReply> {
         match call {
             NodeCall::Register { boot, .. } => {
+                let logged_in = self.voter.cluster_version();
                 let reply = self.submit_command(Command::RegisterNode(call)).await?;
                 let CommandReply::Node(node) = reply else {
                     return Err(crate::base::unexpected_reply_error(&reply));
@@ -31,7 +37,7 @@ impl MetadataShardService {
                 self.count_map_entries_sent(map.pgs.len());
                 tracing::info!(%node, "a data node registered");
                 let bucket_config = self.bucket_manager.bucket_config_json_for_nodes()?;
-                Ok(NodeReply::Registered { node, map, bucket_config })
+                Ok(NodeReply::Registered { node, map, bucket_config, logged_in })
             }
             NodeCall::Buckets => {
                 let table = self.voter.read(|_, r| self.load_user_table_cached(r)).await;
@@ -58,6 +64,14 @@ impl MetadataShardService {
                 wall_clock,
                 sessions,
             } => {
+                let cluster_version = self.voter.cluster_version();
+                if !versions.contains(cluster_version) {
+                    // The previous release was put back on this node just as the version rose.
+                    return Err(FsError::NotSupported(format!(
+                        "the cluster has protocol version {cluster_version}, but this node supports \
+                         {versions}: run the newer release again"
+                    )));
+                }
                 let clock_ahead_ms = (wall_clock.0 - clock::wall_clock().0) / 1_000_000;
                 // Records the new lease before the cluster map is read, so that a node never gets a
                 // lease after it was replaced (R23):

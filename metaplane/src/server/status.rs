@@ -223,7 +223,8 @@ impl MetadataShardService {
         }
         let nodes = self.voter.read_local_state(|_, r| {
             let ids = map.nodes.iter().map(|n| n.id);
-            ids.map(|id| self.nodes.liveness.status(id, r.node_name(id))).collect()
+            let name = |id| r.node_process(id).ok().flatten().map(|p| p.name).unwrap_or_default();
+            ids.map(|id| self.nodes.liveness.status(id, name(id))).collect()
         });
         let nodes: Vec<NodeStatus> = nodes.map_err(fs_error)?;
         // Compare the system clock with `now()`, the leader's clock for timestamps in the Raft log,
@@ -278,9 +279,14 @@ impl MetadataShardService {
             }
         }
         let cluster_totals = self.cluster_totals(&others);
-        for other in others {
-            // All metadata shards have the same counters in the same order.
-            counters.iter_mut().zip(other.counters).for_each(|(sum, (_, n))| sum.1 += n);
+        let other_voters = others.iter().flat_map(|other| other.voters.clone());
+        let upgrade = self.upgrade_status(self.voter.voters().into_iter().chain(other_voters))?;
+        if upgrade.servers_to_upgrade().iter().any(|old| !old.is_up) {
+            warnings.extend(upgrade.describe_servers_to_upgrade());
+        }
+        // The counters are matched by name, because another release may have further ones.
+        for (name, count) in others.into_iter().flat_map(|other| other.counters) {
+            counters.iter_mut().filter(|sum| sum.0 == name).for_each(|sum| sum.1 += count);
         }
         let port = &self.rpc_counters;
         for (name, value) in [
@@ -363,6 +369,7 @@ impl MetadataShardService {
             read_only: bucket.read_only,
             is_down: counts.is_cluster_shutdown_final,
             counters,
+            upgrade,
             map: Arc::unwrap_or_clone(map),
         })
     }

@@ -11,8 +11,7 @@ use crate::service::MetadataShardService;
 use crate::service::warm::WarmRun;
 use ebb_dataplane_protocol::control::ControlRequest;
 use ebb_dataplane_protocol::{
-    ByteRange, ClusterMap, CoreRef, FileAccessGrant, InodeId, NodeState, STRIPE_BYTES, SignedGrant,
-    StripeIndex,
+    ByteRange, ClusterMap, CoreRef, FileAccessGrant, InodeId, NodeState, STRIPE_BYTES, StripeIndex,
 };
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, QueryReply};
@@ -204,7 +203,7 @@ impl MetadataShardService {
             }
             let core =
                 cores::primary_of_stripe(map, grant.inode, stripe).ok_or("no data node runs")?;
-            let request = ControlRequest::Warm(SignedGrant::sign(&grant, &self.cluster_key), range);
+            let request = ControlRequest::Warm(self.sign_grant(&grant), range);
             let connections = &self.nodes.core_connections;
             refusal = match connections.send_transfer_rpc_with_keepalive(map, core, &request).await
             {

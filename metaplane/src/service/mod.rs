@@ -30,6 +30,7 @@ mod lock_waits;
 mod sessions;
 pub(crate) mod shutdown;
 mod transactions;
+pub(crate) mod upgrade;
 pub(crate) mod users;
 pub(crate) mod warm;
 
@@ -83,6 +84,7 @@ pub(crate) struct MetadataShardService {
     pub(crate) warm_runs: warm::WarmRuns,
     pub(crate) current_fsck: check::CurrentFsck,
     pub(crate) running_cross_shard_renames: transactions::RunningCrossShardRenames,
+    pub(crate) upgrade_timer: upgrade::UpgradeTimer,
     pub(crate) current_dump: dump::RunningMetadataDump,
 }
 

@@ -1,9 +1,9 @@
 //! When each session was last renewed. `leader/sessions.rs` ends the sessions that have expired.
 
-use ebb_dataplane_protocol::SessionId;
+use ebb_dataplane_protocol::{ProtocolVersion, SessionId};
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::awake::Instant;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -34,6 +34,9 @@ impl GracePeriod {
 #[derive(Debug, Default)]
 pub(crate) struct SessionRenewals {
     last_renewed_at_by_session: Mutex<HashMap<SessionId, Instant>>,
+    /// The sessions whose clients have an older protocol version than this program. All of them
+    /// have a renewal.
+    sessions_of_older_clients: Mutex<BTreeSet<SessionId>>,
     /// `None` until the leader has read the sessions.
     grace_period: Mutex<Option<GracePeriod>>,
     /// Held while a session with many open files is being ended, so that only one such teardown
@@ -50,8 +53,25 @@ impl SessionRenewals {
         self.grace_period.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The sessions whose clients have an older protocol version than this program. Some of them
+    /// may have just ended.
+    pub(crate) fn lock_older_clients(&self) -> MutexGuard<'_, BTreeSet<SessionId>> {
+        self.sessions_of_older_clients.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records the newest protocol version of a session's client. It changes when a mount is
+    /// upgraded.
+    pub(crate) fn record_client_version(&self, session: SessionId, version: ProtocolVersion) {
+        if version >= ProtocolVersion::NEWEST {
+            self.lock_older_clients().remove(&session);
+        } else if self.lock_renewals().contains_key(&session) {
+            self.lock_older_clients().insert(session);
+        }
+    }
+
     /// Forgets all renewals.
     pub(crate) fn clear(&self) {
+        self.lock_older_clients().clear();
         self.lock_renewals().clear();
         *self.lock_grace_period() = None;
     }
@@ -96,6 +116,7 @@ impl SessionRenewals {
             last_return_at: now,
         });
         *all = sessions.iter().map(|id| (*id, all.get(id).copied().unwrap_or(now))).collect();
+        self.lock_older_clients().retain(|id| all.contains_key(id));
         sessions.retain(|id| all.get(id).is_some_and(|renewed| *renewed + SESSION_TTL <= now));
         sessions.retain(|id| !grace.protects(*id, now));
         sessions

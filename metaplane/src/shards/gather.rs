@@ -50,6 +50,7 @@ impl MetadataShardService {
                     .into_iter()
                     .chain(self.bucket_manager.inode_warnings()?),
             ),
+            voters: self.voter.voters(),
             needs_data_nodes: self.nodes.should_start_nodes(&map),
         })
     }

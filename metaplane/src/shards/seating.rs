@@ -27,7 +27,7 @@ impl MetadataShardService {
     }
 
     /// Returns the status of the voters of every metadata shard, indexed by the shard's number.
-    async fn voters_by_shard(&self) -> FsResult<Vec<Vec<VoterStatus>>> {
+    pub(crate) async fn voters_by_shard(&self) -> FsResult<Vec<Vec<VoterStatus>>> {
         let others = self.shard.other_shard_indexes().map(|shard| async move {
             match self.call_shard_leader(shard, ShardCall::Voters).await? {
                 ShardReply::Voters(voters) => Ok(voters),

@@ -53,6 +53,7 @@ async fn one_scrape_of_the_leader_has_the_stats_of_100_nodes() {
             ports: (0..CORES).map(|core| 1 + n * CORES + core).collect(),
             capacity_bytes: 1 << 40,
             boot,
+            program: ebb_dataplane_protocol::Program::own(),
         };
         let NodeReply::Registered { node, .. } = call(register).await else { panic!("refused") };
         let core = CoreStats { hits: 1, clean_bytes: 1 << 30, ..CoreStats::default() };

@@ -89,6 +89,9 @@ pub enum VoterError {
         /// votes.
         dir: PathBuf,
     },
+    /// Another server has named a cluster version that this program doesn't support.
+    #[error("the cluster {0}")]
+    ClusterVersion(ebb_dataplane_protocol::version::UnsupportedVersion),
     /// The Raft library reported an error, with this text.
     #[error("Raft: {0}")]
     Raft(String),

@@ -12,6 +12,7 @@ use crate::raft::VoterNode;
 use crate::raft::wire::IdentityHandshakeReply;
 use crate::voter::Voter;
 use async_recursion::async_recursion as boxed;
+use ebb_dataplane_protocol::Program;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use futures::future::join_all;
@@ -289,10 +290,12 @@ impl Voter {
         let voters: BTreeSet<u64> = members.voter_ids().collect();
         let old = m.committed_membership_config.membership().get_joint_config().first();
         let (last, committed) = (m.last_log_index.unwrap_or(0), m.local_committed.next_index());
+        let mut greetings = self.network.latest_greetings(|id| members.get_node(&id).is_some());
         members
             .nodes()
             .map(|(id, node)| {
                 let own = *id == m.id;
+                let greeting = greetings.remove(id);
                 let has = m.replication.as_ref().and_then(|r| r.get(id).copied().flatten());
                 let heard = m.heartbeat.as_ref().and_then(|h| h.get(id).copied().flatten());
                 VoterStatus {
@@ -316,6 +319,7 @@ impl Voter {
                     } else {
                         heard.map(|at| at.elapsed().as_millis() as u64)
                     },
+                    program: if own { Some(Program::own()) } else { greeting.map(|g| g.program) },
                 }
             })
             .collect()
@@ -503,6 +507,7 @@ mod tests {
             lag: Some(0),
             lag_bytes: 0,
             heard_ms: Some(0),
+            program: None,
         };
         (0..count).map(voter).collect()
     }

@@ -5,7 +5,7 @@ use crate::raft::catch_up::CatchUpTracker;
 use crate::raft::compaction::Compaction;
 use crate::raft::disk::{self, Disk};
 use crate::raft::environment::VoterEnvironment;
-use crate::raft::identity::VoterIdentity;
+use crate::raft::identity::{IdentityFile, VoterIdentity};
 use crate::raft::kv::{PointInTimeStateView, StateKvReader as View};
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::network::{Network, PeerClientFactory, send_heartbeats};
@@ -18,7 +18,7 @@ use crate::raft::{Raft, TypeConfig, VoterNode};
 use crate::{VoterConfig, VoterError, random_u128};
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
-use ebb_dataplane_protocol::{InodeId, ReplyStatus, SessionId};
+use ebb_dataplane_protocol::{InodeId, Program, ProtocolVersion, ReplyStatus, SessionId};
 use ebb_metaplane_protocol::{Command, CommandReply};
 use ebb_namespace::StateReader;
 use ebb_rpc::Frame;
@@ -30,7 +30,7 @@ use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::{WatchReceiverOf, WatchSenderOf};
 use openraft::{Config, SnapshotPolicy};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -50,11 +50,7 @@ pub struct Voter {
     pub address: String,
     pub network: Network,
     disk: Arc<dyn Disk>,
-    data_dir: PathBuf,
-    /// Whether `voter.json` already records that this voter has voted or acknowledged log entries.
-    /// Once that is recorded, the voter refuses to start without its Raft log.
-    has_voted_or_acked_entries: AtomicBool,
-    identity_file_write_lock: Mutex<()>,
+    identity_file: IdentityFile,
     proposer: Proposer,
     leadership_confirmer: LeadershipConfirmer,
     state: StateStoreHandle,
@@ -129,6 +125,11 @@ impl Voter {
             return Err(VoterError::OtherVoter { dir, found, wanted: id });
         }
         let state = store.handle();
+        // `voter.json` has been checked, but somebody may have deleted it.
+        let version = state.cluster_version().get();
+        if version > ProtocolVersion::NEWEST {
+            version.check_supported().map_err(VoterError::ClusterVersion)?;
+        }
         let incoming =
             Arc::new(Mutex::new(SnapshotReceiver::new(&env.disk, &store.snapshot_dir())));
         let settings = Config {
@@ -154,7 +155,10 @@ impl Voter {
         };
         let settings =
             Arc::new(settings.validate().map_err(|e| VoterError::Config(e.to_string()))?);
-        let network = Network::new(env.dialer, own.clone());
+        let identity_file =
+            IdentityFile::new(Arc::clone(&env.disk), config.dir.clone(), own.clone());
+        let network =
+            Network::new(env.dialer, own.clone(), Arc::clone(&identity_file.cluster_version));
         let catch_ups = CatchUpTracker::default();
         let peers = PeerClientFactory::new(
             network.clone(),
@@ -191,16 +195,19 @@ impl Voter {
             Duration::from_millis(tuning.heartbeat_interval_ms),
         ));
         let voter = Self {
-            proposer: Proposer::start(raft.clone(), env.clock, log.slow_disk_throttle()),
+            proposer: Proposer::start(
+                raft.clone(),
+                env.clock,
+                Arc::clone(state.cluster_version()),
+                log.slow_disk_throttle(),
+            ),
             leadership_confirmer: LeadershipConfirmer::new(raft.clone()),
             raft,
-            has_voted_or_acked_entries: AtomicBool::new(own.joined),
             identity: own,
             address: address.to_owned(),
             network,
             disk: env.disk,
-            data_dir: config.dir.clone(),
-            identity_file_write_lock: Mutex::default(),
+            identity_file,
             state,
             log,
             catch_ups,
@@ -214,8 +221,7 @@ impl Voter {
         };
         if initialized {
             // The voter has a Raft log or a vote, so its identity file `voter.json` must mark it as
-            // joined. The mark may be missing if the voter crashed before writing it, or if the
-            // data is from an Ebbtide version without that file.
+            // joined. The mark may be missing if the voter crashed before writing it.
             voter.mark_joined_in_identity_file().await?;
             if voter.is_only_voter() {
                 // A sole voter starts its election at once, without an election timeout, because no
@@ -241,19 +247,39 @@ impl Voter {
     /// sent.
     #[boxed]
     pub async fn mark_joined_in_identity_file(&self) -> Result<(), VoterError> {
-        if self.has_voted_or_acked_entries.load(Ordering::Acquire) {
-            return Ok(());
+        self.identity_file.mark_joined().await
+    }
+
+    /// The cluster version, as far as this voter has applied its log.
+    pub fn cluster_version(&self) -> ProtocolVersion {
+        self.state.cluster_version().get()
+    }
+
+    /// The cluster version in `voter.json`. It is higher than [`Self::cluster_version`] while a
+    /// raise isn't applied yet, and 0 before the first raise.
+    pub fn recorded_cluster_version(&self) -> ProtocolVersion {
+        self.identity_file.cluster_version.get()
+    }
+
+    /// Raises this Raft group's cluster version to `version`, unless it is as high already. Only
+    /// the leader can do that. The caller must know that all servers support the version (V5).
+    #[boxed]
+    pub async fn raise_cluster_version(
+        &self,
+        version: ProtocolVersion,
+    ) -> Result<(), ProposeError> {
+        let recorded = self.identity_file.raise_cluster_version(version).await;
+        recorded.map_err(|e| ProposeError::Stopped(e.to_string()))?;
+        if version > self.cluster_version() {
+            self.submit(Command::RaiseClusterVersion(version)).await?;
         }
-        let _one = self.identity_file_write_lock.lock().await;
-        let (own, dir) =
-            (VoterIdentity { joined: true, ..self.identity.clone() }, self.data_dir.clone());
-        let disk = Arc::clone(&self.disk);
-        let saved = disk::run_blocking(&*self.disk, move || own.save(&*disk, &dir)).await;
-        saved
-            .map_err(|e| VoterError::Raft(e.to_string()))?
-            .map_err(|e| VoterError::io(&self.data_dir, e))?;
-        self.has_voted_or_acked_entries.store(true, Ordering::Release);
         Ok(())
+    }
+
+    /// Waits until another server names a cluster version that this program doesn't support. The
+    /// server must then stop.
+    pub async fn wait_for_unsupported_version(&self) -> VoterError {
+        self.identity_file.wait_for_unsupported_version().await
     }
 
     /// Counts a request as in progress until the returned guard is dropped.
@@ -588,6 +614,9 @@ impl Voter {
     ) -> Result<Vec<u8>, (ReplyStatus, String)> {
         let bad = |e: String| (ReplyStatus::BadRequest, e);
         let failed = |e: String| (ReplyStatus::Internal, e);
+        // The message may have data of the sender's cluster version (V5).
+        let recorded = self.identity_file.raise_cluster_version(request.header.cluster_version);
+        recorded.await.map_err(|e| failed(e.to_string()))?;
         let decode = |body| wire::decode(body).map_err(|e| bad(e.to_string()));
         let whole;
         let (message, rest) = match decode(&request.body)? {
@@ -615,6 +644,7 @@ impl Voter {
                     initialized: self.raft.is_initialized().await.map_err(failure)?,
                     yours: self.membership_entry_of(id).map(|n| n.store).filter(|s| !s.is_empty()),
                     is_ready_to_lead: self.is_ready_to_lead.load(Ordering::Relaxed),
+                    program: Program::own(),
                 })
             }
             Message::Transfer { vote, to, last } => {

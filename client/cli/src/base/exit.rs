@@ -103,7 +103,7 @@ impl From<RpcError> for CliError {
                     "{e}; is the cluster running? `ebb status` shows it, `ebb up` starts it"
                 ))
             }
-            RpcError::WireVersion { .. } => Self::no_cluster(e.to_string()),
+            RpcError::Version { .. } => Self::no_cluster(e.to_string()),
             RpcError::Status { status: ReplyStatus::Forbidden, message, .. } => {
                 FsError::Denied(message).into()
             }
@@ -116,7 +116,7 @@ impl From<ClientError> for CliError {
     fn from(e: ClientError) -> Self {
         match e {
             ClientError::Fs(e) => e.into(),
-            ClientError::WrongKey(text) | ClientError::WireVersion(text) => Self::no_cluster(text),
+            ClientError::WrongKey(text) | ClientError::Version(text) => Self::no_cluster(text),
             ClientError::Metadata(text) => {
                 Self::no_cluster(format!("{text}; is the cluster running? (`ebb status`)"))
             }

@@ -5,13 +5,11 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-/// Returns the text of `--version`: the program's version, and the version of the wire protocol.
-/// Programs with the same wire protocol version work together.
+/// Returns the text of `--version`: the release, and the protocol versions that it supports.
+/// Programs with a protocol version in common work together.
 pub fn version() -> &'static str {
-    static VERSION_TEXT: LazyLock<String> = LazyLock::new(|| {
-        let wire = ebb_dataplane_protocol::header::WIRE_VERSION;
-        format!("{} (wire {wire})", env!("CARGO_PKG_VERSION"))
-    });
+    static VERSION_TEXT: LazyLock<String> =
+        LazyLock::new(|| ebb_dataplane_protocol::Program::own().to_string());
     &VERSION_TEXT
 }
 

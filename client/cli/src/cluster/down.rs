@@ -52,12 +52,11 @@ pub(crate) struct DownArgs {
     pub timeout: u64,
 }
 
-/// Runs the command `ebb down`. If the cluster was started by another `ebb` executable, this
-/// process execs that executable, because the two may speak different versions of the wire
-/// protocol.
+/// Runs the command `ebb down`. If the cluster runs another `ebb` executable, this process execs
+/// that executable, because the two may be too many releases apart to work together.
 pub(crate) async fn down_command(cli: &GlobalOptions, args: &DownArgs) -> Result<(), CliError> {
     let local = cluster_dir_if_local(cli);
-    let Some(program) = local.as_ref().and_then(program::cluster_executable_if_different) else {
+    let Some(program) = local.as_ref().and_then(program::controller_executable_if_different) else {
         return shut_down_cluster(cli, args).await;
     };
     let error = program::command_with_own_argv0(&program).args(std::env::args_os().skip(1)).exec();

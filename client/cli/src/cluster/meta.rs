@@ -430,6 +430,7 @@ mod tests {
     #[test]
     fn a_failed_add_stops_no_server_that_may_be_a_voter() {
         let voter = VoterStatus {
+            program: None,
             id: 2,
             address: "meta-2:7400".into(),
             role: VoterRole::Follower,

@@ -9,6 +9,9 @@
 //! While the cluster runs, `scale.rs` sets the number of data nodes, `node.rs` drains or abandons
 //! one, and `meta.rs` adds and removes metadata servers. `dump.rs` saves and loads the namespace.
 //! `buckets.rs` adds and removes buckets. `down.rs` flushes all data, and stops the cluster.
+//!
+//! If the cluster runs another executable, `ebb up` moves it to this one with `roll.rs`.
+//! `upgrade.rs` shows, holds and finishes such an upgrade, for any cluster.
 
 pub(crate) mod bucket_options;
 pub(crate) mod buckets;
@@ -19,5 +22,7 @@ pub(crate) mod local;
 pub(crate) mod meta;
 pub(crate) mod node;
 pub(crate) mod ports;
+mod roll;
 pub(crate) mod scale;
 pub(crate) mod up;
+pub(crate) mod upgrade;

@@ -1,8 +1,9 @@
-//! `ebb up`: starts a whole cluster on this machine.
+//! `ebb up`: starts a whole cluster on this machine, or moves a running one to this program.
 
 use super::down::{DownArgs, shut_down_cluster};
 use super::local::check_machine_capacity;
 use super::ports::find_free_ports;
+use super::roll::{check_cluster_version, roll_to_own_executable};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{GlobalOptions, maybe_empty_path_parser, parse_bytes};
@@ -20,14 +21,15 @@ use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, MetaClient, RpcError};
 use nix::sys::signal::{Signal, kill};
+use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 /// Timeout for the start of a cluster. Formatting the devices takes most of it.
-const CLUSTER_START_TIMEOUT: Duration = Duration::from_secs(180);
-const CLUSTER_START_POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const CLUSTER_START_TIMEOUT: Duration = Duration::from_secs(180);
+pub(super) const CLUSTER_START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum size in bytes of a data node's device: enough for the node's journal and checkpoints,
 /// and for some data.
 const NODE_CAPACITY_BYTES_MIN: u64 = 256 << 20;
@@ -111,10 +113,14 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
     }
     let cluster_dir = find::local_cluster_dir(cli)?;
     ensure_aws_env_not_for_gateway(args, &cluster_dir)?;
+    check_cluster_version(&cluster_dir)?;
     let (config, is_new) = load_or_create_config(args, &cluster_dir)?;
     let spinner = output::spinner("starting", cli.json);
-    let mut started = start_controller_if_not_running(&cluster_dir)?;
     let progress = |what: &str| spinner.set_message(what.to_owned());
+    let rolled =
+        roll_to_own_executable(&cluster_dir, config.tuning.nodes_elsewhere, progress).await;
+    let has_rolled = rolled.inspect_err(|_| spinner.finish_and_clear())?;
+    let mut started = start_controller_if_not_running(&cluster_dir)?;
     let status =
         wait_until_serving(&cluster_dir, &mut started, config.tuning.nodes_elsewhere, progress)
             .await;
@@ -144,7 +150,7 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
     if let Some(dir) = &args.mount {
         crate::mount::commands::mount_detached(cli, dir).await?;
     }
-    print_startup_summary(cli, &cluster_dir, &config, &status, started, args)?;
+    print_startup_summary(cli, &cluster_dir, &config, &status, started, has_rolled, args)?;
     if args.detach {
         return Ok(());
     }
@@ -391,10 +397,16 @@ fn start_controller_if_not_running(cluster_dir: &ClusterDir) -> Result<bool, Cli
     if process::running_pid(cluster_dir, "controller").is_some() {
         return Ok(false);
     }
-    // If servers have outlived their controller, start the new controller from the executable that
-    // those servers run, so that all have the same version.
-    let program = program::cluster_executable_if_different(cluster_dir)
-        .unwrap_or_else(|| program::OWN_EXECUTABLE_PATH.into());
+    let _ = std::fs::remove_file(cluster_dir.endpoints_file_path());
+    remove_start_error_files(cluster_dir);
+    spawn_controller(cluster_dir, None).map(|()| true)
+}
+
+/// Starts a controller from this executable. It gets `environment`, or else that of this process.
+pub(super) fn spawn_controller(
+    cluster_dir: &ClusterDir,
+    environment: Option<Vec<(OsString, OsString)>>,
+) -> Result<(), CliError> {
     let open = || {
         std::fs::OpenOptions::new()
             .create(true)
@@ -404,9 +416,11 @@ fn start_controller_if_not_running(cluster_dir: &ClusterDir) -> Result<bool, Cli
     let (out, err) = open().and_then(|f| Ok((f.try_clone()?, f))).map_err(|e| {
         CliError::new(format!("{}: {e}", cluster_dir.log_path("controller").display()))
     })?;
-    let _ = std::fs::remove_file(cluster_dir.endpoints_file_path());
-    remove_start_error_files(cluster_dir);
-    program::command_with_own_argv0(program)
+    let mut command = program::command_with_own_argv0(program::OWN_EXECUTABLE_PATH);
+    if let Some(environment) = environment {
+        command.env_clear().envs(environment);
+    }
+    command
         .args(["serve", "controller"])
         .arg(cluster_dir.dir())
         .stdin(Stdio::null())
@@ -415,7 +429,7 @@ fn start_controller_if_not_running(cluster_dir: &ClusterDir) -> Result<bool, Cli
         .process_group(0)
         .spawn()
         .map_err(|e| CliError::new(format!("cannot start the controller: {e}")))?;
-    Ok(true)
+    Ok(())
 }
 
 /// Waits until every placement group has a data node. If the cluster is scaled to zero, or its data
@@ -468,8 +482,8 @@ async fn wait_until_serving(
                     s.controller_warnings.iter().for_each(|why| last_state += &format!("; {why}"));
                     progress(&last_state);
                 }
-                Err(ControllerError::Meta(e @ RpcError::WireVersion { .. })) => {
-                    // The running cluster speaks another version of the wire protocol, so this
+                Err(ControllerError::Meta(e @ RpcError::Version { .. })) => {
+                    // The running cluster is two or more releases apart, so this
                     // executable may be unable to read the cluster's dirty data. Clear `started` to
                     // leave the cluster running: after an error, `up_command` stops the cluster if
                     // that flag is set.
@@ -506,7 +520,7 @@ async fn wait_until_serving(
 }
 
 /// Removes the `.failed` files, in which servers reported why an earlier start failed.
-fn remove_start_error_files(cluster_dir: &ClusterDir) {
+pub(super) fn remove_start_error_files(cluster_dir: &ClusterDir) {
     for entry in std::fs::read_dir(cluster_dir.dir().join("run")).into_iter().flatten().flatten() {
         if entry.path().extension().is_some_and(|e| e == "failed") {
             let _ = std::fs::remove_file(entry.path());
@@ -517,7 +531,7 @@ fn remove_start_error_files(cluster_dir: &ClusterDir) {
 /// Returns the name and the error of a server that failed to start, from the `.failed` file that
 /// the server wrote. A metadata server's failure is ignored while the other metadata servers are a
 /// majority, unless the cause concerns all of them (S3, the bucket).
-fn failed_server_name_and_error(
+pub(super) fn failed_server_name_and_error(
     cluster_dir: &ClusterDir,
     voters: &[String],
 ) -> Option<(String, String)> {
@@ -548,7 +562,7 @@ fn failed_server_name_and_error(
 
 /// Builds the error for a server that does not start. `message` is the content of the server's
 /// `.failed` file, whose first line is the server's exit code.
-fn server_start_error(cluster_dir: &ClusterDir, name: &str, message: &str) -> CliError {
+pub(super) fn server_start_error(cluster_dir: &ClusterDir, name: &str, message: &str) -> CliError {
     let (code, message) = message.split_once('\n').unwrap_or(("1", message));
     CliError::with_code(
         format!(
@@ -566,17 +580,18 @@ fn print_startup_summary(
     config: &ClusterConfig,
     status: &ClusterStatus,
     started: bool,
+    has_rolled: bool,
     args: &UpArgs,
 ) -> Result<(), CliError> {
     let page = crate::users::page_link::operator_web_page_link(cluster_dir);
     if cli.json {
         return output::print_json(&serde_json::json!({
-            "dir": cluster_dir.dir(), "started": started, "meta": cluster_dir.load_endpoints()?.meta,
+            "dir": cluster_dir.dir(), "started": started, "rolled": has_rolled, "meta": cluster_dir.load_endpoints()?.meta,
             "bucket": status.bucket, "nodes": status.map.nodes.len(),
             "metrics": crate::cluster::ports::metrics_url(config), "page": page,
         }));
     }
-    let verb = if started { "up" } else { "was already up" };
+    let verb = if started || has_rolled { "up" } else { "was already up" };
     output::print_line(&format!(
         "{verb}: {} data node{} on {}{}, metadata at {}",
         status.map.nodes.len(),
@@ -592,8 +607,16 @@ fn print_startup_summary(
     if let Some(url) = crate::cluster::ports::metrics_url(config) {
         output::print_line(&format!("metrics: {url}"))?;
     }
-    if program::cluster_executable_if_different(cluster_dir).is_some() {
-        output::print_line("it runs the program that started it, until `ebb down` and `ebb up`")?;
+    if has_rolled {
+        output::print_line(
+            "this machine's servers have restarted from this program; mounts follow with `ebb mount --upgrade DIR`",
+        )?;
+    }
+    if has_rolled || status.upgrade.next_version().is_some() {
+        output::print_line(&format!(
+            "release: {}",
+            super::upgrade::describe_upgrade(&status.upgrade)
+        ))?;
     }
     for warning in &status.warnings {
         output::print_line(&format!("warning: {warning}"))?;

@@ -108,12 +108,12 @@ pub(crate) async fn run_fuse_server(
     let failed = |e: std::io::Error| CliError::new(e.to_string());
     let (stop, supervisor) = (ebb_fuse::stop_signal(), SupervisorLink::new().map_err(failed)?);
     if MountProcessRole::of_current_process() == MountProcessRole::Upgrade {
-        let saved = SavedMountSettings::parse(
-            supervisor.receive_saved_mount_settings().map_err(failed)?.as_deref(),
-        );
-        check_cluster_is_reachable(cli, saved.as_ref())
-            .await
-            .inspect_err(|e| supervisor.refuse_upgrade(e.to_string()))?;
+        let check = async {
+            let saved = supervisor.receive_saved_mount_settings().map_err(failed)?;
+            check_cluster_is_reachable(cli, SavedMountSettings::parse(saved.as_deref()).as_ref())
+                .await
+        };
+        check.await.inspect_err(|e| supervisor.refuse_upgrade(e.to_string()))?;
     }
     let handover = supervisor.request_handover().map_err(failed)?;
     let saved = SavedMountSettings::parse(handover.saved_mount_settings.as_deref());

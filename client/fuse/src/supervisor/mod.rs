@@ -164,10 +164,7 @@ struct Supervisor {
     fd_origin: MountFdOrigin,
     /// The descriptors that the supervisor holds open: first /dev/fuse, then the journal.
     device_and_journal_fds: Vec<OwnedFd>,
-    /// The format identifier of the mount's crash-recovery journal. The server process reports it
-    /// in [`SupervisorMessage::Keep`]. That message also supplies `saved_mount_settings` and
-    /// `mount_identity`.
-    journal_format: String,
+    /// This field and `mount_identity` come from [`SupervisorMessage::Keep`].
     saved_mount_settings: Option<String>,
     mount_identity: Option<MountIdentity>,
     /// The socket on which `ebb mount --upgrade` connects.
@@ -213,7 +210,6 @@ pub fn run_mount_supervisor() -> io::Result<u8> {
         server,
         fd_origin,
         device_and_journal_fds,
-        journal_format: String::new(),
         saved_mount_settings: None,
         mount_identity: None,
         upgrade_listener: None,
@@ -341,7 +337,7 @@ impl Supervisor {
     /// Handles a message from the server process.
     fn handle_server_message(&mut self, message: SupervisorMessage, descriptors: Vec<OwnedFd>) {
         match message {
-            SupervisorMessage::Take { .. } => {
+            SupervisorMessage::Take => {
                 let fds: Vec<BorrowedFd<'_>> =
                     self.device_and_journal_fds.iter().map(AsFd::as_fd).collect();
                 // A failed send is ignored. If the server has died, the next receive on its socket
@@ -351,7 +347,7 @@ impl Supervisor {
                     let _ = kill(self.server.pid, Signal::SIGTERM);
                 }
             }
-            SupervisorMessage::Keep { format, place, memo } => {
+            SupervisorMessage::Keep { place, memo } => {
                 if self.fd_origin == MountFdOrigin::Systemd {
                     for (name, new) in SYSTEMD_FD_NAMES
                         .iter()
@@ -361,8 +357,8 @@ impl Supervisor {
                         notify_systemd(&format!("FDSTORE=1\nFDNAME={name}"), &[new.as_fd()]);
                     }
                 }
-                (self.device_and_journal_fds, self.journal_format, self.saved_mount_settings) =
-                    (descriptors, format, Some(memo));
+                (self.device_and_journal_fds, self.saved_mount_settings) =
+                    (descriptors, Some(memo));
                 if self.upgrade_listener.is_none() {
                     let listening = bind_supervisor_socket(&place.device);
                     let warn = |e: &_| tracing::warn!(error = %e, "`ebb mount --upgrade` will not find this mount");
@@ -453,8 +449,8 @@ impl Supervisor {
 
     /// Replaces the mount's server process for `ebb mount --upgrade`. Receives the new executable
     /// from `caller` and starts it as a server. Kills the old server once the new one has asked for
-    /// the mount's descriptors and named the same journal format. Returns the old executable, so
-    /// that it can run again if the new server fails.
+    /// the mount's descriptors. Returns the old executable, so that it can run again if the new
+    /// server fails.
     fn upgrade_server_process(&mut self, caller: &SeqpacketSocket) -> io::Result<File> {
         if ![0, geteuid().as_raw()].contains(&caller.peer_uid()?) {
             return Err(io::Error::other(
@@ -471,13 +467,10 @@ impl Supervisor {
         let program = program.ok_or_else(|| io::Error::other("the request has no program"))?;
         let mut new = ServerProcess::start(&program, "upgrade")?;
         new.control_socket.set_receive_timeout(Some(UPGRADE_TIMEOUT))?;
-        let _ = new.control_socket.send(&self.handover_message(), &[]);
+        let journal = self.device_and_journal_fds.get(1).map(AsFd::as_fd);
+        let _ = new.control_socket.send(&self.handover_message(), journal.as_slice());
         let refusal = match new.control_socket.receive() {
-            Some((SupervisorMessage::Take { format }, _)) if format == self.journal_format => None,
-            Some((SupervisorMessage::Take { format }, _)) => Some(format!(
-                "the new program reads {format}, and the mount has {}: unmount, and mount again",
-                self.journal_format
-            )),
+            Some((SupervisorMessage::Take, _)) => None,
             Some((SupervisorMessage::Failed(why), _)) => Some(why),
             _ => {
                 Some("the new program has not asked for the mount: see the mount's log".to_owned())
@@ -496,7 +489,7 @@ impl Supervisor {
             std::thread::sleep(Duration::from_millis(1));
         }
         self.unreaped_servers.extend(old.child);
-        self.handle_server_message(SupervisorMessage::Take { format: String::new() }, Vec::new());
+        self.handle_server_message(SupervisorMessage::Take, Vec::new());
         Ok(std::mem::replace(&mut self.server_executable, program))
     }
 }

@@ -14,7 +14,7 @@ use crate::mountinfo::MountIdentity;
 use crate::notes::MountJournalWriter;
 use crate::processes::has_process_died;
 use crate::session::{FuseSession, PreviousServerState, wait_until_answered};
-use ebb_client::{ClientError, FileSystem, JOURNAL_FORMAT_MAGIC, Journal, SessionTakeoverInput};
+use ebb_client::{ClientError, FileSystem, Journal, SessionTakeoverInput};
 use ebb_dataplane_protocol::codec;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::unistd::Pid;
@@ -110,8 +110,15 @@ impl SupervisorLink {
     /// Returns the mount's settings, which the running server process has saved with the
     /// supervisor. Only a process in the role [`super::MountProcessRole::Upgrade`] may call this,
     /// and only before any other exchange with the supervisor.
+    ///
+    /// # Errors
+    /// The supervisor has died, or this program doesn't support the version of the mount's journal.
     pub fn receive_saved_mount_settings(&self) -> io::Result<Option<String>> {
-        Ok(self.receive_handover()?.saved_mount_settings)
+        // The message's only descriptor is the journal's.
+        let MountHandover { device: journal, saved_mount_settings, .. } =
+            self.receive_handover()?;
+        journal.map(|journal| Journal::check_version(&journal.into())).transpose()?;
+        Ok(saved_mount_settings)
     }
 
     /// Tells the supervisor why this program can't serve the mount, which cancels the upgrade. Only
@@ -123,8 +130,7 @@ impl SupervisorLink {
     /// Asks the supervisor for the mount's descriptors. When this returns them, this supervisor's
     /// previous server process, if any, is dead.
     pub fn request_handover(&self) -> io::Result<MountHandover> {
-        self.current_socket()
-            .send(&SupervisorMessage::Take { format: JOURNAL_FORMAT_MAGIC.to_owned() }, &[])?;
+        self.current_socket().send(&SupervisorMessage::Take, &[])?;
         self.receive_handover()
     }
 
@@ -215,6 +221,7 @@ impl SupervisorLink {
             });
         }
         let notes = inherited.remove_takeover_notes().map_err(fail_keeping_journal)?.into_iter();
+        // No note is newer than the journal's version, so a note that can't be decoded is damaged.
         let notes = notes.filter_map(|(bytes, note)| Some((codec::decode(&bytes).ok()?, note)));
         let (mount_journal, is_client_session_in_journal) =
             (MountJournalWriter(Some(Arc::clone(&journal))), inherited.has_session());
@@ -230,11 +237,7 @@ impl SupervisorLink {
         };
         let begin = |device: OwnedFd| {
             let place = place.unwrap_or_else(|| MountIdentity::from_mount_point(&path));
-            let keep = SupervisorMessage::Keep {
-                format: JOURNAL_FORMAT_MAGIC.to_owned(),
-                place: place.clone(),
-                memo,
-            };
+            let keep = SupervisorMessage::Keep { place: place.clone(), memo };
             self.send_fds_and_watch_supervisor(
                 fd_origin,
                 keep,

@@ -351,7 +351,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
             let bytes: usize = payload.iter().map(|(_, r)| r.len()).sum();
             let header = Header { pg, ..Header::request(Opcode::Replicate, 0) };
             let header = header.with_payload_len(bytes as u32);
-            let body = codec::encode(&message);
+            let body = codec::encode(&message, self.map_view.cluster_version());
             let completion_token =
                 self.io.register_pending_io(PendingIo::ReplicationCall(pg, member, id, what));
             self.io.queued_commands.push(IoCommand::Call(PeerRpcCall {

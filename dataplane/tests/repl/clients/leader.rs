@@ -1,6 +1,7 @@
 //! The leader of the replication simulator: truncates, removes, seals and uploads files.
 
 use super::*;
+use ebb_dataplane_protocol::ProtocolVersion;
 
 impl World {
     pub fn leader_step(&mut self) {
@@ -191,7 +192,13 @@ impl World {
     pub fn meta_ask(&mut self, n: u32, control: &ControlRequest, asked: Request) {
         self.trace(|| format!("leader asks node {n}: {asked:?}"));
         let header = Header::request(Opcode::Control, 0);
-        self.ask(n, CallerRole::Meta, SessionId(0), (header, codec::encode(control), None), asked);
+        self.ask(
+            n,
+            CallerRole::Meta,
+            SessionId(0),
+            (header, codec::encode(control, ProtocolVersion::NEWEST), None),
+            asked,
+        );
     }
 
     pub fn s3_call(&mut self, job: S3Request<AlignedBuf>) -> S3Completion<AlignedBuf> {

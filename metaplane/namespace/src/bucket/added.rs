@@ -232,7 +232,7 @@ impl CommandContext<'_> {
     }
 
     fn save_bucket_record(&mut self, record: &BucketRecord) {
-        self.kv.put(&bucket_record_key(record.entry.id), &codec::encode(record));
+        self.kv.put_record(&bucket_record_key(record.entry.id), record);
     }
 
     fn reserve_bucket_dir(&mut self, entry: &AddedBucket) -> FsResult<()> {

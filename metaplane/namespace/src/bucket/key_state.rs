@@ -375,7 +375,7 @@ impl CommandContext<'_> {
         {
             self.kv.delete(&k);
         } else {
-            self.kv.put(&k, &codec::encode(state));
+            self.kv.put_record(&k, state);
         }
         self.kv.add_to_counter(
             StateCounter::PendingKeys,

@@ -34,7 +34,7 @@ impl CommandContext<'_> {
         if self.reader().is_bucket_forgotten(BucketId::of_key(&upload.key)) == Ok(true) {
             return;
         }
-        self.kv.put(&upload_record_key(upload), &codec::encode(upload));
+        self.kv.put_record(&upload_record_key(upload), upload);
     }
 
     pub(crate) fn record_multipart_upload_end(&mut self, upload: &MultipartUploadRef) {

@@ -260,7 +260,7 @@ impl StateReader<'_> {
                     return wrong(Invariant::Map, what);
                 }
             }
-            BOOT_ID_BY_NODE_TABLE => {
+            NODE_PROCESS_TABLE => {
                 let node = NodeId(u64_at(k, 1)? as u32);
                 self.node_boot_id(node)?;
                 if self.map_without_pgs()?.node(node).is_none() {

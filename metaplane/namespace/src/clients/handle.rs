@@ -6,6 +6,7 @@ use crate::StateReader;
 use crate::limits::HANDLES_PER_SESSION_MAX;
 use crate::state::client_records::OpenFileHandle;
 use crate::state::counters::StateCounter;
+use crate::state::kv::Kv;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
 use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, OpenHandleInfo};
@@ -13,13 +14,13 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 
 /// Returns the key and value of a handle's two records: in the handle table, and in the index by
 /// session.
-fn encode_handle_records(id: HandleId, h: &OpenFileHandle) -> [(Vec<u8>, Vec<u8>); 2] {
+fn encode_handle_records(kv: &dyn Kv, id: HandleId, h: &OpenFileHandle) -> [(Vec<u8>, Vec<u8>); 2] {
     let by_session = key(
         HANDLES_BY_SESSION_TABLE,
         &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
     );
     [
-        (key(HANDLE_TABLE, &[&be_bytes(id.0)]), codec::encode(h)),
+        (key(HANDLE_TABLE, &[&be_bytes(id.0)]), kv.encode_record(h)),
         (by_session, vec![u8::from(h.was_granted_write_access)]),
     ]
 }
@@ -149,7 +150,7 @@ impl StateReader<'_> {
 impl CommandContext<'_> {
     pub(crate) fn open_handle(&mut self, h: &OpenFileHandle) -> FsResult<HandleId> {
         let id = HandleId(self.kv.increment_counter(StateCounter::NextHandle)?);
-        for (place, row) in encode_handle_records(id, h) {
+        for (place, row) in encode_handle_records(self.kv, id, h) {
             self.kv.put_new(&place, &row);
         }
         self.kv.put_new(
@@ -161,7 +162,7 @@ impl CommandContext<'_> {
     }
 
     pub(crate) fn put_handle(&mut self, id: HandleId, h: &OpenFileHandle) {
-        for (place, row) in encode_handle_records(id, h) {
+        for (place, row) in encode_handle_records(self.kv, id, h) {
             self.kv.put(&place, &row);
         }
     }

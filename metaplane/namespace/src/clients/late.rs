@@ -325,7 +325,7 @@ impl CommandContext<'_> {
     }
 
     fn put_ended_session(&mut self, id: SessionId, ended: &EndedSession) {
-        self.kv.put(&key(ENDED_SESSION_TABLE, &[&be_bytes(id.0)]), &codec::encode(ended));
+        self.kv.put_record(&key(ENDED_SESSION_TABLE, &[&be_bytes(id.0)]), ended);
     }
 
     /// Stages the files of a late batch. Their handles and grants belong to `sender`.

@@ -329,7 +329,7 @@ impl CommandContext<'_> {
         let place = key(LOCK_TABLE, &[&be_bytes(inode.0)]);
         match held.is_empty() {
             true => self.kv.delete(&place),
-            false => self.kv.put(&place, &codec::encode(&held.to_vec())),
+            false => self.kv.put_record(&place, &held.to_vec()),
         }
         Ok(())
     }

@@ -195,7 +195,7 @@ impl StateReader<'_> {
 
 impl CommandContext<'_> {
     fn put_session(&mut self, id: SessionId, s: &Session) {
-        self.kv.put(&key(SESSION_TABLE, &[&be_bytes(id.0)]), &codec::encode(s));
+        self.kv.put_record(&key(SESSION_TABLE, &[&be_bytes(id.0)]), s);
         if let Some(memo) = self.kv.decoded_record_cache() {
             memo.insert_session(id, s.clone());
         }
@@ -324,7 +324,7 @@ impl CommandContext<'_> {
         let is_final = !matches!(reply, Err(FsError::Again { .. } | FsError::ShuttingDown));
         if is_final {
             let place = key(CACHED_REPLY_TABLE, &[&be_bytes(session.0), &be_bytes(sequence.0)]);
-            self.kv.put_new(&place, &codec::encode(&reply));
+            self.kv.put_new(&place, &self.kv.encode_record(&reply));
         }
         if is_final || has_acknowledged_more {
             self.update_session(session, |stored| {

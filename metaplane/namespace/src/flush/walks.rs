@@ -121,7 +121,7 @@ impl CommandContext<'_> {
             last_scanned_key_in_old_prefix: Some(String::new()),
             walk_cursor: SubtreeWalkCursor::at_start_of_dir(dir),
         };
-        self.kv.put(&key(DIR_RENAME_TABLE, &[&be_bytes(id)]), &codec::encode(&m));
+        self.kv.put_record(&key(DIR_RENAME_TABLE, &[&be_bytes(id)]), &m);
         self.kv.add_to_counter(StateCounter::Moves, 1)?;
         Ok(())
     }
@@ -171,7 +171,7 @@ impl CommandContext<'_> {
                 return Ok(());
             }
         }
-        self.kv.put(&k, &codec::encode(&m));
+        self.kv.put_record(&k, &m);
         Ok(())
     }
 }

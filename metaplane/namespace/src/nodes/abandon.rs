@@ -298,7 +298,7 @@ impl CommandContext<'_> {
             &key(ABANDONED_NODE_BY_STORE_ID_TABLE, &[&store_id.to_be_bytes()]),
             &be_bytes(groups.len() as u64),
         );
-        self.kv.delete(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(node.0))]));
+        self.kv.delete(&key(NODE_PROCESS_TABLE, &[&be_bytes(u64::from(node.0))]));
         Ok(())
     }
 }

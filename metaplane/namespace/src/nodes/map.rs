@@ -11,7 +11,7 @@ use crate::nodes::map_records::MapVersionChange;
 use crate::state::counters::StateCounter;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
-    ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEpoch, PgId,
+    ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEpoch, PgId, Program, codec,
 };
 use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 
@@ -20,24 +20,31 @@ use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 /// final if `ebb down` goes silent (R102).
 pub(crate) const SHUTDOWN_STATE_FINAL: u64 = 2;
 
+/// The process that has last registered as a data node.
+#[derive(Clone, Debug, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
+pub struct NodeProcessRecord {
+    /// The random id of the process. A process of the node with another boot id must stop.
+    pub boot_id: u128,
+    /// The name that the deployment platform gave the node.
+    pub name: String,
+    /// The program that the process runs.
+    pub program: Program,
+}
+
+fn node_process_key(node: NodeId) -> Vec<u8> {
+    key(NODE_PROCESS_TABLE, &[&be_bytes(u64::from(node.0))])
+}
+
 impl StateReader<'_> {
-    /// Returns the boot id of the data node's process that registered last. A process of that node
-    /// with another boot id must stop.
-    pub fn node_boot_id(&self, node: NodeId) -> FsResult<Option<u128>> {
-        let Some(v) = self.0.get(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(node.0))]))
-        else {
-            return Ok(None);
-        };
-        let bytes = v.first_chunk().ok_or_else(|| corrupt_record_error("boot id"))?;
-        Ok(Some(u128::from_be_bytes(*bytes)))
+    /// Returns the process that has last registered as this data node.
+    pub fn node_process(&self, node: NodeId) -> FsResult<Option<NodeProcessRecord>> {
+        let decode = |v: Vec<u8>| codec::decode(&v).map_err(|_| corrupt_record_error("process"));
+        self.0.get(&node_process_key(node)).map(decode).transpose()
     }
 
-    /// Returns the name with which a data node's latest process registered. The name is in the
-    /// node's record in `BOOT_ID_BY_NODE_TABLE`, behind the 16 bytes of the boot id.
-    pub fn node_name(&self, node: NodeId) -> String {
-        let record = self.0.get(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(node.0))]));
-        let name = record.as_ref().and_then(|v| v.get(size_of::<u128>()..));
-        String::from_utf8_lossy(name.unwrap_or_default()).into_owned()
+    /// Returns the boot id of [`Self::node_process`].
+    pub fn node_boot_id(&self, node: NodeId) -> FsResult<Option<u128>> {
+        Ok(self.node_process(node)?.map(|process| process.boot_id))
     }
 }
 
@@ -63,11 +70,22 @@ pub(crate) fn check_core_can_host_pg(map: &ClusterMap, core: CoreRef, pg: PgId) 
 
 impl ClusterMapEditor<'_> {
     pub(crate) fn register_node(&mut self, call: &NodeCall) -> FsResult<NodeId> {
-        let NodeCall::Register { store, stored_node_id, name, host, ports, capacity_bytes, boot } =
-            call
+        let NodeCall::Register {
+            store,
+            stored_node_id,
+            name,
+            host,
+            ports,
+            capacity_bytes,
+            boot,
+            program,
+        } = call
         else {
             return invalid_request_error("not a registration");
         };
+        program
+            .check_fits_cluster(self.reader().cluster_version())
+            .map_err(FsError::NotSupported)?;
         if let Some(was_sole_replica) = self.reader().was_abandoned_store_sole_replica(*store) {
             if !was_sole_replica {
                 return Err(FsError::Stale);
@@ -125,8 +143,9 @@ impl ClusterMapEditor<'_> {
                 self.change_node_state(id, NodeState::Draining)?;
             }
         }
-        let record = [&boot.to_be_bytes(), name.as_bytes()].concat();
-        self.kv.put(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(id.0))]), &record);
+        let record =
+            NodeProcessRecord { boot_id: *boot, name: name.clone(), program: program.clone() };
+        self.kv.put_record(&node_process_key(id), &record);
         Ok(id)
     }
 
@@ -158,7 +177,7 @@ impl ClusterMapEditor<'_> {
         };
         if state == NodeState::Gone {
             map.nodes.remove(at);
-            self.kv.delete(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(node.0))]));
+            self.kv.delete(&node_process_key(node));
         } else if map.nodes[at].state == state {
             return Ok(());
         } else {

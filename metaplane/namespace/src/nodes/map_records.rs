@@ -147,7 +147,7 @@ impl ClusterMapEditor<'_> {
                 is_changed = true;
             }
             if is_changed {
-                self.kv.put(&page_key(page), &codec::encode(&pgs));
+                self.kv.put_record(&page_key(page), &pgs);
                 head.pages_changed_in[page] = version;
             }
         }
@@ -174,12 +174,12 @@ impl ClusterMapEditor<'_> {
         if version_change == MapVersionChange::Raise {
             head.version = next;
         }
-        self.kv.put(&page_key(page), &codec::encode(&pgs));
+        self.kv.put_record(&page_key(page), &pgs);
         self.put_map_head(&head)
     }
 
     fn put_map_head(&mut self, head: &MapHead) -> FsResult<()> {
-        self.kv.put(&[CLUSTER_MAP_TABLE], &codec::encode(head));
+        self.kv.put_record(&[CLUSTER_MAP_TABLE], head);
         self.kv.set_counter(StateCounter::MapVersion, head.version.0);
         self.kv.increment_counter(StateCounter::MapEdits).map(drop)
     }

@@ -66,7 +66,7 @@ impl CommandContext<'_> {
         let id = self.kv.increment_counter(StateCounter::NextNotice)?;
         self.kv.put_new(
             &key(PG_PRIMARY_NOTIFICATION_TABLE, &[&be_bytes(id)]),
-            &codec::encode(&notice),
+            &self.kv.encode_record(&notice),
         );
         self.kv.add_to_counter(StateCounter::Notices, 1)?;
         Ok(())

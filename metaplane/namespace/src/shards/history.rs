@@ -104,10 +104,7 @@ impl CommandContext<'_> {
         let Some(object) = history.s3_object_in_other_shard.take_if(|o| o.s3_key == s3_key) else {
             return Ok(false);
         };
-        self.kv.put(
-            &key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
-            &codec::encode(&history),
-        );
+        self.kv.put_record(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]), &history);
         self.queue_message_to_shard(
             shard_of_s3_key(&object.s3_key, shard.shard_count),
             object.into_s3_key_released_event(keeps_object),
@@ -126,10 +123,7 @@ impl CommandContext<'_> {
             return Ok(None);
         };
         let object = history.s3_object_in_other_shard.take();
-        self.kv.put(
-            &key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
-            &codec::encode(&history),
-        );
+        self.kv.put_record(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]), &history);
         Ok(object)
     }
 
@@ -153,10 +147,7 @@ impl CommandContext<'_> {
             former_owner_shards: Vec::new(),
             s3_object_in_other_shard: Some(object),
         };
-        self.kv.put(
-            &key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
-            &codec::encode(&history),
-        );
+        self.kv.put_record(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]), &history);
         Ok(())
     }
 
@@ -182,10 +173,7 @@ impl CommandContext<'_> {
         });
         let history =
             InodeShardHistory { former_owner_shards: Vec::new(), s3_object_in_other_shard };
-        self.kv.put(
-            &key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
-            &codec::encode(&history),
-        );
+        self.kv.put_record(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]), &history);
         Ok(())
     }
 

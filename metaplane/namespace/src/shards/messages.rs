@@ -57,9 +57,9 @@ impl CommandContext<'_> {
     ) -> FsResult<()> {
         let message_sequence = self.kv.increment_counter(StateCounter::NextMessage)?;
         let message = ShardMessage { message_sequence, destination_shard, body };
-        self.kv.put(
+        self.kv.put_record(
             &key(OUTGOING_SHARD_MESSAGE_TABLE, &[&be_bytes(message_sequence)]),
-            &codec::encode(&message),
+            &message,
         );
         Ok(())
     }

@@ -103,7 +103,7 @@ impl StateReader<'_> {
             inode.layout = self.layout_of(&n)?;
             payload.moved_inodes.push(MovedInode { inode, xattrs, handles, locks, shard_history });
         }
-        let payload = codec::encode(&payload);
+        let payload = codec::encode(&payload, self.cluster_version());
         if payload.len() > CROSS_SHARD_RENAME_BYTES_MAX {
             Err(FsError::CrossDevice)
         } else {
@@ -164,8 +164,7 @@ impl CommandContext<'_> {
             // object's key. So no other shard is involved in deleting that object.
             history.s3_object_in_other_shard = None;
         }
-        self.kv
-            .put(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(id.0)]), &codec::encode(&history));
+        self.kv.put_record(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(id.0)]), &history);
         self.kv.delete(&key(REDIRECT_SHARD_BY_INODE_TABLE, &[&be_bytes(id.0)]));
 
         let mut writers_ended = false;

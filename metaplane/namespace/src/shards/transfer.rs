@@ -257,10 +257,7 @@ impl CommandContext<'_> {
             subtree_root: root.id,
             prepared_at: self.now,
         };
-        self.kv.put(
-            &key(PREPARED_TX_TABLE, &[&p.transaction_id.to_be_bytes()]),
-            &codec::encode(&prepared),
-        );
+        self.kv.put_record(&key(PREPARED_TX_TABLE, &[&p.transaction_id.to_be_bytes()]), &prepared);
         Ok(OpOutcome::Done)
     }
 

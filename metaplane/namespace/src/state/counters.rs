@@ -106,6 +106,10 @@ pub(crate) enum StateCounter {
     Directories = 49,
     /// The limit of `InlineBytes`; 0 means the default.
     InlineBytesMax = 50,
+    /// The cluster version; 0 means 1.
+    ClusterVersion = 51,
+    /// 1 while an operator keeps the cluster version from rising by itself.
+    UpgradeHeld = 52,
 }
 
 /// The counters that sum up records or bytes, and that `ebb fsck` can therefore recount.

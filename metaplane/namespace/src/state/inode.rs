@@ -614,7 +614,7 @@ impl CommandContext<'_> {
         }
         self.quota_editor()
             .replace_inode_quota_charge(quota_charge_at_load, inode.quota_charge())?;
-        let (place, record) = (key(INODE_TABLE, &[&id]), codec::encode(&inode));
+        let (place, record) = (key(INODE_TABLE, &[&id]), self.kv.encode_record(&inode));
         if is_new {
             self.kv.add_to_counter(StateCounter::Inodes, 1)?;
             if inode.is_dir() {

@@ -10,6 +10,7 @@
 //! - `listing`: which part of a directory's S3 listing the state has, and its evicted files.
 //! - `inode_parts` and `client_records`: records that several modules need.
 //! - `reply`: common replies.
+//! - `version`: the cluster version, in which records are encoded.
 
 pub(crate) mod client_records;
 pub(crate) mod counters;
@@ -21,3 +22,4 @@ pub mod kv;
 pub(crate) mod listing;
 pub(crate) mod reply;
 pub(crate) mod tables;
+mod version;

@@ -86,7 +86,7 @@ impl CommandContext<'_> {
     pub(crate) fn put_xattrs(&mut self, n: &mut Inode, xattrs: &[(Vec<u8>, Vec<u8>)]) {
         let place = key(XATTR_TABLE, &[&be_bytes(n.id.0)]);
         if !xattrs.is_empty() {
-            self.kv.put(&place, &codec::encode(&xattrs.to_vec()));
+            self.kv.put_record(&place, &xattrs.to_vec());
         } else if n.has_xattrs() {
             self.kv.delete(&place);
         }

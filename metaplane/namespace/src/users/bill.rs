@@ -138,11 +138,13 @@ impl CommandContext<'_> {
     fn add_to_bill_line(&mut self, volume: VolumeId, mut line: BillLine) -> FsResult<()> {
         let place =
             key(BILL_LINE_TABLE, &[&be_bytes(hours_since_epoch(self.now)), &be_bytes(volume.0)]);
-        match self.kv.get(&place).and_then(|v| codec::decode::<BillLine>(&v).ok()) {
+        let decode = |v: Vec<u8>| codec::decode::<BillLine>(&v);
+        let before = self.kv.get(&place).map(decode).transpose();
+        match before.map_err(|_| corrupt_record_error("line of the bill"))? {
             Some(before) => line.used = line.used.plus(before.used),
             None => drop(self.kv.add_to_counter(StateCounter::Lines, 1)?),
         }
-        self.kv.put(&place, &codec::encode(&line));
+        self.kv.put_record(&place, &line);
         Ok(())
     }
 

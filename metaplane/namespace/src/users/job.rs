@@ -208,7 +208,7 @@ pub(crate) struct JobCommandHandler<'a, 'k> {
 
 impl JobCommandHandler<'_, '_> {
     fn put_job(&mut self, number: u64, job: &JobRecord) {
-        self.context.kv.put(&key(JOB_TABLE, &[&be_bytes(number)]), &codec::encode(job));
+        self.context.kv.put_record(&key(JOB_TABLE, &[&be_bytes(number)]), job);
     }
 
     fn job_hold_expiry_from_now(&self, hold_ms: u64) -> FsResult<UnixNanos> {

@@ -345,7 +345,7 @@ impl StateReader<'_> {
 
 impl QuotaAccountEditor<'_> {
     pub(crate) fn put_account(&mut self, volume: VolumeId, account: &QuotaAccount) {
-        self.kv.put(&key(QUOTA_ACCOUNT_TABLE, &[&be_bytes(volume.0)]), &codec::encode(account));
+        self.kv.put_record(&key(QUOTA_ACCOUNT_TABLE, &[&be_bytes(volume.0)]), account);
     }
 
     /// Sets a volume's quota limits. Creates the volume's quota record if there is none.

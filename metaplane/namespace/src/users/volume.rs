@@ -271,7 +271,7 @@ impl CommandContext<'_> {
             for gone in before.volumes.iter().filter(|v| !kept.contains(&v.id)) {
                 self.bill_volume_usage(&before, gone.id, gone.owner, format!("/{}", gone.path))?;
             }
-            self.kv.put(&[USER_TABLE], &codec::encode(user_table));
+            self.kv.put_record(&[USER_TABLE], user_table);
             self.sync_with_user_table()?;
             self.sync_buckets_with_user_table()?;
         }

@@ -134,10 +134,9 @@ impl Sim {
             op,
             absent_names: Default::default(),
         }];
-        let mut replies = NamespaceStateMachine::apply_log_entry(
-            &mut self.w.kv,
-            &LogEntry { leader_time: UnixNanos(self.w.now), commands },
-        );
+        let entry = LogEntry { leader_time: UnixNanos(self.w.now), commands };
+        crate::common::record(0, &entry);
+        let mut replies = NamespaceStateMachine::apply_log_entry(&mut self.w.kv, &entry);
         self.w
             .kv
             .0

@@ -4,7 +4,8 @@
 //! This file has the [`World`], its commands and queries, and the comparison with the bucket. The
 //! actors are `client` (with `new_files` and `xattrs`), `leader`, `node` and `bucket`. `flights`
 //! and `late` carry out S3 requests. `cold` starts a new cluster over a bucket, `evict` evicts
-//! files and brings them back, and `states` checks and dumps states.
+//! files and brings them back, and `states` checks and dumps states. `recording` saves the logs of
+//! tests for a release.
 #![allow(dead_code, unreachable_pub, unused_imports, reason = "each test binary uses its part")]
 
 mod bucket;
@@ -16,6 +17,7 @@ mod late;
 mod leader;
 mod new_files;
 mod node;
+mod recording;
 mod states;
 mod xattrs;
 pub use bucket::{Bucket, Object, attrs_of};
@@ -26,6 +28,7 @@ pub use flights::{Fate, Flight};
 use late::left_over;
 pub use new_files::{batch, making};
 use node::Held;
+pub use recording::record;
 pub use states::{check, dump, load};
 
 use ebb_dataplane_protocol::control::PutPrecondition;
@@ -119,6 +122,7 @@ impl World {
     pub fn apply(&mut self, command: Command) -> CommandReply {
         self.now += STEP_NS;
         let entry = LogEntry { leader_time: UnixNanos(self.now), commands: vec![command] };
+        record(0, &entry);
         let reply = NamespaceStateMachine::apply_log_entry(&mut self.kv, &entry)
             .pop()
             .expect("one reply per command");

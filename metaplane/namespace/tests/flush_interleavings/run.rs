@@ -58,6 +58,7 @@ pub(crate) fn register(store: u128) -> Command {
         ports: vec![1],
         capacity_bytes: 1 << 30,
         boot: 1,
+        program: ebb_dataplane_protocol::Program::own(),
     })
 }
 

@@ -42,8 +42,9 @@ pub mod write_gate;
 pub use state::Raft;
 
 use bytes::Bytes;
+use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::codec::{self, DecodeError};
-use ebb_metaplane_protocol::{CommandReply, LogEntry};
+use ebb_metaplane_protocol::{Command, CommandReply, LogEntry};
 use openraft::raft::responder::Responder;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use std::sync::Arc;
@@ -57,10 +58,27 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Encodes an entry.
-    pub fn new(entry: LogEntry) -> Self {
-        let encoded = Bytes::from(codec::encode(&entry));
+    /// Encodes an entry in the cluster version, or in the version to which the entry raises it.
+    ///
+    /// # Panics
+    /// A command needs a later version.
+    pub fn new(entry: LogEntry, cluster_version: ProtocolVersion) -> Self {
+        let raised = entry.commands.iter().filter_map(|command| match command {
+            Command::RaiseClusterVersion(version) => Some(*version),
+            _ => None,
+        });
+        let version = raised.fold(cluster_version, Ord::max);
+        let encoded = Bytes::from(codec::encode(&entry, version));
+        if version < ProtocolVersion::NEWEST {
+            // The encoding lacks the fields of later versions. The leader must apply the same
+            // commands as its followers, which have only these bytes.
+            return Self::decode(encoded).expect("an encoded entry decodes");
+        }
         Self { entry: Arc::new(entry), encoded }
+    }
+    /// The protocol version in which the entry is encoded.
+    pub fn version(&self) -> ProtocolVersion {
+        codec::version_of(&self.encoded)
     }
     /// Checks and decodes bytes from a disk or a peer.
     pub fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
@@ -114,7 +132,7 @@ impl Serialize for AppliedEntry {
         if self.replies.len() > u32::MAX as usize {
             return Err(ser::Error::custom("too many replies"));
         }
-        s.serialize_bytes(&codec::encode(&self.replies))
+        s.serialize_bytes(&codec::encode(&self.replies, ProtocolVersion::NEWEST))
     }
 }
 impl<'de> Deserialize<'de> for AppliedEntry {

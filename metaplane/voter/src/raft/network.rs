@@ -7,7 +7,11 @@
 //!
 //! Each connection begins with a handshake, in which the peer reports its voter id and the random
 //! name of its data directory. If either differs from what the Raft membership records, the peer
-//! gets no messages, and so doesn't count for a majority.
+//! gets no messages, and so doesn't count for a majority. The peer also names its program, by which
+//! the leader decides when the cluster version may rise.
+//!
+//! Each later message names the cluster version in the sender's `voter.json`, which no entry or
+//! snapshot of the sender exceeds (V5).
 
 use super::catch_up::CatchUpTracker;
 use super::dial::{Dialer, VoterLink};
@@ -19,6 +23,7 @@ use super::wire::{self, IdentityHandshakeReply, Message, MessageFragmentHeader};
 use super::{Raft, SnapshotMeta, TypeConfig, Vote, VoterNode};
 use crate::raft::environment::RaftTuning;
 use bytes::Bytes;
+use ebb_dataplane_protocol::version::AtomicVersion;
 use ebb_dataplane_protocol::{Header, Opcode, crc32c};
 use ebb_rpc::{Frame, RpcError};
 use futures::FutureExt;
@@ -60,7 +65,7 @@ fn to_raft_rpc_error(e: &RpcError) -> RaftRpcError {
     match e {
         RpcError::Connect { .. }
         | RpcError::WrongKey { .. }
-        | RpcError::WireVersion { .. }
+        | RpcError::Version { .. }
         | RpcError::Handshake { .. } => RPCError::Unreachable(Unreachable::from_string(e)),
         e => network_error(e),
     }
@@ -81,6 +86,7 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 /// A connection to a voter of the membership.
 struct VoterConnection {
     link: Arc<dyn VoterLink>,
+    cluster_version: Arc<AtomicVersion>,
     /// The round-trip time, as measured by the first message on this connection.
     round_trip: Duration,
     /// When the last reply arrived on this connection.
@@ -94,7 +100,8 @@ impl VoterConnection {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Frame, RpcError> {
-        let header = Header::request(Opcode::Raft, 0);
+        let cluster_version = self.cluster_version.get();
+        let header = Header { cluster_version, ..Header::request(Opcode::Raft, 0) };
         let reply = self.link.call(header, Bytes::from(body), payload, timeout).await?;
         *lock(&self.last_reply_at) = Instant::now();
         Ok(reply)
@@ -106,12 +113,31 @@ impl VoterConnection {
 pub struct Network {
     dialer: Arc<dyn Dialer>,
     own_identity: VoterIdentity,
+    cluster_version: Arc<AtomicVersion>,
+    /// How each voter has introduced itself on the latest connection to it.
+    greetings_by_voter_id: Arc<Mutex<BTreeMap<u64, IdentityHandshakeReply>>>,
 }
 
 impl Network {
     /// Creates the connector. `own` is the identity that this voter presents to other voters.
-    pub fn new(dialer: Arc<dyn Dialer>, own: VoterIdentity) -> Self {
-        Self { dialer, own_identity: own }
+    /// Raft's messages name the value that `cluster_version` has when they are sent.
+    pub fn new(
+        dialer: Arc<dyn Dialer>,
+        own: VoterIdentity,
+        cluster_version: Arc<AtomicVersion>,
+    ) -> Self {
+        Self { dialer, own_identity: own, cluster_version, greetings_by_voter_id: Arc::default() }
+    }
+
+    /// Returns how each voter has introduced itself on the latest connection to it. Forgets the
+    /// voters that aren't members any more.
+    pub(crate) fn latest_greetings(
+        &self,
+        is_member: impl Fn(u64) -> bool,
+    ) -> BTreeMap<u64, IdentityHandshakeReply> {
+        let mut greetings = lock(&self.greetings_by_voter_id);
+        greetings.retain(|id, _| is_member(*id));
+        greetings.clone()
     }
 
     /// Asks for the identity of the voter at an address.
@@ -161,8 +187,14 @@ impl Network {
             tracing::warn!(why, "the voter is ignored until it is replaced");
             return Err(other(why));
         }
+        lock(&self.greetings_by_voter_id).insert(target, there);
         let (round_trip, heard) = (begun.elapsed(), Mutex::new(Instant::now()));
-        Ok(Arc::new(VoterConnection { link, round_trip, last_reply_at: heard }))
+        Ok(Arc::new(VoterConnection {
+            link,
+            cluster_version: self.cluster_version,
+            round_trip,
+            last_reply_at: heard,
+        }))
     }
 }
 

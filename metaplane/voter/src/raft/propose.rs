@@ -11,7 +11,8 @@
 use super::write_gate::{LogWritePermit, SlowDiskThrottle};
 use super::{AppliedEntry, OutcomeCallback, Proposal, Raft, TypeConfig};
 use crate::leases::PendingInvalidationIds;
-use ebb_dataplane_protocol::codec;
+use ebb_dataplane_protocol::version::AtomicVersion;
+use ebb_dataplane_protocol::{ProtocolVersion, codec};
 use ebb_metaplane_protocol::batch::DelegatedChange;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::{Command, CommandReply, LogEntry, Op, UnixNanos};
@@ -61,6 +62,9 @@ pub enum ProposeError {
     /// Too many large commands are waiting, so this command was refused and is not in the log.
     #[error("the metadata log is busy with large changes")]
     Busy,
+    /// The cluster version doesn't have this command yet, so it is not in the log.
+    #[error(transparent)]
+    VersionTooLow(#[from] codec::VersionTooLow),
 }
 
 /// A function that returns the timestamp for a new Raft log entry.
@@ -127,7 +131,7 @@ fn variable_payload_bytes(command: &Command) -> usize {
             batch.changes.iter().map(DelegatedChange::encoded_bytes_max).sum()
         }
         Command::Client { op: Op::SetXattr { .. }, .. } | Command::Ingest { .. } => {
-            codec::encode(command).len()
+            codec::encoded_bytes(command)
         }
         Command::Client { op, .. } => op.inline_data().map_or(0, |data| data.0.len()),
         Command::Shard(ShardCommand::Commit { payload, .. }) => payload.len(),
@@ -141,6 +145,8 @@ fn variable_payload_bytes(command: &Command) -> usize {
 struct RaftEntrySubmitter {
     raft: Raft,
     clock: Clock,
+    /// The cluster version of the applied state.
+    cluster_version: Arc<AtomicVersion>,
     in_flight_permits: Arc<Semaphore>,
     slow_disk_throttle: SlowDiskThrottle,
 }
@@ -168,11 +174,21 @@ impl Proposer {
     /// While the disk is slow, `slow_disk_throttle` holds back each entry until the previous one is
     /// written. It must come from this voter's own log, because the log's writer signals it after
     /// each write.
-    pub fn start(raft: Raft, clock: Clock, slow_disk_throttle: SlowDiskThrottle) -> Self {
+    pub fn start(
+        raft: Raft,
+        clock: Clock,
+        cluster_version: Arc<AtomicVersion>,
+        slow_disk_throttle: SlowDiskThrottle,
+    ) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUED_COMMANDS_MAX);
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
-        let entry_submitter =
-            RaftEntrySubmitter { raft, clock, in_flight_permits: slots, slow_disk_throttle };
+        let entry_submitter = RaftEntrySubmitter {
+            raft,
+            clock,
+            cluster_version,
+            in_flight_permits: slots,
+            slow_disk_throttle,
+        };
         tokio::spawn(entry_submitter.clone().run_batching_loop(waiting));
         let [large_bytes, listing_bytes] =
             [(); 2].map(|()| Arc::new(Semaphore::new(LARGE_COMMAND_BYTES_IN_FLIGHT_MAX)));
@@ -224,6 +240,11 @@ impl Proposer {
     /// command itself for a retry (see [`CommandReplyOrRetry`]). Dropping the future cancels the
     /// command only if it isn't queued or proposed yet.
     pub async fn submit(&self, command: Command) -> Result<CommandReplyOrRetry, ProposeError> {
+        // The version never falls. So a command that passes here can't fail its whole entry later.
+        let version = self.entry_submitter.cluster_version.get();
+        if version < ProtocolVersion::NEWEST {
+            codec::try_encode(&command, version)?;
+        }
         let bytes = match variable_payload_bytes(&command) {
             ..=SMALL_COMMAND_BYTES_MAX => None,
             bytes => Some(
@@ -281,7 +302,7 @@ impl RaftEntrySubmitter {
             let mut reply_channels = Vec::with_capacity(1);
             let (mut next, mut bytes) = (Some(first), 0);
             while let Some((command, answer)) = next.take() {
-                bytes += codec::encode(&command).len();
+                bytes += codec::encoded_bytes(&command);
                 if bytes > BATCH_BYTES_MAX && !commands.is_empty() {
                     carried_over = Some((command, answer));
                     break;
@@ -306,7 +327,10 @@ impl RaftEntrySubmitter {
         commands: Vec<Command>,
         reply_channels: Vec<ReplyChannel>,
     ) {
-        let proposal = Proposal::new(LogEntry { leader_time: (self.clock)(), commands });
+        let proposal = Proposal::new(
+            LogEntry { leader_time: (self.clock)(), commands },
+            self.cluster_version.get(),
+        );
         let sent = proposal.clone();
         let done = OutcomeCallback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
             drop(entry_permits);

@@ -21,11 +21,13 @@ use super::layers::LayeredKvStore;
 use super::log::entry_bytes;
 use super::snapshot::{self, SnapshotFile, SnapshotWriter, pair_bytes};
 use super::state_file::{
-    AppliedPosition, RAFT_TABLE, STATE_FILE_NAME, STATE_TEMP_FILE_NAME, SUMMARY_KEY, StateSummary,
+    AppliedPosition, RAFT_TABLE, STATE_FILE_NAME, STATE_TEMP_FILE_NAME, StateSummary,
     begin_durable_write, copy_table, create_database, open_disk_table,
 };
 use super::{AppliedEntry, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::leases::SharedCacheLeases;
+use ebb_dataplane_protocol::version::AtomicVersion;
+use ebb_namespace::StateReader;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -43,10 +45,6 @@ use tokio::sync::Notify;
 /// The redb table with all key-value pairs of the namespace.
 pub(super) const NAMESPACE_TABLE: TableDefinition<'static, &[u8], &[u8]> =
     TableDefinition::new("namespace");
-const FORMAT_VERSION_KEY: &str = "format";
-/// The version of the encoding of the state's key-value pairs and of the Raft log's commands. It
-/// must be raised when an encoded type changes. State with any other version is refused.
-const FORMAT_VERSION: u32 = 37;
 
 /// Maximum number of Raft log entries that are applied under one hold of the state's write lock.
 const APPLY_BATCH_ENTRIES_MAX: usize = 512;
@@ -122,6 +120,8 @@ struct SharedStateMachineStore {
     /// Signalled when a write to the store has failed, so that the server can stop.
     store_failed: Notify,
     leases: SharedCacheLeases,
+    /// A copy of the state's cluster version.
+    cluster_version: Arc<AtomicVersion>,
 }
 
 impl SharedStateMachineStore {
@@ -271,16 +271,6 @@ pub(crate) struct StateSize {
     pub(crate) file_bytes: u64,
 }
 
-fn wrong_format_error(dir: &Path) -> io::Error {
-    let text = format!(
-        "the metadata in {} is of another format than {FORMAT_VERSION}, the one this version of ebb \
-         writes: flush and stop the cluster with the version that wrote it, then start it anew from \
-         the bucket",
-        dir.display()
-    );
-    io::Error::new(io::ErrorKind::InvalidData, text)
-}
-
 fn store_closed_error() -> io::Error {
     io::Error::other("the metadata store is closed")
 }
@@ -329,6 +319,11 @@ impl StateStoreHandle {
         } else {
             reader
         })
+    }
+
+    /// The cluster version of the applied state.
+    pub(crate) fn cluster_version(&self) -> &Arc<AtomicVersion> {
+        &self.shared.cluster_version
     }
 
     /// The leases on metadata that clients cache.
@@ -442,16 +437,7 @@ impl StateStore {
         let txn = begin_durable_write(&database)?;
         let StateSummary { position, stored_bytes } = {
             txn.open_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;
-            let mut raft = txn.open_table(RAFT_TABLE).map_err(redb_to_io_error)?;
-            let has_summary = raft.get(SUMMARY_KEY).map_err(redb_to_io_error)?.is_some();
-            let format =
-                raft.get(FORMAT_VERSION_KEY).map_err(redb_to_io_error)?.map(|f| f.value().to_vec());
-            let current = FORMAT_VERSION.to_le_bytes();
-            if format.as_deref().is_some_and(|f| f != current) || has_summary && format.is_none() {
-                return Err(wrong_format_error(dir));
-            }
-            raft.insert(FORMAT_VERSION_KEY, current.as_slice()).map_err(redb_to_io_error)?;
-            StateSummary::read(&raft)?
+            StateSummary::read(&txn.open_table(RAFT_TABLE).map_err(redb_to_io_error)?)?
         };
         txn.commit().map_err(redb_to_io_error)?;
         let kv_store = LayeredKvStore::new(open_disk_table(&database)?);
@@ -473,8 +459,18 @@ impl StateStore {
             entries_applied: Notify::new(),
             store_failed: Notify::new(),
             leases: SharedCacheLeases::new(),
+            cluster_version: Arc::default(),
         };
-        Ok(Self { shared: Arc::new(shared) })
+        let store = Self { shared: Arc::new(shared) };
+        store.load_cluster_version()?;
+        Ok(store)
+    }
+
+    fn load_cluster_version(&self) -> io::Result<()> {
+        let handle = self.handle();
+        let view = handle.read_applied_state()?;
+        self.shared.cluster_version.raise_to(StateReader(&view).cluster_version());
+        view.take_storage_error()
     }
 
     /// Returns a handle through which other tasks can read this state machine while openraft owns
@@ -528,6 +524,8 @@ impl StateStore {
                     }
                     EntryPayload::Normal(p) => {
                         let (replies, waits) = writer.apply(p.entry());
+                        // An entry never has a higher version than the state after it.
+                        self.shared.cluster_version.raise_to(p.version());
                         AppliedEntry { replies, invalidation_ids_per_command: waits }
                     }
                 };
@@ -605,6 +603,7 @@ impl StateStore {
         let kv_store = LayeredKvStore::new(open_disk_table(database)?);
         *self.shared.state_write_guard() =
             AppliedState { kv_store, position, unpersisted_entries: 0, fatal_error: None };
+        self.load_cluster_version()?;
         snapshot::adopt_received_file(&self.shared.snapshot_dir, file, meta)?;
         self.shared.last_snapshot_size_bytes.store(file.size_bytes(), Ordering::Relaxed);
         self.shared.entries_applied.notify_waiters();
@@ -711,31 +710,5 @@ impl RaftStateMachine<TypeConfig> for StateStore {
             return Ok(None);
         };
         Ok(Some(Snapshot { meta: file.meta()?, snapshot: file }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_directory_of_another_format_is_refused_with_the_reason() {
-        let dir = tempfile::tempdir().expect("directory");
-        let disk: Arc<dyn Disk> = Arc::new(disk::HostDisk);
-        let cache = 4 << 20;
-        drop(StateStore::open(&disk, dir.path(), cache).expect("new"));
-        drop(StateStore::open(&disk, dir.path(), cache).expect("its own"));
-        let database = Database::create(dir.path().join("state.redb")).expect("opens");
-        let txn = database.begin_write().expect("writes");
-        {
-            let mut raft = txn.open_table(RAFT_TABLE).expect("table");
-            raft.insert(FORMAT_VERSION_KEY, (FORMAT_VERSION - 1).to_le_bytes().as_slice())
-                .expect("sets");
-        }
-        txn.commit().expect("commits");
-        drop(database);
-        let refused = StateStore::open(&disk, dir.path(), cache).expect_err("another format");
-        let expected = format!("another format than {FORMAT_VERSION}");
-        assert!(refused.to_string().contains(&expected), "{refused}");
     }
 }

@@ -17,9 +17,9 @@ use std::path::Path;
 pub(super) const STATE_FILE_NAME: &str = "state.redb";
 pub(super) const STATE_TEMP_FILE_NAME: &str = "state.tmp";
 
-/// The redb table with the [`StateSummary`] and the format version.
+/// The redb table with the [`StateSummary`].
 pub(super) const RAFT_TABLE: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("raft");
-pub(super) const SUMMARY_KEY: &str = "applied";
+const SUMMARY_KEY: &str = "applied";
 
 /// The last Raft log entry that the state includes, and the membership as of that entry.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

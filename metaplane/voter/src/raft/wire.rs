@@ -7,6 +7,7 @@
 
 use super::log::{decode_entry, encode_entry};
 use super::{Entry, LogId, SnapshotMeta, TypeConfig, Vote};
+use ebb_dataplane_protocol::Program;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use serde::{Deserialize, Serialize};
 
@@ -91,8 +92,9 @@ pub struct IdentityHandshakeReply {
     /// caller's present identifier, the caller has lost its data.
     pub yours: Option<String>,
     /// Whether the replying voter's server could do all of a leader's work now.
-    #[serde(default)]
     pub is_ready_to_lead: bool,
+    /// The program that the replying voter runs.
+    pub program: Program,
 }
 
 /// A malformed message.
@@ -144,4 +146,70 @@ pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
     let mut body = encode(&message, &[]);
     request.entries.iter().for_each(|entry| encode_entry(entry, &mut body));
     body
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::{LeaderId, Membership, StoredMembership, VoterNode};
+    use ebb_dataplane_protocol::released::released_files;
+    use openraft::raft::{
+        AppendEntriesResponse, SnapshotResponse, TransferLeaderResponse, VoteResponse,
+    };
+    use std::collections::{BTreeMap, BTreeSet};
+
+    /// One line of JSON for each message and reply, including openraft's own types. `voter.json`,
+    /// the log, the vote and the snapshots store the same types.
+    fn samples() -> Vec<String> {
+        fn json<T: Serialize + serde::de::DeserializeOwned>(value: T) -> String {
+            let text = serde_json::to_string(&value).expect("JSON");
+            let read: T = serde_json::from_str(&text).expect("its own JSON");
+            serde_json::to_string(&read).expect("JSON") + "\n"
+        }
+        let (vote, last) =
+            (Vote::new_committed(2, 3), Some(LogId::new(LeaderId { term: 4, node_id: 5 }, 6)));
+        let node = VoterNode { addr: "host:1".into(), store: "ab".into() };
+        let members = Membership::new(vec![BTreeSet::from([7])], BTreeMap::from([(7, node)]));
+        let last_membership = StoredMembership::new(last, members.expect("valid"));
+        let meta = SnapshotMeta { last_log_id: last, last_membership };
+        let versions = serde_json::from_str(r#"{"oldest":1,"newest":2}"#).expect("a range");
+        let program = Program { release: "0.2.0".into(), versions };
+        let (store, yours) = ("ab".to_owned(), Some("cd".to_owned()));
+        type Append = AppendEntriesResponse<TypeConfig>;
+        vec![
+            json(Message::Append { vote, previous: last, commit: None, entries: 8 }),
+            json(Message::Vote(VoteRequest::new(vote, last))),
+            json(Message::PreVote(VoteRequest::new(vote, None))),
+            json(Message::Transfer { vote, to: 9, last }),
+            json(Message::Greet { id: 1, store: store.clone() }),
+            json(Message::Snapshot { vote, meta, offset: 1, total: 2 }),
+            json(Message::Piece(MessageFragmentHeader { crc: 1, offset: 2, total: 3 })),
+            json(IdentityHandshakeReply {
+                id: 1,
+                store,
+                initialized: true,
+                yours,
+                is_ready_to_lead: true,
+                program,
+            }),
+            json([
+                Append::Success,
+                Append::PartialSuccess(last),
+                Append::Conflict,
+                Append::HigherVote(vote),
+            ]),
+            json(VoteResponse::<TypeConfig>::new(vote, last, true)),
+            json(SnapshotResponse::<TypeConfig>::new(vote)),
+            json::<TransferLeaderResponse<TypeConfig>>(Ok(())),
+        ]
+    }
+
+    #[test]
+    fn the_json_of_each_release_keeps_its_form() {
+        for (version, file) in released_files("raft-messages.txt", || samples().concat().into()) {
+            for line in String::from_utf8_lossy(&file).split_inclusive('\n') {
+                assert!(samples().iter().any(|now| now == line), "version {version} wrote {line}");
+            }
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 use super::text::{Style, StyledText};
 use crate::cluster::meta::{self, ShardSummary};
+use crate::cluster::upgrade::describe_programs;
 use crate::observe::watch::{
     ClusterOverview, OperatorOverview, TruncatedJsonList, node_state_label,
 };
@@ -45,7 +46,7 @@ pub(super) fn render_node_details(text: &mut StyledText, status: &ClusterStatus,
     text.add_paragraph("    ", &line, Style::Dim);
 }
 
-/// Writes the sections about metadata servers, replication, S3 requests and client sessions.
+/// Writes the sections about metadata servers, replication, releases, S3 requests and sessions.
 pub(super) fn render_verbose_sections(
     text: &mut StyledText,
     cluster: &OperatorOverview,
@@ -63,6 +64,10 @@ pub(super) fn render_verbose_sections(
     }
     if status.map.pgs_in_use().any(|(_, pg)| pg.members.len() > 1) {
         render_replication_section(text, status);
+    }
+    text.add_heading("Releases", "");
+    for line in describe_programs(&status.upgrade) {
+        render_section_item(text, &line);
     }
     render_s3_section(text, cluster);
     text.add_heading("Sessions", &format_count(status.session_count, "client"));

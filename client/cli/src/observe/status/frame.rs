@@ -4,6 +4,7 @@
 use super::text::{Style, StyledText};
 use super::{details, tide};
 use crate::cluster::meta::ShardSummary;
+use crate::cluster::upgrade::describe_upgrade;
 use crate::observe::watch::{
     ClusterOverview, DataSafetyLevel, DataSafetyReport, OperatorOverview, TrafficSummary,
 };
@@ -97,6 +98,7 @@ fn render_cluster_summary(text: &mut StyledText, cluster: &OperatorOverview) {
     if let Some(copies) = describe_replication(status) {
         text.add_labelled_row("copies", &copies);
     }
+    text.add_labelled_row("release", &describe_upgrade(&status.upgrade));
     let jobs = &status.jobs;
     if jobs.jobs > 0 {
         let (capacity, peak) =

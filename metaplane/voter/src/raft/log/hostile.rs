@@ -82,8 +82,10 @@ fn id(index: u64) -> LogId {
 
 fn operations_of() -> Vec<u8> {
     let commands = vec![Command::KeyBegin(vec![("a/b".into(), 1)])];
-    let normal =
-        EntryPayload::Normal(Proposal::new(LogEntry { leader_time: UnixNanos(4), commands }));
+    let normal = EntryPayload::Normal(Proposal::new(
+        LogEntry { leader_time: UnixNanos(4), commands },
+        ebb_dataplane_protocol::ProtocolVersion::NEWEST,
+    ));
     let nodes = std::collections::BTreeMap::from([(
         1,
         crate::raft::VoterNode { addr: "h:1".into(), store: "5".into() },

@@ -39,7 +39,10 @@ fn small() -> LogOptions {
 
 fn entry(term: u64, index: u64, bytes: usize) -> Entry {
     let commands = vec![Command::KeyBegin(vec![("k".repeat(bytes), 1)])];
-    let proposal = Proposal::new(LogEntry { leader_time: UnixNanos(index as i64), commands });
+    let proposal = Proposal::new(
+        LogEntry { leader_time: UnixNanos(index as i64), commands },
+        ebb_dataplane_protocol::ProtocolVersion::NEWEST,
+    );
     Entry {
         log_id: LogId::new(LeaderId { term, node_id: 1 }, index),
         payload: EntryPayload::Normal(proposal),

@@ -41,7 +41,7 @@ fn request(
 
 async fn present(core: &Connection, opened: &OpenFileReply) {
     let header = Header { inode: opened.attr.inode, ..Header::request(Opcode::PresentGrant, 0) };
-    let grant = codec::encode(&opened.grant).into();
+    let grant = codec::encode(&opened.grant, ProtocolVersion::NEWEST).into();
     core.call_expecting_ok(header, grant, Bytes::new(), TIMEOUT).await.expect("its own grant");
 }
 

@@ -2,7 +2,7 @@
 
 use ebb_client::{ClientConfig, Cluster};
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_dataplane_protocol::{ClusterId, Opcode, ReplyStatus, codec};
+use ebb_dataplane_protocol::{ClusterId, Opcode, ProtocolVersion, ReplyStatus, codec};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall};
 use ebb_rpc::Frame;
 use ebb_rpc::server::{Peer, RpcRequestHandler, serve};
@@ -29,7 +29,7 @@ impl RpcRequestHandler for StoppingLeader {
                 true => FsError::Again { retry_after_ms: 1, why: "the server is stopping".into() },
                 false => FsError::NotPermitted(FINAL_REFUSAL.into()),
             };
-            body = codec::encode(&Response::Session(Err(error)));
+            body = codec::encode(&Response::Session(Err(error)), ProtocolVersion::NEWEST);
         }
         Frame::new(frame.header.reply(ReplyStatus::Ok), body.into(), bytes::Bytes::new())
     }

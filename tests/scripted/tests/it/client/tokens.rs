@@ -6,7 +6,9 @@ use bytes::Bytes;
 use ebb_client::{ClientError, FileOwner, FileSystem, JobHints};
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::token::{Caveat, Token};
-use ebb_dataplane_protocol::{HandleId, Header, InodeId, Opcode, ReplyStatus, codec};
+use ebb_dataplane_protocol::{
+    HandleId, Header, InodeId, Opcode, ProtocolVersion, ReplyStatus, codec,
+};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::lock::{self, LockMode};
@@ -455,8 +457,14 @@ fn a_narrowed_token_gets_nothing_of_its_parents_session() {
             // Not even with the parent's grant.
             let core = team.core(&child.identity(0)).await.expect("its own pass");
             let present = Header { inode: file, ..Header::request(Opcode::PresentGrant, 0) };
-            let reply =
-                core.call(present, codec::encode(&grant).into(), Bytes::new(), TIMEOUT).await;
+            let reply = core
+                .call(
+                    present,
+                    codec::encode(&grant, ProtocolVersion::NEWEST).into(),
+                    Bytes::new(),
+                    TIMEOUT,
+                )
+                .await;
             assert_ne!(reply.expect("a reply").header.status, ReplyStatus::Ok);
         }
         parent.op(Op::Regrant { handle, write: true, write_end: 0 }).await.expect("still open");

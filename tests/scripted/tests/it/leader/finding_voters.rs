@@ -3,7 +3,7 @@
 use super::common::{KEY, TIMEOUT, listen};
 use bytes::Bytes;
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
-use ebb_dataplane_protocol::{ClusterId, Opcode, ReplyStatus, SessionId, codec};
+use ebb_dataplane_protocol::{ClusterId, Opcode, ProtocolVersion, ReplyStatus, SessionId, codec};
 use ebb_metaplane_protocol::lease::RecallWatchRequest;
 use ebb_metaplane_protocol::{Request, Response, SessionCall, SessionReply};
 use ebb_rpc::server::{Peer, RpcRequestHandler, RpcServerCounters, serve};
@@ -39,7 +39,8 @@ impl RpcRequestHandler for Server {
                 self.asked.send_modify(|n| *n += 1);
                 Bytes::from(addresses.join(","))
             }
-            _ => codec::encode(&Response::Session(Ok(SessionReply::Done))).into(),
+            _ => codec::encode(&Response::Session(Ok(SessionReply::Done)), ProtocolVersion::NEWEST)
+                .into(),
         };
         let header = frame.header.reply(ReplyStatus::Ok).with_raft_membership_index(membership);
         Frame::new(header, body, Bytes::new())
@@ -217,7 +218,8 @@ impl RpcRequestHandler for Candidate {
                 *refusals_left -= 1;
                 return Frame::refusal(&frame.header, ReplyStatus::NotLeader, "");
             }
-            _ => codec::encode(&Response::Session(Ok(SessionReply::Done))).into(),
+            _ => codec::encode(&Response::Session(Ok(SessionReply::Done)), ProtocolVersion::NEWEST)
+                .into(),
         };
         Frame::new(frame.header.reply(ReplyStatus::Ok), body, Bytes::new())
     }

@@ -43,7 +43,7 @@ impl RpcRequestHandler for FakeCore {
             }
             _ => ControlReply::Done,
         };
-        let body = codec::encode(&reply);
+        let body = codec::encode(&reply, ProtocolVersion::NEWEST);
         Frame::new(frame.header.reply(ReplyStatus::Ok), body.into(), bytes::Bytes::new())
     }
 }
@@ -74,6 +74,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
         ports: vec![port],
         capacity_bytes: 1 << 30,
         boot: 1,
+        program: ebb_dataplane_protocol::Program::own(),
     };
     let NodeReply::Registered { node: id, map, .. } = call(register).await else {
         panic!("not registered")

@@ -1,0 +1,46 @@
+//! The cluster version, and the encoding of records in it (docs/change/PROTOCOL-VERSIONS.md).
+//!
+//! Voters of two releases apply the same log, and must get the same bytes and replies. So records
+//! are encoded in the cluster version, not in the program's own (V4). For the same reason each
+//! change of what a command does is behind a test of [`StateReader::cluster_version`] (V6).
+
+use crate::StateReader;
+use crate::state::counters::StateCounter;
+use crate::state::kv::Kv;
+use ebb_dataplane_protocol::ProtocolVersion;
+use ebb_dataplane_protocol::codec::{self, Encode};
+use ebb_metaplane_protocol::FsResult;
+
+impl StateReader<'_> {
+    /// Returns the cluster version, as far as this metadata shard has applied its log.
+    pub fn cluster_version(&self) -> ProtocolVersion {
+        let stored = self.counter(StateCounter::ClusterVersion).unwrap_or(0);
+        ProtocolVersion(stored as u8).max(ProtocolVersion::FIRST)
+    }
+
+    /// Whether an operator keeps the cluster version from rising by itself.
+    pub fn is_upgrade_held(&self) -> FsResult<bool> {
+        Ok(self.counter(StateCounter::UpgradeHeld)? != 0)
+    }
+}
+
+impl dyn Kv + '_ {
+    /// Encodes a record in the cluster version.
+    pub(crate) fn encode_record(&self, record: &impl Encode) -> Vec<u8> {
+        codec::encode(record, StateReader(self).cluster_version())
+    }
+
+    /// Stores a record, encoded in the cluster version.
+    pub(crate) fn put_record(&mut self, key: &[u8], record: &impl Encode) {
+        let bytes = self.encode_record(record);
+        self.put(key, &bytes);
+    }
+
+    /// Sets the cluster version, unless it is as high already. Nothing is migrated: records of
+    /// earlier versions stay readable (V7).
+    pub(crate) fn raise_cluster_version(&mut self, version: ProtocolVersion) {
+        if version > StateReader(self).cluster_version() {
+            self.set_counter(StateCounter::ClusterVersion, version.0.into());
+        }
+    }
+}

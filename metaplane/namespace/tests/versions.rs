@@ -1,0 +1,107 @@
+//! The cluster version (docs/change/PROTOCOL-VERSIONS.md, V5), and the commands that only the
+//! leader's own tests would otherwise apply, so that `released_logs.rs` has each of them.
+
+use crate::common::{World, dump};
+use ebb_dataplane_protocol::{InodeId, Program, ProtocolVersion, VersionRange};
+use ebb_metaplane_protocol::Op;
+use ebb_metaplane_protocol::admin::AutoscaleLimits;
+use ebb_metaplane_protocol::command::ShardCommand;
+use ebb_metaplane_protocol::dump::DumpLoadStep;
+use ebb_metaplane_protocol::flush::MultipartUploadRef;
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, NodeCall};
+
+fn register(store: u128, oldest: u8, newest: u8) -> Command {
+    let versions =
+        VersionRange { oldest: ProtocolVersion(oldest), newest: ProtocolVersion(newest) };
+    Command::RegisterNode(NodeCall::Register {
+        store,
+        stored_node_id: None,
+        name: format!("node-{store}"),
+        host: "host".into(),
+        ports: vec![1],
+        capacity_bytes: 1 << 30,
+        boot: store,
+        program: Program { release: format!("0.{newest}.0"), versions },
+    })
+}
+
+#[test]
+fn the_cluster_version_never_falls_and_a_hold_lasts_until_it_is_ended() {
+    let mut w = World::new();
+    for version in [ProtocolVersion::NEWEST, ProtocolVersion::FIRST] {
+        w.done(Command::RaiseClusterVersion(version));
+        assert_eq!(w.read().cluster_version(), ProtocolVersion::NEWEST);
+    }
+    for is_held in [true, false] {
+        w.done(Command::HoldUpgrade(is_held));
+        assert_eq!(w.read().is_upgrade_held(), Ok(is_held));
+    }
+}
+
+#[test]
+fn a_node_joins_only_if_it_supports_the_cluster_version() {
+    let mut w = World::new();
+    let version = w.read().cluster_version().0;
+    for (oldest, newest) in [(version + 1, version + 2), (0, version - 1)] {
+        let reply = w.apply(register(1, oldest, newest));
+        let says =
+            format!("the cluster has protocol version {version}, but this program is 0.{newest}.0");
+        assert!(
+            matches!(&reply, CommandReply::Node(Err(FsError::NotSupported(why))) if why.contains(&says)),
+            "{reply:?}"
+        );
+        assert_eq!(w.read().cluster_map().expect("a map").nodes, []);
+    }
+    let CommandReply::Node(Ok(node)) = w.apply(register(1, version, version + 1)) else {
+        panic!("the next release is refused");
+    };
+    let process = w.read().node_process(node).expect("readable").expect("registered");
+    assert_eq!(process.program.versions.newest.0, version + 1);
+}
+
+#[test]
+fn a_size_and_a_final_shutdown_are_taken_only_in_their_modes() {
+    let mut w = World::new();
+    let limits = AutoscaleLimits { min: 1, max: 5, dry_run: false };
+    for (command, mode) in [
+        (Command::Resize(3), Command::SetSizing(Some(limits))),
+        (Command::ConfirmShutdown, Command::SetShutdown(true)),
+    ] {
+        assert_ne!(w.apply(command.clone()), CommandReply::Done, "{command:?}");
+        w.done(mode);
+        w.done(command);
+    }
+}
+
+#[test]
+fn commands_that_end_things_leave_a_closed_file_as_it_is() {
+    let mut w = World::new();
+    let session = w.session();
+    let inode = w.put_file(session, InodeId::ROOT, "f", b"data");
+    let before = w.attr(inode);
+    w.done(Command::EndGrants(vec![inode]));
+    w.done(Command::UnmappableGone(vec!["a//b".into()]));
+    w.done(Command::UploadEnded(MultipartUploadRef { key: "f".into(), upload_id: "1".into() }));
+    w.done(Command::ExtendHolds(1_000));
+    w.done(Command::Shard(ShardCommand::OpenPool(2)));
+    w.op(session, Op::ReleaseLocks { inode, file: 1 }).expect("it has no locks");
+    let _interrupted = w.op(session, Op::Cancel { shard: 0 });
+    assert_eq!((w.attr(inode).size, w.attr(inode).mtime), (before.size, before.mtime));
+}
+
+#[test]
+fn a_new_cluster_loads_the_directories_of_a_dump() {
+    // In another thread, so that this test's log is that of the new cluster.
+    let source = std::thread::spawn(|| {
+        let mut w = World::new();
+        let session = w.session();
+        let dir = w.mkdir(session, InodeId::ROOT, "dir").expect("made");
+        w.put_file(session, dir, "f", b"data");
+        dump(&w.kv, 10)
+    });
+    let mut w = World::format(true);
+    w.apply(Command::Load(DumpLoadStep::Begin, Vec::new()));
+    w.apply(Command::Load(DumpLoadStep::Records, source.join().expect("a dump")));
+    w.apply(Command::Load(DumpLoadStep::End, Vec::new()));
+    assert!(w.lookup(InodeId::ROOT, "dir").is_ok());
+}

@@ -1,0 +1,237 @@
+"""Rolling upgrades on one machine (docs/run/UPGRADE.md). kubernetes.py has those by Helm.
+
+The short form upgrades to a copy of the same program. The long form upgrades from the previous
+release, which `scripts/previous-release` builds.
+"""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import tomllib
+from pathlib import Path
+
+import harness
+import python
+from bad_input import refused
+from harness import Skipped, alone, check, check_time, cluster, digest, slow, wait_for
+from supervisor import copy_of_ebb
+from writers import MountWriter, PackageWriter, all_write_during, longest_call
+
+PREVIOUS = harness.TARGET_DIR / "previous"
+REDUNDANT = {"meta": 3, "replicas": 2, "nodes": 2}
+
+
+def previous_program():
+    if not (PREVIOUS / "site").exists():
+        raise Skipped("`scripts/test upgrades` builds the previous release")
+    return PREVIOUS / "debug/ebb"
+
+
+def running(c, program):
+    """The names of the cluster's processes that run this program."""
+
+    def runs_it(name):
+        try:
+            return os.path.samefile(f"/proc/{c.pid(name)}/exe", shutil.which(program))
+        except OSError:
+            return False
+
+    return set(filter(runs_it, ["controller", *c.servers()]))
+
+
+def roll_to(c, program):
+    c.program = program
+    c.ebb("up", "--detach")
+    check(running(c, program) == {"controller", *c.servers()}, f"{running(c, program)}")
+
+
+def roll_one_step_and_kill(c, program):
+    """Kills `ebb up` and the controller as soon as one more server runs the program. Returns
+    whether a server is left."""
+    before = running(c, program) | {"controller"}
+    up = subprocess.Popen([program, "up", "--detach"], env=c.env(), stdout=subprocess.DEVNULL)
+    wait_for("a restart", lambda: running(c, program) - before, pause=0.01)
+    up.send_signal(signal.SIGKILL)
+    up.wait()
+    c.kill9("controller")
+    return bool(set(c.servers()) - running(c, program))
+
+
+def upgrade_status(c):
+    return json.loads(c.ebb("upgrade", "--json").stdout)
+
+
+def serve_by_hand(c, program, kind, name):
+    """Runs a server of the cluster until it ends by itself."""
+    command = [program, "serve", kind, "--config", c.dir / f"run/{name}.toml"]
+    env = c.env()
+    return subprocess.run(command, env=env, text=True, capture_output=True, timeout=60)
+
+
+def test_ebb_up_of_another_program_restarts_each_server_and_no_call_fails():
+    with cluster(**REDUNDANT) as c:
+        writer = MountWriter(c, c.mount() / "work")
+        with writer.during("an upgrade that is killed after its first step"):
+            other = copy_of_ebb(c, "ebb")
+            check(roll_one_step_and_kill(c, other), "all servers have restarted at once")
+            roll_to(c, other)
+        said = c.ebb("upgrade").stdout
+        check("node 2: " in said and "metadata server 3: " in said and "down" not in said, said)
+        return writer.finish()
+
+
+def test_metadata_and_a_bucket_of_an_unknown_version_are_refused_and_stay_as_they_are():
+    own = harness.protocol_versions()[1]
+    release = subprocess.check_output([harness.EBB, "--version"], text=True)[4:].strip()
+    advice = ("protocol version 99", release, "run the newer release again")
+    with cluster(nodes=1) as c:
+        c.ebb("cp", __file__, "ebb:/f")
+        c.down("--keep")
+        identity = next(c.dir.glob("meta/**/voter.json"))
+        good = json.loads(identity.read_text())
+        check(good["cluster_version"] == own, f"{good}")
+        identity.write_text(json.dumps(good | {"cluster_version": 99}))
+        before = digest(c.dir / "meta")
+        refused(c.up(ok=False), 1, "nothing was changed", *advice)
+        refused(serve_by_hand(c, harness.EBB, "meta", "meta"), 1, *advice)
+        harness.same(before, digest(c.dir / "meta"), "the metadata")
+        identity.write_text(json.dumps(good))
+        c.up()
+        check(c.ebb("cat", "/f").stdout == Path(__file__).read_text(), "the file")
+    with cluster(nodes=1, s3="any") as c:
+        env, key = c.s3_env(), c.up_options["bucket"] + "/.ebb/owner"
+        c.down()
+
+        def s5cmd(*words, data=None):
+            return subprocess.check_output(["s5cmd", *words], env=env, input=data, text=True)
+
+        newer = json.dumps(json.loads(s5cmd("cat", key)) | {"cluster_version": 99})
+        s5cmd("pipe", key, data=newer)
+        refused(c.up(ok=False), 4, *advice)
+        check(s5cmd("cat", key) == newer, "the owner object has changed")
+
+
+def test_a_hold_outlives_ebb_down():
+    with cluster(nodes=1) as c:
+        for command, is_held in ("hold", True), ("finish", False):
+            c.ebb("upgrade", command)
+            c.down()
+            c.up()
+            check(upgrade_status(c)["is_held"] == is_held, f"after `ebb upgrade {command}`")
+
+
+@slow
+def test_a_rollback_replaces_a_new_server_that_has_started_and_hangs():
+    with cluster(**REDUNDANT) as c:
+        roll_to(c, copy_of_ebb(c, "ebb"))
+        harness.pause_process(c.pid("node-2"))
+        wait_for("the node to be down", lambda: "down" in c.ebb("upgrade").stdout)
+        roll_to(c, harness.EBB)
+
+
+def cached_bytes_are_hit(c, mount, data):
+    """Whether the nodes serve the file `warm` without a request to S3."""
+    misses = lambda: sum(core["misses"] for n in c.settle()["nodes"] for core in n["cores"])  # noqa: E731
+    before = misses()
+    with open(mount / "warm", "rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        check(file.read() == data, "the cached file")
+    return misses() == before
+
+
+@slow
+@alone
+def test_the_previous_release_is_upgraded_under_load_with_a_rollback():
+    old, new, data = previous_program(), harness.EBB, os.urandom(40 << 20)
+    before, after = harness.protocol_versions()
+    with cluster(start=False, flush_after_ms=3000, meta_shards=2, **REDUNDANT) as c:
+        c.program = old
+        c.up()
+        old_mount = c.mount("old")
+        (old_mount / "warm").write_bytes(data)
+        c.ebb("flush", "--wait")
+        # Clients of both releases stay from the beginning to the end.
+        c.program = new
+        python.install(c)
+        writers = [
+            MountWriter(c, old_mount / "old-mount"),
+            PackageWriter(c, PREVIOUS / "site", "old-wheel"),
+            MountWriter(c, c.mount("new") / "new-mount"),
+            PackageWriter(c, c.dir.parent / "site", "new-package"),
+        ]
+        for what, program in ("an upgrade", new), ("a rollback", old), ("again", new):
+            with all_write_during(writers, what):
+                roll_to(c, program)
+            check_time(longest_call(writers) <= 3, f"a call took {longest_call(writers):.1f} s")
+            check(upgrade_status(c)["cluster_version"] == before, "the version has risen")
+        check(0 < upgrade_status(c)["finishes_in_ms"] <= 3_600_000, f"{upgrade_status(c)}")
+        c.ebb("upgrade", "hold")
+        check(upgrade_status(c)["finishes_in_ms"] is None, f"{upgrade_status(c)}")
+        with all_write_during(writers, "the finish"):
+            c.ebb("upgrade", "finish")
+        status = upgrade_status(c)
+        check(status["cluster_version"] == after and not status["is_held"], f"{status}")
+        check(status["older_client_count"] == 2, f"the old mount and the old wheel: {status}")
+        check(cached_bytes_are_hit(c, old_mount, data), "the cache is cold")
+        with all_write_during(writers, "a rollback that is too late"):
+            c.program = old
+            refused(c.ebb("up", "--detach", ok=False), 1, "nothing was changed", "newer release")
+            c.program = new
+        with all_write_during(writers, "the old mount's upgrade"):
+            c.ebb("mount", "--upgrade", old_mount)
+        return "; ".join(writer.finish() for writer in writers)
+
+
+@slow
+def test_an_upgrade_is_killed_at_each_step_and_rolled_back_halfway():
+    old, new = previous_program(), harness.EBB
+    with cluster(start=False, **REDUNDANT) as c:
+        c.program = old
+        c.up()
+        writer = MountWriter(c, c.mount() / "work")
+        with writer.during("half of an upgrade, and its rollback"):
+            for _ in range(3):
+                roll_one_step_and_kill(c, new)
+            roll_to(c, old)
+        with writer.during("an upgrade with a kill at each step"):
+            while roll_one_step_and_kill(c, new):
+                c.program = new
+                if any(name.startswith("meta") for name in running(c, new)):
+                    said = c.ebb("upgrade", "finish", ok=False)
+                    refused(said, 1, "nothing was changed, because the upgrade waits for")
+            roll_to(c, new)
+        c.ebb("upgrade", "finish")
+        return writer.finish()
+
+
+@slow
+def test_old_servers_that_return_after_an_upgrade_end_and_change_nothing():
+    old, new = previous_program(), harness.EBB
+    after = harness.protocol_versions()[1]
+    advice = (f"protocol version {after}", "run the newer release again")
+    with cluster(start=False, **REDUNDANT) as c:
+        c.program = old
+        c.up()
+        writer = MountWriter(c, c.mount() / "work")
+        roll_to(c, new)
+        with writer.during("old servers return"), harness.paused_process(c.pid("controller")):
+            # This voter was put back just as the version rose, so its directory doesn't know that.
+            is_follower = lambda v: v["role"] == "follower" and v["id"] != 1  # noqa: E731
+            voters = json.loads(c.ebb("meta", "list", "--json").stdout)
+            name = f"meta-{next(filter(is_follower, voters))['id']}"
+            c.kill9(name)
+            c.ebb("upgrade", "finish")
+            refused(serve_by_hand(c, old, "meta", name), 1, *advice)
+            c.kill9("node-1")
+            refused(serve_by_hand(c, old, "data", "node-1"), 1, *advice)
+        wait_for("the servers", lambda: all(s["is_up"] for s in upgrade_status(c)["servers"]))
+        # Now the voter's directory has the version.
+        directory = Path(tomllib.loads((c.dir / f"run/{name}.toml").read_text())["dir"])
+        with harness.paused_process(c.pid("controller")):
+            c.kill9(name)
+            before = digest(directory)
+            refused(serve_by_hand(c, old, "meta", name), 1, *advice)
+            harness.same(before, digest(directory), "the voter's directory")
+        return writer.finish()
