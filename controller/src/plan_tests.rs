@@ -19,6 +19,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
     ClusterStatus {
         added_buckets: Vec::new(),
         upgrade: Default::default(),
+        zones: Vec::new(),
         map,
         replicas: 1,
         min_in_sync: 1,
@@ -86,6 +87,7 @@ impl Toy {
             host: "h".into(),
             ports: vec![port],
             capacity_bytes: 1 << 30,
+            zone: String::new(),
         });
         self.status.nodes.push(NodeStatus {
             node: id,

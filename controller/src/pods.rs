@@ -17,6 +17,9 @@ use crate::plan::{
     registered_node_processes,
 };
 use ebb_dataplane_protocol::{NodeId, NodeState, StorageMedium};
+use ebb_metaplane_protocol::admin::VoterStatus;
+use ebb_metaplane_protocol::upgrade::ServerId;
+use ebb_metaplane_protocol::zones::ZoneAssignment;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::collections::BTreeMap;
 
@@ -90,6 +93,28 @@ pub enum ReconcileStep {
     /// Delete the pod with this ordinal. Its data node hands its placement groups to other nodes,
     /// and the StatefulSet creates a new pod.
     DeletePod(u32),
+}
+
+/// Returns an assignment for each server that isn't in the zone of its pod's machine (R257). A
+/// machine without a zone changes nothing, so that `ebb zone set` works there.
+pub fn missing_zone_assignments(
+    status: &ClusterStatus,
+    voters: &[VoterStatus],
+    zones_by_pod: &BTreeMap<&str, &str>,
+) -> Vec<ZoneAssignment> {
+    // A node has its pod's name. An unreachable one may have been on another machine.
+    let nodes = status.map.nodes.iter().filter(|node| is_node_alive(status, node.id));
+    let nodes = nodes.map(|node| (ServerId::Node(node.id), status.node_name(node.id)));
+    // A voter's address begins with its pod's name.
+    let voters = voters
+        .iter()
+        .filter_map(|voter| Some((ServerId::Meta(voter.id), voter.address.split_once('.')?.0)));
+    let missing = |(server, pod): (ServerId, &str)| {
+        let zone = *zones_by_pod.get(pod).filter(|zone| !zone.is_empty())?;
+        let is_there = status.zones.iter().any(|z| z.name == zone && z.servers.contains(&server));
+        (!is_there).then(|| ZoneAssignment { server, zone: zone.to_owned() })
+    };
+    nodes.chain(voters).filter_map(missing).collect()
 }
 
 impl StatefulSetState {

@@ -472,6 +472,7 @@ mod tests {
                     host: "h".into(),
                     ports: vec![1],
                     capacity_bytes: NODE,
+                    zone: String::new(),
                 });
                 self.status.nodes.push(NodeStatus {
                     name: String::new(),

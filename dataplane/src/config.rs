@@ -6,6 +6,7 @@ use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::disk::default_index_bytes;
 use ebb_dataplane_protocol::io::IoSetting;
+use ebb_metaplane_protocol::zones::{ZONE_NAME_RULE, is_valid_zone_name};
 use serde::{Deserialize, Serialize};
 use std::io::{Seek, SeekFrom};
 use std::path::PathBuf;
@@ -69,6 +70,10 @@ pub struct NodeConfig {
     /// `dir`, under the name of an earlier node, replaces that earlier node in the cluster.
     #[serde(default)]
     pub name: Option<String>,
+    /// The node's zone, such as an availability zone or a rack. Copies of data go to different
+    /// zones. Empty: `ebb zone set` may give the node one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
     /// How long a node that is told to stop may take to hand its placement groups over, in seconds.
     /// 0: it stops at once, and keeps its groups and its cache.
     #[serde(default = "default_shutdown_handover_s")]
@@ -254,6 +259,9 @@ impl NodeConfig {
         }
         if let Some(name) = self.name.as_ref().filter(|name| !(1..=253).contains(&name.len())) {
             return bad("name", format!("{name:?}"), "1 to 253 bytes long");
+        }
+        if !is_valid_zone_name(&self.zone) {
+            return bad("zone", format!("{:?}", self.zone), ZONE_NAME_RULE);
         }
         if self.meta.is_empty() {
             return bad("meta", "empty".into(), "at least one host:port");
@@ -455,12 +463,13 @@ mod tests {
     fn senseless_values_are_named() {
         let c: NodeConfig = toml::from_str(LEAST).expect("valid");
         let two = || vec!["/dev/a".into(), "/dev/a".into()];
-        let broken: [(&str, NodeConfig); 7] = [
+        let broken: [(&str, NodeConfig); 8] = [
             ("devices", NodeConfig { devices: two(), ..c.clone() }),
             ("devices", NodeConfig { devices: two(), cores: 2, ..c.clone() }),
             ("cores", NodeConfig { cores: 0, ..c.clone() }),
             ("arena_bytes", NodeConfig { arena_bytes: 1, ..c.clone() }),
             ("index_bytes", NodeConfig { index_bytes: 1 << 20, ..c.clone() }),
+            ("zone", NodeConfig { zone: "a b".into(), ..c.clone() }),
             ("meta", NodeConfig { meta: vec![], ..c.clone() }),
             ("cluster", NodeConfig { cluster: "x".into(), ..c }),
         ];

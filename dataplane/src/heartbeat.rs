@@ -51,6 +51,7 @@ pub(crate) struct NodeRegistrationRequest {
     pub(crate) store_id: u128,
     pub(crate) known_node_id: Option<NodeId>,
     pub(crate) name: String,
+    pub(crate) zone: String,
     pub(crate) host: String,
     pub(crate) core_listen_ports: Vec<u16>,
     pub(crate) capacity_bytes: u64,
@@ -108,6 +109,7 @@ pub(crate) async fn register(
         capacity_bytes: who.capacity_bytes,
         boot: who.boot_id,
         program: Program::own(),
+        zone: who.zone.clone(),
     });
     loop {
         match meta.call(&request, REGISTER_TIMEOUT).await {

@@ -140,6 +140,7 @@ pub async fn run_in<E: NodeEnvironment>(
         let who = NodeRegistrationRequest {
             store_id: known.map_or(medium.new_store_id(random_id()?), |known| known.store_id),
             known_node_id: known.map(|known| known.node_id).filter(|node| *node != NodeId(0)),
+            zone: config.zone.clone(),
             name: config.name.clone().unwrap_or_else(|| {
                 format!("{}:{}", config.advertised_host(), core_listen_ports[0])
             }),

@@ -293,6 +293,7 @@ async fn bytes_that_another_core_sends_wrong_are_fetched_from_s3() {
                 host: "127.0.0.1".into(),
                 ports: vec![port],
                 capacity_bytes: 0,
+                zone: String::new(),
             });
             for pg in &mut map.pgs {
                 pg.members = vec![core(NODE)];

@@ -33,7 +33,7 @@ credentials:
   name: ""
 
 # The image that `scripts/image` or the Dockerfile has made.
-image: ebbtide:0.1.0
+image: ebbtide:0.2.0
 imagePullSecrets: []
 # A Secret with the entries `key` and `mounter`, 64 hexadecimal digits each, in the release's
 # namespace and in the plugin's. Without it the chart makes one. Set it if Helm can't read the

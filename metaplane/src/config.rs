@@ -6,6 +6,7 @@ use ebb_bucket::BucketConfig;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, PgCount, ProtocolVersion, VersionRange};
 use ebb_metaplane_protocol::shards::SHARDS_MAX;
+use ebb_metaplane_protocol::zones::{ZONE_NAME_RULE, is_valid_zone_name};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_namespace::limits::SESSIONS_MAX;
 use ebb_rpc::server::RESERVED_CONNECTIONS;
@@ -87,6 +88,10 @@ pub struct MetaConfig {
     /// cluster gets [`PgCount::DEFAULT_POOL_SIZE`], and an existing cluster may have any number.
     #[serde(default)]
     pub pg_count: Option<u16>,
+    /// The server's zone, such as an availability zone or a rack. Empty: `ebb zone set` may give it
+    /// one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
     /// The protocol version with which a new cluster starts, for example so that data nodes of the
     /// previous release can join it. Default: the version of the bucket's last cluster, or else the
     /// newest that all metadata servers support.
@@ -274,6 +279,7 @@ impl MetaConfig {
             voters: 0,
             shard: 0,
             pg_count: None,
+            zone: String::new(),
             initial_cluster_version: None,
             replicas: replica_count_default(),
             min_in_sync: replica_count_default(),
@@ -304,6 +310,7 @@ impl MetaConfig {
             initial_voter_addresses_by_id: self.members.clone(),
             joins_existing_raft_group: self.join,
             cluster_id: self.cluster.clone(),
+            zone: self.zone.clone(),
             state_db_cache_bytes: self.cache_bytes,
             log_bytes_between_snapshots_min: self.snapshot_log_bytes,
         }
@@ -422,6 +429,12 @@ impl MetaConfig {
                 "initial_cluster_version is {}, but this program supports {}",
                 e.0,
                 VersionRange::OWN
+            )));
+        }
+        if !is_valid_zone_name(&self.zone) {
+            let zone = &self.zone;
+            return Err(MetaError::Config(format!(
+                "zone is {zone:?}, but must be {ZONE_NAME_RULE}"
             )));
         }
         let pg_count_max = PgCount::DEFAULT_POOL_SIZE_MAX;

@@ -115,19 +115,19 @@ def described(text, *what):
     wait_for(f"{text!r} in {what}", lambda: text in kubectl("describe", *what, ok=None), 90, 0.5)
 
 
-def helm(verb, values=None, *more, **how):
+def helm(verb, values=None, *more, source=ROOT, **how):
     sets = [f"--set={name}={value}" for name, value in (values or {}).items()]
-    chart = [ROOT / "deploy/chart"] if verb != "uninstall" else []
+    chart = [source / "deploy/chart"] if verb not in ("uninstall", "rollback") else []
     return run(STATE / "bin/helm", verb, "ebb", *chart, "-n", "ebb", *sets, *more, **how)
 
 
-def install(values=None, wait=True):
+def install(values=None, wait=True, source=ROOT):
     if not get("namespace", "ebb"):
         kubectl("create", "namespace", "ebb")
     kubectl("label", "namespace", "ebb", "pod-security.kubernetes.io/enforce=restricted")
     apply(of_kind("Secret", "s3", "ebb", stringData=KEY))
     usual = SMALL | {"bucket": "s3://my-bucket", "s3.secret": "s3"}
-    helm("install", usual | (values or {}), *["--wait"] * wait)
+    helm("install", usual | (values or {}), *["--wait"] * wait, source=source)
 
 
 def upgrade(values):

@@ -93,6 +93,7 @@ MODULES = [
     "disaster",
     "lost_nodes",
     "replicas",
+    "zones",
     "sizing",
     "limits",
     "connections",

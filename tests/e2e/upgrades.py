@@ -167,6 +167,8 @@ def test_the_previous_release_is_upgraded_under_load_with_a_rollback():
             check_time(longest_call(writers) <= 3, f"a call took {longest_call(writers):.1f} s")
             check(upgrade_status(c)["cluster_version"] == before, "the version has risen")
         check(0 < upgrade_status(c)["finishes_in_ms"] <= 3_600_000, f"{upgrade_status(c)}")
+        new_command = ("zone", "set", "a", "--node", "node-1", "--meta", 1)
+        refused(c.ebb(*new_command, ok=False), 1, "needs protocol version 2", "finish the upgrade")
         c.ebb("upgrade", "hold")
         check(upgrade_status(c)["finishes_in_ms"] is None, f"{upgrade_status(c)}")
         with all_write_during(writers, "the finish"):
@@ -175,6 +177,10 @@ def test_the_previous_release_is_upgraded_under_load_with_a_rollback():
         check(status["cluster_version"] == after and not status["is_held"], f"{status}")
         check(status["older_client_count"] == 2, f"the old mount and the old wheel: {status}")
         check(cached_bytes_are_hit(c, old_mount, data), "the cache is cold")
+        with all_write_during(writers, "a map with a new field"):
+            c.ebb(*new_command)
+            c.ebb("scale", 3, "--wait")
+        subprocess.check_output([old, "status"], env=c.env())
         with all_write_during(writers, "a rollback that is too late"):
             c.program = old
             refused(c.ebb("up", "--detach", ok=False), 1, "nothing was changed", "newer release")
@@ -199,6 +205,7 @@ def test_an_upgrade_is_killed_at_each_step_and_rolled_back_halfway():
             while roll_one_step_and_kill(c, new):
                 c.program = new
                 if any(name.startswith("meta") for name in running(c, new)):
+                    wait_for("the leader to notice", lambda: "waits" in c.ebb("upgrade").stdout)
                     said = c.ebb("upgrade", "finish", ok=False)
                     refused(said, 1, "nothing was changed, because the upgrade waits for")
             roll_to(c, new)

@@ -72,6 +72,8 @@ pub(crate) enum Command {
     Node(cluster::node::NodeArgs),
     /// List, add, remove or replace metadata servers
     Meta(cluster::meta::MetaArgs),
+    /// List the zones and say which may be lost, or put servers into one
+    Zone(cluster::zone::ZoneArgs),
     /// Show who runs which release; hold or finish an upgrade
     Upgrade(cluster::upgrade::UpgradeArgs),
     /// Add, list or remove further buckets

@@ -7,7 +7,7 @@ use clap::CommandFactory;
 /// is missing here.
 const COMMANDS_BY_HEADING: [(&str, &[&str]); 7] = [
     ("Start here", &["up", "mount", "status"]),
-    ("Cluster", &["down", "scale", "node", "meta", "bucket", "upgrade", "serve"]),
+    ("Cluster", &["down", "scale", "node", "meta", "zone", "bucket", "upgrade", "serve"]),
     ("Files", &["ls", "cp", "cat", "stat", "mkdir", "mv", "rm", "umount", "job"]),
     ("Cache and S3", &["flush", "warm", "evict", "restore", "revert", "env"]),
     ("Users", &["user", "volume", "token", "login", "usage", "cache"]),

@@ -136,6 +136,7 @@ async fn dispatch(cli: &Cli) -> Result<(), CliError> {
         Command::Page(a) => users::page_link::print_web_page_link(cli, a),
         Command::Node(a) => cluster::node::node_command(cli, a).await,
         Command::Meta(a) => cluster::meta::meta_command(cli, a).await,
+        Command::Zone(a) => cluster::zone::zone_command(cli, a).await,
         Command::Upgrade(a) => cluster::upgrade::upgrade_command(cli, a).await,
         Command::Scale(a) => cluster::scale::scale_command(cli, a).await,
         Command::Job(a) => jobs::commands::job_command(cli, a).await,

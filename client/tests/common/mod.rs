@@ -158,6 +158,7 @@ impl TestCluster {
                 metrics: None,
                 encrypt: true,
                 name: None,
+                zone: String::new(),
                 hand_over_s: 0,
                 ready_file: Some(dir.path().join(format!("node{n}.ready"))),
             }));

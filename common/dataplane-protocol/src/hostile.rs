@@ -347,6 +347,7 @@ fn controls() -> Vec<Vec<u8>> {
             host: "h".into(),
             ports: vec![1, 2],
             capacity_bytes: 9,
+            zone: String::new(),
         }],
         default_pool_size: 0,
         pgs: vec![PgEntry {

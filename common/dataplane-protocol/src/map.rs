@@ -3,6 +3,7 @@
 //! metadata plane commits the map with a version, and all others only read it. They keep their copy
 //! current with a [`ClusterMapUpdate`], which has only what has changed.
 
+use crate::codec::Since;
 use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -70,6 +71,11 @@ pub struct NodeInfo {
     pub ports: Vec<u16>,
     /// Bytes of the node's device that may hold chunks.
     pub capacity_bytes: u64,
+    /// The node's zone, or empty if that is not known. A placement group's members are in different
+    /// zones, as far as there are enough.
+    #[rkyv(with = Since<2>)]
+    #[serde(default)]
+    pub zone: String,
 }
 
 /// Where a node keeps its data. The medium is encoded in the identity of the node's store, so it

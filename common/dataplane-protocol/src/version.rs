@@ -35,7 +35,7 @@ impl ProtocolVersion {
     /// The version of the previous release: the oldest that this program works with.
     pub const OLDEST: Self = Self(1);
     /// This program's own version.
-    pub const NEWEST: Self = Self(1);
+    pub const NEWEST: Self = Self(2);
 
     /// Checks that this program supports this version.
     ///

@@ -9,6 +9,8 @@ use crate::history::ClusterLoadHistory;
 use crate::job::JobTotals;
 use crate::upgrade::{UpgradeCall, UpgradeStatus};
 use crate::user_table::{User, UserTableChange, VolumeStatus};
+use crate::zones::{ZoneAssignment, ZoneStatus};
+use ebb_dataplane_protocol::codec::{Needs, Since};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::stats::S3Requests;
 use ebb_dataplane_protocol::{
@@ -235,6 +237,8 @@ pub enum AdminCall {
     Bucket(BucketCall),
     /// Holds or finishes a rolling upgrade. Reply `Done`.
     Upgrade(UpgradeCall),
+    /// Sets a server's zone. Refused if the server's configuration has another one. Reply `Done`.
+    AssignZone(#[rkyv(with = Needs<2>)] ZoneAssignment),
 }
 
 impl AdminCall {
@@ -285,6 +289,11 @@ pub struct VoterStatus {
     /// The program that the voter ran when this leader last connected to it. `None`: this leader
     /// hasn't reached the voter.
     pub program: Option<Program>,
+    /// The zone in the voter's configuration at that time, or empty. [`ClusterStatus::zones`] also
+    /// has the assigned zones.
+    #[rkyv(with = Since<2>)]
+    #[serde(skip)]
+    pub zone: String,
 }
 
 /// Outcome of a flush.
@@ -579,6 +588,9 @@ pub struct ClusterStatus {
     pub counters: Vec<(String, u64)>,
     /// The cluster version, and who runs which program.
     pub upgrade: UpgradeStatus,
+    /// The zones, by name. Empty if no server has one.
+    #[rkyv(with = Since<2>)]
+    pub zones: Vec<ZoneStatus>,
 }
 
 /// Request counters of the whole cluster, since the current leader was elected. They include the

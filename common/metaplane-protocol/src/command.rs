@@ -14,6 +14,8 @@ use crate::op::{EntryName, Op};
 use crate::rights::SessionTokenInfo;
 use crate::shards::{ShardIdentity, ShardMessage};
 use crate::user_table::UserTable;
+use crate::zones::ZoneAssignment;
+use ebb_dataplane_protocol::codec::Needs;
 use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::*;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -431,6 +433,8 @@ pub enum Command {
     RaiseClusterVersion(ProtocolVersion),
     /// Keeps the cluster version from rising by itself (`true`), or ends that hold.
     HoldUpgrade(bool),
+    /// Sets a server's zone. Refused for a data node whose configuration has another one.
+    AssignZone(#[rkyv(with = Needs<2>)] ZoneAssignment),
 }
 
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).

@@ -187,6 +187,10 @@ fn requests() -> Vec<Vec<u8>> {
         ])),
         Request::Admin(AdminCall::Load(DumpLoadStep::Records, vec![record()])),
         Request::Admin(AdminCall::Dump(Some((1, vec![7; 9])))),
+        Request::Admin(AdminCall::AssignZone(crate::zones::ZoneAssignment {
+            server: crate::upgrade::ServerId::Meta(2),
+            zone: "eu-central-1a".into(),
+        })),
     ]
     .iter()
     .map(|value| codec::encode(value, ProtocolVersion::NEWEST))

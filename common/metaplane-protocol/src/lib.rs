@@ -58,6 +58,7 @@ pub mod upgrade;
 pub mod user_table;
 pub mod warm;
 pub mod xattr;
+pub mod zones;
 
 pub use admin::{AdminCall, AdminReply, ClusterStatus};
 pub use attr::{Attr, FileKind, UnixNanos};

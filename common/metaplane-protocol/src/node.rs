@@ -3,6 +3,7 @@
 
 use crate::attr::UnixNanos;
 use ebb_dataplane_protocol::auth::{SessionListUpdate, SessionListVersion};
+use ebb_dataplane_protocol::codec::Since;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::stats::S3Requests;
@@ -52,6 +53,9 @@ pub enum NodeCall {
         /// The program that the node runs. The registration fails with `NotSupported` unless the
         /// program supports the cluster version.
         program: Program,
+        /// The zone in the node's configuration, or empty.
+        #[rkyv(with = Since<2>)]
+        zone: String,
     },
     /// A data node's periodic heartbeat. Renews the lease that allows the node to serve its
     /// placement groups. Reply `Lease`. Fails with `NotSupported` unless the node's program

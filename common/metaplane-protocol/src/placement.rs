@@ -8,9 +8,13 @@
 //! 2. Groups keep their present members, as far as the shares allow. So few groups move.
 //! 3. The other groups get the cores that are still below their share.
 //!
+//! A group's members are in different zones. If there are too few zones, each zone has as few
+//! members of a group as possible (R257). A node without a zone counts as a zone of its own.
+//!
 //! The result depends on the present members, which change many times during a migration. So the
 //! metadata leader keeps the result until the nodes change. Placing a map that already has the
-//! result gives the same result, so a new leader moves nothing.
+//! result gives the same result, so a new leader moves nothing. The exception is a result that has
+//! missed a core's share, because a member can't move within its node: the next one corrects that.
 //!
 //! Nodes that keep their data in RAM get only the groups for latency-sensitive jobs (R92). The
 //! state machine doesn't use this module, because shares are computed with floating-point numbers.
@@ -37,10 +41,11 @@ pub fn place_pgs(map: &ClusterMap, nodes: &[&NodeInfo], default_replicas: u8) ->
         let is_in_memory = !memory.is_empty() && map.is_pg_for_memory_nodes(first);
         let nodes = if is_in_memory { &memory } else { &devices };
         let replicas = usize::from(map.replica_count_or_default(first, default_replicas).max(1));
-        let mut placement = PoolPlacement::new(nodes, pool);
+        let replicas = replicas.min(nodes.len());
+        let mut placement = PoolPlacement::new(nodes, pool, replicas);
         if !nodes.is_empty() {
             placement.choose_members(0..1);
-            placement.choose_members(1..replicas.min(nodes.len()));
+            placement.choose_members(1..replicas);
         }
         for ((pg, _), chosen) in pool.iter().zip(&placement.chosen) {
             targets.insert(*pg, chosen.iter().map(|core| placement.cores[*core]).collect());
@@ -56,7 +61,7 @@ pub fn has_target_members(entry: &PgEntry, target: &[CoreRef]) -> bool {
         && target.iter().all(|core| entry.members.contains(core))
 }
 
-/// A node or a core, while groups are divided among several of them.
+/// A zone, a node or a core, while groups are divided among several of them.
 #[derive(Clone, Copy, Default)]
 struct Recipient {
     weight: f64,
@@ -66,15 +71,29 @@ struct Recipient {
     keepable: usize,
     /// The groups of which it is a member now.
     present: usize,
+    /// The most groups that it may get, including its earlier ones.
+    limit: usize,
 }
 
-/// Divides `count` groups in proportion to the weights, and returns each recipient's share. No
-/// recipient gets more than `limit` groups, including its earlier ones.
+impl Recipient {
+    /// Returns the recipient that consists of `parts`.
+    fn sum_of(parts: &[Self]) -> Self {
+        parts.iter().fold(Self::default(), |sum, part| Self {
+            weight: sum.weight + part.weight,
+            earlier: sum.earlier + part.earlier,
+            keepable: sum.keepable + part.keepable,
+            present: sum.present + part.present,
+            limit: sum.limit + part.limit,
+        })
+    }
+}
+
+/// Divides `count` groups in proportion to the weights, and returns each recipient's share.
 ///
 /// With the Sainte-Laguë method (1910), no share grows when a recipient joins, or shrinks when one
 /// leaves. Among equals, a group goes where the fewest groups have to move: to the recipient that
 /// can keep one more, or else to the emptiest.
-fn divide(count: usize, recipients: &[Recipient], limit: usize) -> Vec<usize> {
+fn divide(count: usize, recipients: &[Recipient]) -> Vec<usize> {
     let mut shares = vec![0; recipients.len()];
     for _ in 0..count {
         let priority = |i: &usize| {
@@ -83,7 +102,8 @@ fn divide(count: usize, recipients: &[Recipient], limit: usize) -> Vec<usize> {
             // Positive floating-point numbers have the same order as their bits.
             (quotient.to_bits(), r.keepable > share, Reverse(r.present), Reverse(*i))
         };
-        let open = (0..recipients.len()).filter(|i| recipients[*i].earlier + shares[*i] < limit);
+        let open = (0..recipients.len())
+            .filter(|i| recipients[*i].earlier + shares[*i] < recipients[*i].limit);
         if let Some(next) = open.max_by_key(priority) {
             shares[next] += 1;
         }
@@ -101,9 +121,14 @@ enum Candidates {
 /// The placement of one pool. A group is an index into `present` and `chosen`, and a core is an
 /// index into `cores`.
 struct PoolPlacement<'a> {
-    nodes: &'a [&'a NodeInfo],
-    /// All cores, in the order of `nodes`.
+    /// The nodes of each zone.
+    zones: Vec<Vec<&'a NodeInfo>>,
+    /// How many members of one group a zone may have.
+    members_per_zone_max: usize,
+    /// All cores, in the order of `zones`.
     cores: Vec<CoreRef>,
+    /// For each core, its index into `zones`.
+    zone_by_core: Vec<usize>,
     /// Each group's present members among `cores`: the primary, the backups, the syncing members.
     present: Vec<Vec<usize>>,
     /// Each group's chosen members, the primary first.
@@ -118,17 +143,34 @@ struct PoolPlacement<'a> {
 }
 
 impl<'a> PoolPlacement<'a> {
-    fn new(nodes: &'a [&'a NodeInfo], pool: &[(PgId, &PgEntry)]) -> Self {
-        let cores = Vec::from_iter(nodes.iter().flat_map(|node| {
-            (0..node.ports.len()).map(|i| CoreRef { node: node.id, core: CoreId(i as u16) })
-        }));
+    /// `replicas` must not exceed the number of nodes.
+    fn new(nodes: &[&'a NodeInfo], pool: &[(PgId, &PgEntry)], replicas: usize) -> Self {
+        let mut zones: Vec<Vec<&NodeInfo>> = Vec::new();
+        for &node in nodes {
+            match zones.iter_mut().find(|zone| !node.zone.is_empty() && zone[0].zone == node.zone) {
+                Some(zone) => zone.push(node),
+                None => zones.push(vec![node]),
+            }
+        }
+        let places = |per_zone: usize| zones.iter().map(|z| z.len().min(per_zone)).sum::<usize>();
+        let members_per_zone_max =
+            (1..replicas).find(|n| places(*n) >= replicas).unwrap_or(replicas);
+        let (mut cores, mut zone_by_core) = (Vec::new(), Vec::new());
+        for (index, zone) in zones.iter().enumerate() {
+            cores.extend(zone.iter().flat_map(|node| {
+                (0..node.ports.len()).map(|i| CoreRef { node: node.id, core: CoreId(i as u16) })
+            }));
+            zone_by_core.resize(cores.len(), index);
+        }
         let indexes: BTreeMap<CoreRef, usize> = cores.iter().copied().zip(0..).collect();
         let present = pool.iter().map(|(_, entry)| {
             entry.in_sync_and_syncing_members().filter_map(|m| indexes.get(&m).copied()).collect()
         });
         Self {
-            nodes,
+            zones,
+            members_per_zone_max,
             cores,
+            zone_by_core,
             present: present.collect(),
             chosen: vec![Vec::new(); pool.len()],
             vacancies: Vec::new(),
@@ -182,10 +224,13 @@ impl<'a> PoolPlacement<'a> {
         }
     }
 
-    /// Divides `count` members among the nodes by capacity, and then evenly among each node's
-    /// cores. Returns each core's share.
+    /// Divides `count` members among the zones and their nodes by capacity, and then evenly among
+    /// each node's cores. Returns each core's share.
     fn shares(&self, is_primary: bool, count: usize) -> Vec<usize> {
-        let mut cores = vec![Recipient { weight: 1.0, ..Recipient::default() }; self.cores.len()];
+        // A node has at most one member of each group.
+        let limit = self.chosen.len();
+        let mut cores =
+            vec![Recipient { weight: 1.0, limit, ..Recipient::default() }; self.cores.len()];
         for (present, chosen) in self.present.iter().zip(&self.chosen) {
             chosen.iter().for_each(|core| cores[*core].earlier += 1);
             for (rank, core) in present.iter().enumerate() {
@@ -194,22 +239,23 @@ impl<'a> PoolPlacement<'a> {
                 cores[*core].present += 1;
             }
         }
-        let mut rest = &cores[..];
-        let cores_by_node = Vec::from_iter(self.nodes.iter().map(|node| {
-            let (own, others) = rest.split_at(node.ports.len());
-            rest = others;
-            own
+        let (mut rest, mut cores_by_node) = (&cores[..], Vec::new());
+        let nodes_by_zone = Vec::from_iter(self.zones.iter().map(|zone| {
+            Vec::from_iter(zone.iter().map(|node| {
+                let (own, others) = rest.split_at(node.ports.len());
+                rest = others;
+                cores_by_node.push(own);
+                let weight = node.capacity_bytes.max(1) as f64;
+                Recipient { weight, limit, ..Recipient::sum_of(own) }
+            }))
         }));
-        let nodes = self.nodes.iter().zip(&cores_by_node).map(|(node, cores)| Recipient {
-            weight: node.capacity_bytes.max(1) as f64,
-            earlier: cores.iter().map(|core| core.earlier).sum(),
-            keepable: cores.iter().map(|core| core.keepable).sum(),
-            present: cores.iter().map(|core| core.present).sum(),
-        });
-        // A node has at most one member of each group.
-        let limit = self.chosen.len();
-        let shares = divide(count, &Vec::from_iter(nodes), limit).into_iter().zip(&cores_by_node);
-        shares.flat_map(|(share, cores)| divide(share, cores, limit)).collect()
+        let zones = Vec::from_iter(nodes_by_zone.iter().map(|nodes| Recipient {
+            limit: limit * self.members_per_zone_max.min(nodes.len()),
+            ..Recipient::sum_of(nodes)
+        }));
+        let of_zones = divide(count, &zones).into_iter().zip(&nodes_by_zone);
+        let of_nodes = of_zones.flat_map(|(share, nodes)| divide(share, nodes)).zip(cores_by_node);
+        of_nodes.flat_map(|(share, cores)| divide(share, cores)).collect()
     }
 
     fn add(&mut self, group: usize, core: usize) {
@@ -241,7 +287,7 @@ impl<'a> PoolPlacement<'a> {
         // For each core that the search has reached: the group that would take it, and the core
         // that this group would give up.
         let mut takers: BTreeMap<usize, (usize, Option<usize>)> = BTreeMap::new();
-        let (mut queue, mut seen) = (VecDeque::from([(group, None)]), BTreeSet::from([group]));
+        let mut queue = VecDeque::from([(group, None)]);
         let vacant = 'search: loop {
             let Some((taker, given_up)) = queue.pop_front() else {
                 if only_present {
@@ -260,8 +306,9 @@ impl<'a> PoolPlacement<'a> {
                 if self.vacancies[core] > 0 {
                     break 'search core;
                 }
-                let others = self.groups_by_core[core].iter().rev().copied();
-                queue.extend(others.filter(|g| seen.insert(*g)).map(|g| (g, Some(core))));
+                // A group is visited once for each member, because the zones that it may take
+                // depend on the member that it gives up.
+                queue.extend(self.groups_by_core[core].iter().rev().map(|g| (*g, Some(core))));
             }
         };
         let mut next = Some(vacant);
@@ -283,7 +330,10 @@ impl<'a> PoolPlacement<'a> {
     fn may_take(&self, group: usize, core: usize, given_up: Option<usize>) -> bool {
         let node: NodeId = self.cores[core].node;
         let is_on_node = |other: &usize| self.cores[*other].node == node;
-        !self.chosen[group].iter().any(|c| Some(*c) != given_up && is_on_node(c))
+        let is_in_zone = |other: &&usize| self.zone_by_core[**other] == self.zone_by_core[core];
+        let kept = || self.chosen[group].iter().filter(|c| Some(**c) != given_up);
+        !kept().any(is_on_node)
+            && kept().filter(is_in_zone).count() < self.members_per_zone_max
             && !self.present[group].iter().any(|c| *c != core && is_on_node(c))
     }
 

@@ -11,6 +11,7 @@ fn node(id: u32, cores: usize, capacity_bytes: u64) -> NodeInfo {
         host: "h".into(),
         ports: vec![1; cores],
         capacity_bytes,
+        zone: String::new(),
     }
 }
 
@@ -19,10 +20,13 @@ fn empty_map(groups: u16, nodes: impl IntoIterator<Item = NodeInfo>) -> ClusterM
     ClusterMap { default_pool_size: groups, pgs, nodes, ..ClusterMap::default() }
 }
 
+fn place(map: &ClusterMap, replicas: u8) -> TargetMembers {
+    place_pgs(map, &Vec::from_iter(&map.nodes), replicas)
+}
+
 /// Gives each group its targets, and checks them. Returns the members that are new.
-fn settle(map: &mut ClusterMap, replicas: u8, case: &str) -> Vec<CoreRef> {
-    let place = |map: &ClusterMap| place_pgs(map, &Vec::from_iter(&map.nodes), replicas);
-    let (targets, mut added) = (place(map), Vec::new());
+fn take_targets(map: &mut ClusterMap, replicas: u8, case: &str) -> Vec<CoreRef> {
+    let (targets, mut added) = (place(map, replicas), Vec::new());
     for (pg, target) in &targets {
         let nodes = BTreeSet::from_iter(target.iter().map(|core| core.node));
         let wanted = map.nodes.len().min(usize::from(replicas));
@@ -34,7 +38,13 @@ fn settle(map: &mut ClusterMap, replicas: u8, case: &str) -> Vec<CoreRef> {
         }
         entry.members.clone_from(target);
     }
-    let again = place(map);
+    added
+}
+
+/// Like [`take_targets`], and checks that another placement would move nothing.
+fn settle(map: &mut ClusterMap, replicas: u8, case: &str) -> Vec<CoreRef> {
+    let added = take_targets(map, replicas, case);
+    let again = place(map, replicas);
     let stays = |(pg, entry): (PgId, &PgEntry)| has_target_members(entry, &again[&pg]);
     assert!(map.pgs_in_use().all(stays), "{case}: a new leader would move groups");
     added
@@ -172,4 +182,53 @@ fn any_map_gets_all_its_replicas_on_different_nodes() {
             }
         }
     }
+}
+
+#[test]
+fn copies_are_in_as_many_zones_as_possible_while_nodes_come_and_go() {
+    for seed in 0..300u64 {
+        let mut state = seed;
+        let mut below = |limit: u64| {
+            state = splitmix64(state);
+            state % limit
+        };
+        let (zone_count, replicas) = (1 + below(4), 2 + below(2) as u8);
+        let mut map = empty_map(32, []);
+        for id in 1..12 {
+            if map.nodes.len() > 2 && below(3) == 0 {
+                map.nodes.remove(below(map.nodes.len() as u64) as usize);
+            } else {
+                let zone = format!("z{}", below(zone_count));
+                map.nodes.push(NodeInfo {
+                    zone,
+                    ..node(id, 1 + below(1 + seed % 3) as usize, 1 + below(4))
+                });
+            }
+            let case = format!("seed {seed}, step {id}");
+            // A member can't move to another core of its node, so a share may be missed once.
+            if map.nodes.iter().any(|n| n.ports.len() > 1) {
+                take_targets(&mut map, replicas, &case);
+            }
+            settle(&mut map, replicas, &case);
+            let zones = BTreeSet::from_iter(map.nodes.iter().map(|n| &n.zone));
+            for entry in &map.pgs {
+                let zone_of = |member: &CoreRef| &map.node(member.node).expect("listed").zone;
+                let own = BTreeSet::from_iter(entry.members.iter().map(zone_of));
+                assert_eq!(own.len(), zones.len().min(entry.members.len()), "{case}: {entry:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn shares_stay_exact_in_equal_zones_and_new_zones_move_only_copies_that_share_one() {
+    let mut map = empty_map(2048, (1..=99).map(|id| node(id, 16, 100)));
+    settle(&mut map, 2, "without zones");
+    map.nodes.iter_mut().for_each(|n| n.zone = format!("z{}", n.id.0 % 3));
+    let shares_a_zone = |e: &&PgEntry| e.members[0].node.0 % 3 == e.members[1].node.0 % 3;
+    let must_move = map.pgs.iter().filter(shares_a_zone).count();
+    let moved = settle(&mut map, 2, "with zones").len();
+    assert_exact_shares(&map, "with zones");
+    assert_eq!(map.pgs.iter().filter(shares_a_zone).count(), 0);
+    assert!(moved <= must_move * 5 / 4, "{moved} copies moved in place of {must_move}");
 }

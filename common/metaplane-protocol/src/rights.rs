@@ -349,6 +349,7 @@ impl AdminCall {
             | Self::Labels { .. }
             | Self::Bucket(_)
             | Self::Upgrade(_)
+            | Self::AssignZone(_)
             | Self::SetDesiredNodes { .. }
             | Self::EnableAutoSizing(_)
             | Self::Resize { .. }

@@ -7,7 +7,7 @@ use crate::Result;
 use ebb_controller::pods::{self, PvcState, StatefulSetState};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Event, Node, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
@@ -23,6 +23,10 @@ const CONTROLLER_SET_REPLICAS_ANNOTATION: &str = "ebbtide.dev/replicas";
 pub(crate) const APPLIED_NODE_COUNT_ANNOTATION: &str = "ebbtide.dev/nodes";
 /// Name of the StatefulSet's annotation that shows that Helm's uninstall hook has begun.
 pub(crate) const UNINSTALLING_ANNOTATION: &str = "ebbtide.dev/uninstalling";
+/// The label that has a machine's zone.
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// The label that tells the chart's parts apart, such as `meta` and `data`.
+const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
 /// The name of the chart's `volumeClaimTemplate`.
 const PVC_TEMPLATE_NAME: &str = "state";
 /// A PersistentVolumeClaim that is at most this many seconds older than its pod counts as created
@@ -47,6 +51,8 @@ pub(crate) struct KubernetesApi {
 /// A snapshot of the data nodes' StatefulSet, with its pods and PersistentVolumeClaims by ordinal.
 pub(crate) struct StatefulSetSnapshot {
     pub(crate) state: StatefulSetState,
+    /// The machine of each scheduled pod of a data node or a metadata server, by the pod's name.
+    pub(crate) machines_by_server_pod: BTreeMap<String, String>,
     stateful_set_metadata: ObjectMeta,
     pods_by_ordinal: BTreeMap<u32, ObjectMeta>,
     pvcs_by_ordinal: BTreeMap<u32, ObjectMeta>,
@@ -111,8 +117,14 @@ impl KubernetesApi {
         let StatefulSet { metadata: stateful_set_metadata, spec, .. } =
             with_timeout(self.namespaced_api().get(&self.stateful_set_name)).await?;
         let spec = spec.ok_or("the StatefulSet has no spec")?;
-        let labels = spec.selector.match_labels.iter().flatten().map(|(k, v)| format!("{k}={v}"));
-        let selected = ListParams::default().labels(&Vec::from_iter(labels).join(","));
+        let of_release = spec.selector.match_labels.iter().flatten();
+        let of_release = of_release.filter(|(name, _)| *name != COMPONENT_LABEL);
+        let of_release =
+            String::from_iter(of_release.map(|(name, value)| format!("{name}={value},")));
+        let select = |parts| {
+            ListParams::default().labels(&format!("{of_release}{COMPONENT_LABEL} in ({parts})"))
+        };
+        let (servers, selected) = (select("data,meta"), select("data"));
         let replicas = spec.replicas.unwrap_or(1).try_into()?;
         let state = StatefulSetState {
             name: self.stateful_set_name.clone(),
@@ -121,6 +133,7 @@ impl KubernetesApi {
         };
         let mut snapshot = StatefulSetSnapshot {
             state,
+            machines_by_server_pod: BTreeMap::new(),
             stateful_set_metadata,
             pods_by_ordinal: BTreeMap::new(),
             pvcs_by_ordinal: BTreeMap::new(),
@@ -128,7 +141,9 @@ impl KubernetesApi {
         snapshot.state.replicas_last_set_by_controller = snapshot
             .annotation(CONTROLLER_SET_REPLICAS_ANNOTATION)
             .and_then(|text| text.parse().ok());
-        for object in with_timeout(self.namespaced_api::<Pod>().list(&selected)).await? {
+        for object in with_timeout(self.namespaced_api::<Pod>().list(&servers)).await? {
+            let machine = object.spec.as_ref().and_then(|spec| spec.node_name.clone());
+            snapshot.machines_by_server_pod.extend(object.metadata.name.clone().zip(machine));
             if let Some(ordinal) = object
                 .metadata
                 .name
@@ -162,6 +177,13 @@ impl KubernetesApi {
             snapshot.pvcs_by_ordinal.insert(ordinal, object.metadata);
         }
         Ok(snapshot)
+    }
+
+    /// Returns the zone in a machine's label. It is empty if the machine has none, or is gone.
+    pub(crate) async fn zone_of_machine(&self, name: &str) -> Result<String> {
+        let machines = kube::Api::<Node>::all(self.client.clone());
+        let machine = with_timeout(machines.get_metadata_opt(name)).await?;
+        Ok(machine.and_then(|m| m.metadata.labels?.remove(ZONE_LABEL)).unwrap_or_default())
     }
 
     async fn patch_stateful_set(&self, change: Value) -> Result<()> {

@@ -17,6 +17,7 @@
 mod api;
 mod run;
 mod uninstall;
+mod zones;
 
 use clap::{Parser, Subcommand};
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};

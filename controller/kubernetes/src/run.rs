@@ -5,13 +5,14 @@ use crate::Result;
 use crate::api::{
     APPLIED_NODE_COUNT_ANNOTATION, KubernetesApi, StatefulSetSnapshot, UNINSTALLING_ANNOTATION,
 };
+use crate::zones::ZoneAssigner;
 use clap::Args;
 use ebb_controller::ControllerError;
 use ebb_controller::pods::ReconcileStep;
 use ebb_controller::run::{StatusPoller, send_admin_call, submit_node_count_recommendation};
 use ebb_controller::size::NodeLimitCause;
 use ebb_controller::sizer::{Autoscaler, NodeProvisioningLimits};
-use ebb_dataplane_protocol::StorageMedium;
+use ebb_dataplane_protocol::{NodeState, StorageMedium};
 use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus, FsError};
 use ebb_rpc::MetaClient;
@@ -58,6 +59,7 @@ struct Controller {
     status_poller: StatusPoller,
     settings: Settings,
     autoscaler: Autoscaler,
+    zone_assigner: ZoneAssigner,
     started_at: Instant,
     /// The state of the data nodes' StatefulSet, its pods and PVCs, as last read from the
     /// Kubernetes API server. `None` unless this controller holds the leader-election Lease.
@@ -84,6 +86,7 @@ pub(crate) async fn run(api: KubernetesApi, meta: MetaClient, settings: Settings
         status_poller: StatusPoller::default(),
         settings,
         autoscaler: Autoscaler::default(),
+        zone_assigner: ZoneAssigner::new(),
         started_at,
         stateful_set_snapshot: None,
         next_poll_at: started_at,
@@ -160,6 +163,15 @@ impl Controller {
         self.run_autoscaler(&status).await?;
         if is_fresh {
             self.create_warning_events(status.warnings.clone()).await?;
+        }
+        if let Some(snapshot) = self.stateful_set_snapshot.as_ref().filter(|_| is_fresh) {
+            let pods = &snapshot.machines_by_server_pod;
+            // A failure must not keep the cluster from getting its nodes.
+            if let Err(e) =
+                self.zone_assigner.assign_zones(&self.api, &self.meta, &status, pods).await
+            {
+                self.create_warning_events([format!("the zones can't be assigned: {e}")]).await?;
+            }
         }
         self.reconcile_nodes_and_pods(&status, is_fresh).await
     }
@@ -254,8 +266,14 @@ impl Controller {
         let pause =
             if steps.is_empty() { IDLE_RECONCILE_INTERVAL } else { BUSY_RECONCILE_INTERVAL };
         for step in steps {
-            let needs_snapshot =
-                !matches!(step, ReconcileStep::Admin(AdminCall::SetNodeState { .. }));
+            // A new node gets its zone from a fresh snapshot. So it waits for one, if that is
+            // possible, and its groups don't move twice.
+            let needs_snapshot = match step {
+                ReconcileStep::Admin(AdminCall::SetNodeState { state, .. }) => {
+                    state == NodeState::Active && !self.is_api_unreachable
+                }
+                _ => true,
+            };
             if needs_snapshot && !self.is_api_unreachable {
                 self.next_poll_at = Instant::now();
             }

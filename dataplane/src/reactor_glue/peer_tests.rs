@@ -39,6 +39,7 @@ fn map(version: u64, host: &str, port: u16) -> Arc<ClusterMap> {
         host: host.into(),
         ports: vec![1, port],
         capacity_bytes: 0,
+        zone: String::new(),
     };
     let nodes = vec![other];
     Arc::new(ClusterMap {

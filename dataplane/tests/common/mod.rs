@@ -91,6 +91,7 @@ impl RpcRequestHandler for FakeMeta {
                         host,
                         ports,
                         capacity_bytes,
+                        zone: String::new(),
                     });
                     let reply = NodeReply::Registered {
                         node: id,
@@ -243,6 +244,7 @@ impl World {
             metrics: None,
             encrypt: true,
             name: None,
+            zone: String::new(),
             hand_over_s: 0,
             ready_file: Some(dir.path().join("ready.json")),
         };

@@ -110,6 +110,19 @@ topologySpreadConstraints:
     matchLabels: {{- include "ebbtide.labels" . | nindent 6 }}
 {{- end }}
 
+{{/* Spreads a part's pods over the zones. Takes (list $ PART). This is no spread constraint, because
+the scheduler ignores all of those on a machine that lacks the label of one. */}}
+{{- define "ebbtide.zones" -}}
+affinity:
+  podAntiAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+    - weight: 100
+      podAffinityTerm:
+        topologyKey: topology.kubernetes.io/zone
+        labelSelector:
+          matchLabels: {{- include "ebbtide.labels" . | nindent 12 }}
+{{- end }}
+
 {{/* The pod of `ebb serve PART`. Takes (list $ PART SECCOMP-PROFILE). */}}
 {{- define "ebbtide.server" -}}
 {{- $ := first . }}{{ $part := index . 1 }}{{ $values := get $.Values $part }}
@@ -124,7 +137,8 @@ metadata:
     # restarts during an upgrade never reads settings that it doesn't know.
     ebbtide.dev/config: {{ include (print "ebbtide." $part ".toml") $ | quote }}
 spec:
-  {{- include "ebbtide.placement" (list $ $values) | nindent 2 }}
+  {{- $pod := mergeOverwrite (include "ebbtide.zones" (list $ $part) | fromYaml) (deepCopy $values.pod) }}
+  {{- include "ebbtide.placement" (list $ (dict "pod" $pod)) | nindent 2 }}
   {{- include "ebbtide.restricted" (last .) | nindent 2 }}
   {{- include "ebbtide.spread" (list $ $part) | nindent 2 }}
   serviceAccountName: {{ $.Release.Name }}-servers

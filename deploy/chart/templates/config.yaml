@@ -60,6 +60,9 @@
 {{- fail (print $part ".size and .storageClass can't be changed: uninstall, which flushes, and install again") }}
 {{- end }}
 {{- end }}
+{{- if or (hasKey .Values.meta.config "zone") (hasKey .Values.data.config "zone") }}
+{{- fail "a server gets its zone from its machine's label topology.kubernetes.io/zone, not from `config`" }}
+{{- end }}
 {{- $named := .Values.credentials.name }}
 {{- range .Values.buckets }}{{ $named = $named | default .credentials }}{{ end }}
 {{- if and $named (not .Values.credentials.secret) }}

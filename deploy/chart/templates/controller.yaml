@@ -32,6 +32,19 @@ metadata: {{- include "ebbtide.metadata" (list $ "controller") | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .Release.Name }}-controller}
 subjects: [{kind: ServiceAccount, name: {{ .Release.Name }}-controller}]
 ---
+# For the zone in each machine's label.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: {{ .Release.Namespace }}-{{ .Release.Name }}-controller}
+rules:
+- {apiGroups: [""], resources: [nodes], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: {{ .Release.Namespace }}-{{ .Release.Name }}-controller}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ .Release.Namespace }}-{{ .Release.Name }}-controller}
+subjects: [{kind: ServiceAccount, name: {{ .Release.Name }}-controller, namespace: {{ .Release.Namespace }}}]
+---
 apiVersion: coordination.k8s.io/v1
 kind: Lease
 metadata: {{- include "ebbtide.metadata" (list $ "data") | nindent 2 }}

@@ -290,6 +290,9 @@ impl CommandContext<'_> {
                 self.kv.set_counter(StateCounter::UpgradeHeld, u64::from(*is_held));
                 CommandReply::Done
             }
+            Command::AssignZone(assignment) => {
+                command_reply_from_result(self.cluster_map_editor().assign_zone(assignment))
+            }
             Command::UnmappableGone(keys) => {
                 self.forget_unmappable_s3_keys(keys);
                 CommandReply::Done

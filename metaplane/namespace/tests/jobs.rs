@@ -44,6 +44,7 @@ fn register(w: &mut World, store: u128) -> CoreRef {
         capacity_bytes: 1 << 30,
         boot: 1,
         program: ebb_dataplane_protocol::Program::own(),
+        zone: String::new(),
     };
     match w.apply(Command::RegisterNode(call)) {
         CommandReply::Node(Ok(node)) => CoreRef { node, core: CoreId(0) },

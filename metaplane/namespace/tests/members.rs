@@ -17,6 +17,7 @@ pub(crate) fn register(w: &mut World, store: u128, boot: u128) -> CoreRef {
         capacity_bytes: 1 << 30,
         boot,
         program: ebb_dataplane_protocol::Program::own(),
+        zone: String::new(),
     };
     match w.apply(Command::RegisterNode(call)) {
         CommandReply::Node(Ok(node)) => CoreRef { node, core: CoreId(0) },
@@ -298,6 +299,7 @@ fn a_node_that_was_removed_without_groups_may_erase_its_store() {
         capacity_bytes: 1,
         boot: 2,
         program: ebb_dataplane_protocol::Program::own(),
+        zone: String::new(),
     };
     let stale = CommandReply::Node(Err(ebb_metaplane_protocol::FsError::Stale));
     assert_eq!(w.apply(Command::RegisterNode(call)), stale);

@@ -121,6 +121,7 @@ fn register(store: u128, ports: Vec<u16>) -> Command {
         capacity_bytes: 1 << 30,
         boot: 1,
         program: ebb_dataplane_protocol::Program::own(),
+        zone: String::new(),
     })
 }
 

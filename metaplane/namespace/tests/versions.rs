@@ -2,13 +2,17 @@
 //! leader's own tests would otherwise apply, so that `released_logs.rs` has each of them.
 
 use crate::common::{World, dump};
-use ebb_dataplane_protocol::{InodeId, Program, ProtocolVersion, VersionRange};
-use ebb_metaplane_protocol::Op;
+use crate::members::register as register_one_core;
+use ebb_dataplane_protocol::{
+    CoreId, CoreRef, InodeId, NodeId, PgEpoch, PgId, Program, ProtocolVersion, VersionRange,
+};
 use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::dump::DumpLoadStep;
 use ebb_metaplane_protocol::flush::MultipartUploadRef;
-use ebb_metaplane_protocol::{Command, CommandReply, FsError, NodeCall};
+use ebb_metaplane_protocol::upgrade::ServerId;
+use ebb_metaplane_protocol::zones::ZoneAssignment;
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, NodeCall, Op};
 
 fn register(store: u128, oldest: u8, newest: u8) -> Command {
     let versions =
@@ -22,6 +26,7 @@ fn register(store: u128, oldest: u8, newest: u8) -> Command {
         capacity_bytes: 1 << 30,
         boot: store,
         program: Program { release: format!("0.{newest}.0"), versions },
+        zone: String::new(),
     })
 }
 
@@ -104,4 +109,55 @@ fn a_new_cluster_loads_the_directories_of_a_dump() {
     w.apply(Command::Load(DumpLoadStep::Records, source.join().expect("a dump")));
     w.apply(Command::Load(DumpLoadStep::End, Vec::new()));
     assert!(w.lookup(InodeId::ROOT, "dir").is_ok());
+}
+
+/// Registers the node with store 1 again, with this many cores and this configured zone.
+fn register_again(w: &mut World, cores: u16, configured_zone: &str) -> CommandReply {
+    let mut command = register(1, 1, 2);
+    if let Command::RegisterNode(NodeCall::Register { ports, zone, .. }) = &mut command {
+        (*ports, *zone) = ((1..=cores).collect(), configured_zone.into());
+    }
+    w.apply(command)
+}
+
+#[test]
+fn a_node_that_has_lost_a_core_in_use_is_refused_only_from_version_2() {
+    for version in [1, 2] {
+        let mut w = World::format_in_version(false, ProtocolVersion(version));
+        let node = register_one_core(&mut w, 1, 1).node;
+        register_again(&mut w, 2, "");
+        let members = vec![CoreRef { node, core: CoreId(1) }];
+        w.done(Command::SetPg { pg: PgId(0), from: PgEpoch(0), members });
+        // Version 1 makes a map that the check of the tables refuses.
+        w.check_every = usize::MAX;
+        let reply = register_again(&mut w, 1, "");
+        // `NotPermitted` would make the node erase its devices.
+        let is_refused = matches!(reply, CommandReply::Node(Err(FsError::Invalid(_))));
+        assert_eq!(is_refused, version == 2, "{reply:?}");
+    }
+}
+
+#[test]
+fn a_configured_zone_has_precedence_and_an_assigned_one_outlives_a_restart() {
+    let mut w = World::new();
+    let assign = |w: &mut World, server, zone: &str| {
+        w.apply(Command::AssignZone(ZoneAssignment { server, zone: zone.into() }))
+            == CommandReply::Done
+    };
+    let zone_after_start = |w: &mut World, configured| {
+        register_again(w, 1, configured);
+        w.read().cluster_map().expect("readable").nodes[0].zone.clone()
+    };
+    let node = ServerId::Node(NodeId(1));
+    assert!(!assign(&mut w, node, "a"), "there is no node yet");
+    assert_eq!(zone_after_start(&mut w, ""), "");
+    assert!(assign(&mut w, node, "a") && !assign(&mut w, node, "not valid"));
+    assert_eq!(zone_after_start(&mut w, ""), "a");
+    assert_eq!(zone_after_start(&mut w, "b"), "b");
+    assert!(!assign(&mut w, node, "a"));
+    assert_eq!(zone_after_start(&mut w, ""), "", "the setting was removed");
+    for zone in ["a", ""] {
+        assert!(assign(&mut w, ServerId::Meta(7), zone));
+        assert_eq!(w.read().assigned_voter_zone(7), zone);
+    }
 }

@@ -272,6 +272,7 @@ mod tests {
             host: "127.0.0.1".into(),
             ports: vec![listener.local_addr().expect("an address").port()],
             capacity_bytes: 1,
+            zone: String::new(),
         };
         let map = ClusterMap { nodes: vec![node], ..ClusterMap::default() };
         let core = CoreRef { node: NodeId(1), core: CoreId(0) };

@@ -56,6 +56,7 @@ impl ModelCluster {
             host: "h".into(),
             ports: vec![1],
             capacity_bytes: 1 << 30,
+            zone: String::new(),
         });
         self.map.version.0 += 1;
         self.alive.insert(NodeId(n));

@@ -23,8 +23,8 @@ pub(crate) struct PlannerCounts {
 /// What a placement was computed for.
 #[derive(Debug, PartialEq, Eq)]
 struct PlacementInputs {
-    /// Each node's id, number of cores and capacity.
-    nodes: Vec<(NodeId, usize, u64)>,
+    /// Each node's id, number of cores, capacity and zone.
+    nodes: Vec<(NodeId, usize, u64, String)>,
     pgs_in_use: usize,
     default_replicas: u8,
 }
@@ -125,7 +125,8 @@ impl PgPlanner {
 
 impl PlacementInputs {
     fn of(map: &ClusterMap, nodes: &[&NodeInfo], default_replicas: u8) -> Self {
-        let nodes = nodes.iter().map(|n| (n.id, n.ports.len(), n.capacity_bytes)).collect();
+        let nodes =
+            nodes.iter().map(|n| (n.id, n.ports.len(), n.capacity_bytes, n.zone.clone())).collect();
         Self { nodes, pgs_in_use: map.pgs_in_use().count(), default_replicas }
     }
 }

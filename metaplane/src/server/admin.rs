@@ -210,6 +210,9 @@ impl MetadataShardService {
             AdminCall::Upgrade(call) => {
                 self.handle_upgrade_call(call).await.map(|()| AdminReply::Done)
             }
+            AdminCall::AssignZone(assignment) => {
+                self.assign_zone(assignment).await.map(|()| AdminReply::Done)
+            }
             AdminCall::Volumes => self.volume_statuses(None).await.map(AdminReply::Volumes),
             AdminCall::Token(user) => self.issue_token(&user).await.map(AdminReply::Token),
             AdminCall::StrayData => {

@@ -14,7 +14,7 @@
 //!
 //! Data nodes call `nodes.rs`. Operators call `admin.rs`, which uses `status.rs`, `placement.rs`,
 //! `user_table.rs`, `buckets.rs`, `flush.rs`, `cache.rs`, `warm.rs`, `shutdown.rs`, `check.rs`,
-//! `dump.rs` and `upgrade.rs`.
+//! `dump.rs`, `upgrade.rs` and `zones.rs`.
 //!
 //! Reads are linearizable and mutations are done exactly once, both by Raft and the state machine.
 //! Everything that a peer sends is checked before use: an invalid request is refused and counted,
@@ -46,6 +46,7 @@ mod user_table;
 mod warm;
 mod watch;
 mod write_through;
+mod zones;
 
 use self::token_check::AuthenticatedCaller;
 use crate::base::{increment_counter, unexpected_reply_error};

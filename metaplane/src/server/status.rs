@@ -279,8 +279,10 @@ impl MetadataShardService {
             }
         }
         let cluster_totals = self.cluster_totals(&others);
-        let other_voters = others.iter().flat_map(|other| other.voters.clone());
-        let upgrade = self.upgrade_status(self.voter.voters().into_iter().chain(other_voters))?;
+        let other_voters = others.iter().map(|other| other.voters.clone());
+        let voters_by_shard = Vec::from_iter([self.voter.voters()].into_iter().chain(other_voters));
+        let upgrade = self.upgrade_status(voters_by_shard.iter().flatten().cloned())?;
+        let zones = self.zone_statuses(&map, voters_by_shard, &upgrade.servers)?;
         if upgrade.servers_to_upgrade().iter().any(|old| !old.is_up) {
             warnings.extend(upgrade.describe_servers_to_upgrade());
         }
@@ -370,6 +372,7 @@ impl MetadataShardService {
             is_down: counts.is_cluster_shutdown_final,
             counters,
             upgrade,
+            zones,
             map: Arc::unwrap_or_clone(map),
         })
     }

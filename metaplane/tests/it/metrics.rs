@@ -54,6 +54,7 @@ async fn one_scrape_of_the_leader_has_the_stats_of_100_nodes() {
             capacity_bytes: 1 << 40,
             boot,
             program: ebb_dataplane_protocol::Program::own(),
+            zone: String::new(),
         };
         let NodeReply::Registered { node, .. } = call(register).await else { panic!("refused") };
         let core = CoreStats { hits: 1, clean_bytes: 1 << 30, ..CoreStats::default() };

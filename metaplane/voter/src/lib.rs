@@ -44,6 +44,8 @@ pub struct VoterConfig {
     pub joins_existing_raft_group: bool,
     /// The cluster's id, which appears in Raft's log messages.
     pub cluster_id: String,
+    /// The zone that this voter names to other voters, or empty.
+    pub zone: String,
     /// Bytes of the state store's cache.
     pub state_db_cache_bytes: usize,
     /// Minimum number of bytes appended to the Raft log between two snapshots.

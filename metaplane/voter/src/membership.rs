@@ -295,7 +295,11 @@ impl Voter {
             .nodes()
             .map(|(id, node)| {
                 let own = *id == m.id;
-                let greeting = greetings.remove(id);
+                let (program, zone) = match own {
+                    true => Some((Program::own(), self.zone.clone())),
+                    false => greetings.remove(id).map(|greeting| (greeting.program, greeting.zone)),
+                }
+                .unzip();
                 let has = m.replication.as_ref().and_then(|r| r.get(id).copied().flatten());
                 let heard = m.heartbeat.as_ref().and_then(|h| h.get(id).copied().flatten());
                 VoterStatus {
@@ -319,7 +323,8 @@ impl Voter {
                     } else {
                         heard.map(|at| at.elapsed().as_millis() as u64)
                     },
-                    program: if own { Some(Program::own()) } else { greeting.map(|g| g.program) },
+                    program,
+                    zone: zone.unwrap_or_default(),
                 }
             })
             .collect()
@@ -508,6 +513,7 @@ mod tests {
             lag_bytes: 0,
             heard_ms: Some(0),
             program: None,
+            zone: String::new(),
         };
         (0..count).map(voter).collect()
     }

@@ -48,6 +48,7 @@ pub struct Voter {
     pub identity: VoterIdentity,
     /// The host:port at which other voters reach this voter.
     pub address: String,
+    pub(crate) zone: String,
     pub network: Network,
     disk: Arc<dyn Disk>,
     identity_file: IdentityFile,
@@ -205,6 +206,7 @@ impl Voter {
             raft,
             identity: own,
             address: address.to_owned(),
+            zone: config.zone.clone(),
             network,
             disk: env.disk,
             identity_file,
@@ -645,6 +647,7 @@ impl Voter {
                     yours: self.membership_entry_of(id).map(|n| n.store).filter(|s| !s.is_empty()),
                     is_ready_to_lead: self.is_ready_to_lead.load(Ordering::Relaxed),
                     program: Program::own(),
+                    zone: self.zone.clone(),
                 })
             }
             Message::Transfer { vote, to, last } => {

@@ -241,6 +241,7 @@ fn data_node_config_toml(
         scrub_rest_s: ebb_dataplane::config::SCRUB_PAUSE_BETWEEN_PASSES_S,
         encrypt: true,
         name: Some(name.to_owned()),
+        zone: String::new(),
         // A stopping data node needs no time to pass its placement groups to other nodes: the
         // controller stops a node only after draining it, or together with all other nodes.
         hand_over_s: 0,

@@ -437,6 +437,7 @@ mod tests {
             lag: None,
             lag_bytes: 0,
             heard_ms: None,
+            zone: String::new(),
         };
         let listed = Ok(vec![ShardVoter { shard: 1, voter }]);
         assert!(may_stop_after_failed_add(3, &listed));

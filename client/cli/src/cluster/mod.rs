@@ -11,7 +11,8 @@
 //! `buckets.rs` adds and removes buckets. `down.rs` flushes all data, and stops the cluster.
 //!
 //! If the cluster runs another executable, `ebb up` moves it to this one with `roll.rs`.
-//! `upgrade.rs` shows, holds and finishes such an upgrade, for any cluster.
+//! `upgrade.rs` shows, holds and finishes such an upgrade, for any cluster. `zone.rs` lists and
+//! sets zones.
 
 pub(crate) mod bucket_options;
 pub(crate) mod buckets;
@@ -26,3 +27,4 @@ mod roll;
 pub(crate) mod scale;
 pub(crate) mod up;
 pub(crate) mod upgrade;
+pub(crate) mod zone;

@@ -141,13 +141,17 @@ async fn print_nodes(cli: &GlobalOptions) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Returns the newest node with this name, or else the node with this number.
+pub(super) fn find_node(status: &ClusterStatus, name: &str) -> Result<NodeId, CliError> {
+    let by_number = || Some(status.map.node(NodeId(name.parse().ok()?))?.id);
+    let node = status.nodes_named(name).pop().or_else(by_number);
+    node.ok_or_else(|| CliError::usage(format!("there is no node {name}: see `ebb node list`")))
+}
+
 async fn drain_node(cli: &GlobalOptions, name: &str, wait: bool) -> Result<(), CliError> {
     let meta = find::admin_meta_client(cli)?;
     let mut status = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
-    let by_number = || Some(status.map.node(NodeId(name.parse().ok()?))?.id);
-    let Some(node) = status.nodes_named(name).pop().or_else(by_number) else {
-        return Err(CliError::usage(format!("there is no node {name}: see `ebb node list`")));
-    };
+    let node = find_node(&status, name)?;
     let spinner = output::spinner("draining", cli.json);
     while let Some(row) = node_rows(&status).into_iter().find(|n| n.node == node.0) {
         if row.waiting_groups > 0 {

@@ -8,10 +8,13 @@
 
 use crate::StateReader;
 use crate::nodes::map_records::MapVersionChange;
+use crate::nodes::zones::check_zone_name;
 use crate::state::counters::StateCounter;
 use crate::state::tables::*;
+use ebb_dataplane_protocol::codec::Since;
 use ebb_dataplane_protocol::{
-    ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEpoch, PgId, Program, codec,
+    ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEpoch, PgId, Program,
+    ProtocolVersion, codec,
 };
 use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 
@@ -29,6 +32,9 @@ pub struct NodeProcessRecord {
     pub name: String,
     /// The program that the process runs.
     pub program: Program,
+    /// The zone in the process's configuration, or empty.
+    #[rkyv(with = Since<2>)]
+    pub configured_zone: String,
 }
 
 fn node_process_key(node: NodeId) -> Vec<u8> {
@@ -79,6 +85,7 @@ impl ClusterMapEditor<'_> {
             capacity_bytes,
             boot,
             program,
+            zone,
         } = call
         else {
             return invalid_request_error("not a registration");
@@ -86,6 +93,7 @@ impl ClusterMapEditor<'_> {
         program
             .check_fits_cluster(self.reader().cluster_version())
             .map_err(FsError::NotSupported)?;
+        check_zone_name(zone)?;
         if let Some(was_sole_replica) = self.reader().was_abandoned_store_sole_replica(*store) {
             if !was_sole_replica {
                 return Err(FsError::Stale);
@@ -107,6 +115,19 @@ impl ClusterMapEditor<'_> {
                  then it joins as a new one"
             )));
         }
+        // Version 1 accepts a node that has lost cores, and then its groups have no address.
+        if self.reader().cluster_version() >= ProtocolVersion(2)
+            && let Some(id) = found
+            && let Some(lost) = (map.pgs.iter().flat_map(|pg| pg.in_sync_and_syncing_members()))
+                .find(|member| member.node == id && usize::from(member.core.0) >= ports.len())
+        {
+            return Err(FsError::Invalid(format!(
+                "node {id} has placement groups on core {}, but now has only {} cores: start it \
+                 with all its cores, and drain it first",
+                lost.core,
+                ports.len()
+            )));
+        }
         let id = match found {
             Some(id) => id,
             None => {
@@ -121,18 +142,27 @@ impl ClusterMapEditor<'_> {
                     host: String::new(),
                     ports: Vec::new(),
                     capacity_bytes: 0,
+                    zone: String::new(),
                 });
                 id
             }
         };
-        if let Some(n) = map.nodes.iter_mut().find(|n| n.id == id)
-            && (n.host != *host || n.ports != *ports || n.capacity_bytes != *capacity_bytes)
-        {
-            n.host.clone_from(host);
-            n.ports.clone_from(ports);
-            n.capacity_bytes = *capacity_bytes;
-            map.version = MapVersion(map.version.0 + 1);
-            self.put_map(&map)?;
+        // An assigned zone stays, unless the node's configuration has or had one (R257).
+        let had_zone =
+            self.reader().node_process(id)?.is_some_and(|p| !p.configured_zone.is_empty());
+        if let Some(n) = map.nodes.iter_mut().find(|n| n.id == id) {
+            let registered = NodeInfo {
+                host: host.clone(),
+                ports: ports.clone(),
+                capacity_bytes: *capacity_bytes,
+                zone: if zone.is_empty() && !had_zone { n.zone.clone() } else { zone.clone() },
+                ..*n
+            };
+            if *n != registered {
+                *n = registered;
+                map.version = MapVersion(map.version.0 + 1);
+                self.put_map(&map)?;
+            }
         }
         if self.reader().node_boot_id(id)?.is_some_and(|known| known != *boot) {
             self.handle_node_restart(id)?;
@@ -143,8 +173,12 @@ impl ClusterMapEditor<'_> {
                 self.change_node_state(id, NodeState::Draining)?;
             }
         }
-        let record =
-            NodeProcessRecord { boot_id: *boot, name: name.clone(), program: program.clone() };
+        let record = NodeProcessRecord {
+            boot_id: *boot,
+            name: name.clone(),
+            program: program.clone(),
+            configured_zone: zone.clone(),
+        };
         self.kv.put_record(&node_process_key(id), &record);
         Ok(id)
     }

@@ -2,6 +2,7 @@
 //!
 //! - `map` registers nodes and changes their states.
 //! - `map_records` stores the map, and reads its changes.
+//! - `zones` stores the zones that are assigned to nodes and voters.
 //! - `members` has the steps by which a placement group migrates to a node: add a member, mark it
 //!   as in sync, and make it the primary.
 //! - `windows` keeps a group's deduplication windows, the records by which retried writes are
@@ -21,3 +22,4 @@ pub(crate) mod members;
 pub(crate) mod notice;
 pub(crate) mod pool;
 pub(crate) mod windows;
+pub(crate) mod zones;

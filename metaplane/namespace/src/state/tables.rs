@@ -37,6 +37,7 @@
 //! | `Z` | notification number | a notification to the primaries |
 //! | `V` | rename number | [`crate::flush::walks::PendingDirRename`] |
 //! | `n` | data node | [`crate::nodes::map::NodeProcessRecord`] |
+//! | `k` | voter | the name of its assigned zone: see [`crate::nodes::zones`] |
 //! | `G` | placement group (u16), inode | command sequence number since which the group may have dirty data of the inode: see [`crate::nodes::held`] |
 //! | `j` | job | [`crate::users::job::JobRecord`] |
 //! | `r` | – | the user table: users, volumes and added buckets |
@@ -96,6 +97,7 @@ pub(crate) const UNMAPPABLE_S3_KEY_TABLE: u8 = b'u';
 pub(crate) const PG_PRIMARY_NOTIFICATION_TABLE: u8 = b'Z';
 pub(crate) const DIR_RENAME_TABLE: u8 = b'V';
 pub(crate) const NODE_PROCESS_TABLE: u8 = b'n';
+pub(crate) const VOTER_ZONE_TABLE: u8 = b'k';
 pub(crate) const WRITE_DEDUP_WINDOW_TABLE: u8 = b'W';
 pub(crate) const PG_DIRTY_INODE_TABLE: u8 = b'G';
 pub(crate) const ABANDONED_NODE_BY_STORE_ID_TABLE: u8 = b'X';

@@ -88,6 +88,9 @@ impl World {
         Self::format(false)
     }
     pub fn format(backed: bool) -> Self {
+        Self::format_in_version(backed, ProtocolVersion::NEWEST)
+    }
+    pub fn format_in_version(backed: bool, version: ProtocolVersion) -> Self {
         let mut w = Self {
             kv: MemKv::default(),
             log: Vec::new(),
@@ -117,6 +120,7 @@ impl World {
             access: Default::default(),
         };
         assert_eq!(w.apply(format), CommandReply::Done);
+        w.done(Command::RaiseClusterVersion(version));
         w
     }
     pub fn apply(&mut self, command: Command) -> CommandReply {

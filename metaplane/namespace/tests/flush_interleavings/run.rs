@@ -59,6 +59,7 @@ pub(crate) fn register(store: u128) -> Command {
         capacity_bytes: 1 << 30,
         boot: 1,
         program: ebb_dataplane_protocol::Program::own(),
+        zone: String::new(),
     })
 }
 

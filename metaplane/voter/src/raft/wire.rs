@@ -95,6 +95,9 @@ pub struct IdentityHandshakeReply {
     pub is_ready_to_lead: bool,
     /// The program that the replying voter runs.
     pub program: Program,
+    /// The zone in the replying voter's configuration.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
 }
 
 /// A malformed message.
@@ -191,6 +194,7 @@ mod tests {
                 yours,
                 is_ready_to_lead: true,
                 program,
+                zone: String::new(),
             }),
             json([
                 Append::Success,

@@ -182,6 +182,7 @@ impl World {
             initial_voter_addresses_by_id,
             joins_existing_raft_group,
             cluster_id: ClusterId(7).to_string(),
+            zone: String::new(),
             state_db_cache_bytes: 1 << 20,
             log_bytes_between_snapshots_min: self.snapshot_log_bytes,
         };

@@ -7,6 +7,7 @@ use crate::node::TinyCoreLimits;
 use crate::os::{pick, rng};
 use crate::s3::S3Features;
 use ebb_dataplane::NodeConfig;
+use ebb_dataplane_protocol::{ProtocolVersion, crc32c};
 use ebb_metaplane::{MetaConfig, MetaServerTimings};
 use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_voter::raft::environment::RaftTuning;
@@ -39,6 +40,11 @@ pub struct ClusterPlan {
     pub node_capacity_bytes: u64,
     /// The size of each metadata server's disk.
     pub server_disk_bytes: u64,
+    /// Whether the cluster starts with the previous release's protocol version. It gets this
+    /// program's after `timings.finish_upgrade_after_ms`.
+    pub begins_with_oldest_version: bool,
+    /// Each data node is in one of this many zones, by its name. 0: there are no zones.
+    pub zones: u32,
     pub limits: Limits,
     pub core_limits: TinyCoreLimits,
     pub timings: MetaServerTimings,
@@ -158,6 +164,8 @@ impl Default for ClusterPlan {
             cores: 1,
             node_capacity_bytes: 256 << 20,
             server_disk_bytes: 100 << 30,
+            begins_with_oldest_version: false,
+            zones: 0,
             limits: Limits::default(),
             core_limits: TinyCoreLimits::default(),
             timings: MetaServerTimings::default(),
@@ -195,6 +203,8 @@ impl ClusterPlan {
             cores: pick(&[1, 1, 2]),
             node_capacity_bytes: pick(&[48 << 20, 64 << 20, usual.node_capacity_bytes]),
             server_disk_bytes: pick(&[256 << 20, usual.server_disk_bytes]),
+            begins_with_oldest_version: rng().random_bool(0.5),
+            zones: pick(&[0, 0, 2, 3]),
             limits: Limits::draw(),
             core_limits: TinyCoreLimits::draw(),
             timings: MetaServerTimings {
@@ -203,6 +213,7 @@ impl ClusterPlan {
                 outside_ms: pick(&[1_000, usual.timings.outside_ms]),
                 usage_scan_ms: pick(&[5_000, usual.timings.usage_scan_ms]),
                 rename_rest_ms: pick(&[0, 0, 100]),
+                finish_upgrade_after_ms: rng().random_range(0..20_000),
                 request_valid_ms,
                 token_valid_ms: request_valid_ms + SENDER_DELAY_MS_MAX,
                 ..usual.timings
@@ -263,6 +274,8 @@ impl ClusterPlan {
         (config.replicas, config.min_in_sync) = (self.replicas, self.min_in_sync);
         config.pg_count = Some(self.pg_count);
         config.timings = self.timings;
+        config.initial_cluster_version =
+            self.begins_with_oldest_version.then_some(ProtocolVersion::OLDEST);
         config.clients_max = self.limits.clients_max;
         config.inodes_max = self.limits.inodes_max;
         config.inline_bytes_max = self.limits.inline_bytes_max;
@@ -278,6 +291,10 @@ impl ClusterPlan {
         config.connections_max = self.limits.connections_max;
         config.dram_bytes = self.limits.dram_bytes;
         config.hand_over_s = self.limits.hand_over_s;
+        let name = config.name.as_deref().unwrap_or(&config.listen);
+        if let Some(zone) = crc32c(name.as_bytes()).checked_rem(self.zones) {
+            config.zone = format!("zone-{zone}");
+        }
         self.edit_node_config.apply(config);
     }
 }

@@ -50,6 +50,7 @@ pub fn node_config(
         devices: Vec::new(),
         memory: false,
         name: Some(machine.name().to_owned()),
+        zone: String::new(),
         hand_over_s: 60,
         listen: "0.0.0.0".to_owned(),
         advertise: Some(machine.name().to_owned()),

@@ -5,6 +5,7 @@ use super::text::{Style, StyledText};
 use super::{details, tide};
 use crate::cluster::meta::ShardSummary;
 use crate::cluster::upgrade::describe_upgrade;
+use crate::cluster::zone::describe_zones;
 use crate::observe::watch::{
     ClusterOverview, DataSafetyLevel, DataSafetyReport, OperatorOverview, TrafficSummary,
 };
@@ -97,6 +98,9 @@ fn render_cluster_summary(text: &mut StyledText, cluster: &OperatorOverview) {
     text.add_labelled_row("groups", &describe_placement_groups(status));
     if let Some(copies) = describe_replication(status) {
         text.add_labelled_row("copies", &copies);
+    }
+    if let Some(zones) = describe_zones(status) {
+        text.add_labelled_row("zones", &zones);
     }
     text.add_labelled_row("release", &describe_upgrade(&status.upgrade));
     let jobs = &status.jobs;

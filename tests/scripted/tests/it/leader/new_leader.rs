@@ -30,6 +30,7 @@ fn a_new_leader_renews_the_leases_of_nodes_before_it_serves_anything_else() {
             capacity_bytes: 1 << 30,
             boot: 1,
             program: ebb_dataplane_protocol::Program::own(),
+            zone: String::new(),
         };
         let NodeReply::Registered { node, .. } = call(&meta.address, register).await else {
             panic!()

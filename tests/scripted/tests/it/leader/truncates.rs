@@ -75,6 +75,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
         capacity_bytes: 1 << 30,
         boot: 1,
         program: ebb_dataplane_protocol::Program::own(),
+        zone: String::new(),
     };
     let NodeReply::Registered { node: id, map, .. } = call(register).await else {
         panic!("not registered")
