@@ -3,6 +3,7 @@
 Its default seccomp profile forbids io_uring, and the namespace `ebb` enforces `restricted`.
 """
 
+import base64
 import contextlib
 import importlib.util
 import json
@@ -137,6 +138,14 @@ def upgrade(values):
 def ebb(*arguments, **more):
     """Runs `ebb` in a pod of the controller."""
     return kubectl("-n", "ebb", "exec", "deploy/ebb-controller", "--", "ebb", *arguments, **more)
+
+
+def on_machine_with_key(line):
+    """Runs a line of shell on node1, outside of any pod, with the cluster's address and key."""
+    key = get("secret", "-n", "ebb", "ebb-ebb-key")["data"]["key"]
+    (STATE / "node1/key").write_bytes(base64.b64decode(key))
+    env = "HOME=/ EBB_CLUSTER=ebb-meta-0.ebb.svc.cluster.local:7400 EBB_KEY_FILE=/key"
+    return script("on", "node1", "sh", "-c", f"export {env}; {line}")
 
 
 def nodes():

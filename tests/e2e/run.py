@@ -122,6 +122,7 @@ MODULES = [
     "foreign_s3",
     "benches",
     "many_files",
+    "kubernetes_releases",
     "kubernetes",
 ]
 # The tests of flushes, outside changes and faults. Their clusters use a real S3 server, 25 ms away,
@@ -165,7 +166,7 @@ def test_named(name):
 
 
 def form_of(name):
-    if name.startswith("kubernetes."):
+    if name.startswith("kubernetes"):
         return "kubernetes"
     if hasattr(test_named(name), "large"):
         return "large"

@@ -1,4 +1,4 @@
-"""Rolling upgrades on one machine (docs/run/UPGRADE.md). kubernetes.py has those by Helm.
+"""Rolling upgrades on one machine (docs/run/UPGRADE.md). kubernetes_releases.py has Helm's.
 
 The short form upgrades to a copy of the same program. The long form upgrades from the previous
 release, which `scripts/previous-release` builds.

@@ -1,0 +1,121 @@
+"""An upgrade from the previous release, and the Compose file, in a real Kubernetes cluster.
+
+They run with those of kubernetes.py. They print times, and check none.
+"""
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import harness
+import kube
+import upgrades
+import writers
+from harness import Skipped, check, wait_for
+from kube import STATE, ebb, get, kubectl, of_kind, on_machine_with_key, start
+
+
+def test_the_compose_file_is_valid_and_its_container_serves_under_the_default_profile():
+    if not shutil.which("docker-compose"):
+        raise Skipped("docker-compose is not installed")
+    settings = kube.KEY | {"EBB_BUCKET": "s3://my-bucket", "EBB_SIZE": "256MiB"}
+    env = settings | {"AWS_ENDPOINT_URL": kube.ENDPOINT, "PATH": os.environ["PATH"]}
+    deploy = kube.ROOT / "deploy"
+    said = kube.run(
+        "docker-compose", "-f", deploy / "compose.yaml", "config", "--format=json", env=env
+    )
+    service = json.loads(said)["services"]["ebb"]
+    container = {
+        "name": "ebb",
+        "image": service["image"],
+        "command": service["command"],
+        "env": [{"name": n, "value": v} for n, v in service["environment"].items() if v],
+        "readinessProbe": {
+            "exec": {"command": service["healthcheck"]["test"][1:]},
+            "timeoutSeconds": 9,
+        },
+        "volumeMounts": [
+            {"name": "state", "mountPath": "/state"},
+            {"name": "tuning", "mountPath": "/tuning.toml", "subPath": "tuning.toml"},
+        ],
+        "securityContext": {
+            "seccompProfile": {"type": "RuntimeDefault"},
+            "readOnlyRootFilesystem": service["read_only"],
+            "capabilities": {"drop": service["cap_drop"]},
+            "allowPrivilegeEscalation": False,
+        },
+    }
+    volumes = [
+        {"name": "state", "emptyDir": {}},
+        {"name": "tuning", "configMap": {"name": "tuning"}},
+    ]
+    with kube.cluster():
+        tuning = {"tuning.toml": (deploy / "compose-tuning.toml").read_text()}
+        spec = {"containers": [container], "volumes": volumes}
+        start(of_kind("ConfigMap", "tuning", data=tuning), of_kind("Pod", "cache", spec=spec))
+        url = f"http://{get('pod', 'cache')['status']['podIP']}:9000"
+
+        def inside(*words):
+            return kubectl("exec", "cache", "--", "ebb", *words)
+
+        wait_for("the start", lambda: "in the foreground" in kubectl("logs", "cache"), pause=1)
+        keys = json.loads(inside("env", "--json", "--gateway", url))
+        kube.s3("cp", __file__, "s3://my-bucket/object", endpoint=url, key=keys)
+        inside("flush", "--wait")
+        for where in {"endpoint": url, "key": keys}, {}:
+            said = kube.s3("cat", "s3://my-bucket/object", **where)
+            check(said == Path(__file__).read_text(), f"{where}: {said[:300]}")
+        check("io_uring" in inside("status"), "the status doesn't say that the node uses threads")
+
+
+def writers_of_the_previous_release():
+    """A mount and a wheel on a machine, which no upgrade replaces."""
+    shutil.copy(upgrades.PREVIOUS / "image/bin/ebb", STATE / "shared/bin")
+    shutil.copytree(upgrades.PREVIOUS / "site", STATE / "node1/site")
+    shutil.copy(writers.PROGRAM, STATE / "node1")
+    on_machine_with_key("ebb mount /mnt && mkdir /mnt/old-mount")
+
+    def writer(verb, directory):
+        program = f"python3 /checking_writer.py {verb} {directory} /control-{verb}"
+        line = f"PYTHONPATH=/site setsid --fork {program} </dev/null >/var/log/{verb}.log 2>&1"
+        return writers.Writer(STATE / f"node1/control-{verb}", lambda: on_machine_with_key(line))
+
+    return [writer("write", "/mnt/old-mount"), writer("put", "old-wheel")]
+
+
+def test_helm_upgrades_the_previous_release_under_load_with_a_rollback():
+    old = harness.protocol_versions(upgrades.previous_program())[1]
+
+    def wait_until_all_run(version):
+        def is_so():
+            servers = json.loads(ebb("--json", "upgrade"))["servers"]
+            return all(
+                s["is_up"] and s["program"]["versions"]["newest"] == version for s in servers
+            )
+
+        for name in "meta", "data":
+            kubectl("-n", "ebb", "rollout", "status", f"statefulset/ebb-{name}")
+        kube.wait_for_nodes(2)
+        wait_for(f"servers of version {version}", is_so, pause=1)
+
+    with kube.cluster():
+        for n, zone in enumerate("abc", 1):
+            kubectl("label", "node", f"node{n}", f"topology.kubernetes.io/zone={zone}")
+        kube.script("import", upgrades.PREVIOUS / "image.tar")
+        values = {"data.nodes": 2, "meta.config.timings.flush_after_ms": 30_000}
+        kube.install(values, source=upgrades.PREVIOUS / "source")
+        everyone = [kube.Writer(), *writers_of_the_previous_release()]
+        upgrade = ("upgrade", {}, "--reset-then-reuse-values"), old + 1
+        rollback = ("rollback", {}), old
+        for command, version in upgrade, rollback, upgrade:
+            with writers.all_write_during(everyone, f"helm {command[0]}"):
+                kube.helm(*command, "--wait")
+                wait_until_all_run(version)
+        with writers.all_write_during(everyone, "the finish, and the zones"):
+            ebb("upgrade", "finish")
+            expected = "a, b, c; any one of them may be lost"
+            wait_for(expected, lambda: expected in ebb("zone"), pause=1)
+        status = json.loads(ebb("--json", "upgrade"))
+        check(status["older_client_count"] == 2, f"the old mount and the old wheel: {status}")
+        return "; ".join(writer.finish() for writer in everyone)
