@@ -241,6 +241,7 @@ def test_the_pages_to_look_things_up():
     run("docs/run/METRICS.md", f"{STARTED}; echo text > file; tar cf sources.tar file")
     run("docs/run/SIZING.md", "ebb up --detach")
     run("docs/run/WATCH.md", "ebb up --detach")
+    run("docs/run/ZONES.md")
     run("docs/run/OPERATIONS.md", "mkdir tide")
     run("docs/use/PERFORMANCE.md")
 
