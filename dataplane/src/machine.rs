@@ -65,7 +65,8 @@ fn choose_io(config: &NodeConfig) -> Result<IoSetting, SetupError> {
         (Ok(()), _) => Ok(IoSetting::IoUring),
         (Err(cause), IoSetting::Auto) if cause.is_io_uring_unavailable() => {
             tracing::warn!(%cause, "no io_uring: threads do the I/O, with more processor time");
-            Ok(IoSetting::Threads)
+            let with_threads = NodeConfig { io: IoSetting::Threads, ..config.clone() };
+            ebb_ring::check_setup(&ring_config(&with_threads)).map(|()| IoSetting::Threads)
         }
         (Err(error), _) => Err(error),
     }

@@ -60,7 +60,7 @@ pub(crate) fn create_ring_and_arena(
             Ring::IoUring(create_uring(cfg, &arena, first_candidate_index, &mut warnings)?)
         }
         Backend::Threads => {
-            raise_open_files_limit(cfg);
+            check_open_files_limit(cfg)?;
             let what = "setting up epoll and a thread for the device";
             let ring = EpollRing::new(cfg.device_files_max, waker);
             Ring::Threads(ring.map_err(|source| SetupError::Os { what, source })?)
@@ -137,7 +137,7 @@ pub fn check_setup(cfg: &ReactorConfig) -> Result<(), SetupError> {
     match cfg.backend {
         Backend::IoUring => register_files(&open_ring(cfg, &RING_SETUP_FLAG_CANDIDATES)?.0, cfg),
         // Each system on which the program starts has epoll and threads.
-        Backend::Threads => Ok(()),
+        Backend::Threads => check_open_files_limit(cfg),
     }
 }
 
@@ -193,6 +193,12 @@ fn build_ring(builder: &io_uring::Builder, cfg: &ReactorConfig) -> Result<IoUrin
 /// descriptor in this process. Returns the new limit.
 fn raise_open_files_limit(cfg: &ReactorConfig) -> u64 {
     sys::raise_open_files_limit(u64::from(cfg.fixed_file_slot_count()) + 128)
+}
+
+/// Refuses the limits that io_uring refuses, so that threads don't run out of descriptors later.
+fn check_open_files_limit(cfg: &ReactorConfig) -> Result<(), SetupError> {
+    let (wanted, limit) = (cfg.fixed_file_slot_count(), raise_open_files_limit(cfg));
+    if u64::from(wanted) > limit { Err(SetupError::OpenFiles { wanted, limit }) } else { Ok(()) }
 }
 
 fn register_files(uring: &IoUring, cfg: &ReactorConfig) -> Result<(), SetupError> {
