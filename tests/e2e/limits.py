@@ -11,7 +11,7 @@ import harness
 from front import refuse
 from full import filled, small_disk
 from harness import check, cluster, slow, wait_for
-from sizing import PROGRAM
+from sizing import node_program
 
 
 def nodes(c, state=None):
@@ -65,11 +65,7 @@ def test_dirty_data_brings_no_node_that_takes_the_metadatas_reserve():
 @slow
 def test_dirty_data_brings_no_machine_beyond_the_maximum():
     with cluster(start=False, nodes=1, s3="any") as c:
-        program = c.dir.parent / "nodes"
-        text = PROGRAM.replace("PROGRAM", str(harness.EBB)).replace("512 << 20", "256 << 20")
-        program.write_text(text)
-        program.chmod(0o755)
-        c.up(exec=str(program))
+        c.up(exec=str(node_program(c, capacity_bytes=256 << 20)))
         wait_for("a node", lambda: nodes(c, "active"))
         c.ebb("scale", "auto", "--max", 1)
         write_until_sizing_says(c, "the maximum is 1")

@@ -37,15 +37,25 @@ key_file = "{key}"
 cluster = "{identity}"
 meta = {os.environ["EBB_CLUSTER"].split(",")}
 ports = [{port}]
-capacity_bytes = {512 << 20}
+capacity_bytes = CAPACITY_BYTES
 ''')
 with open(machine / "log", "w") as log:
-    node = subprocess.Popen(["PROGRAM", "serve", "data", "--config", machine / "data.toml"], stdout=log, stderr=log, start_new_session=True)
+    node = subprocess.Popen(["EBB_PATH", "serve", "data", "--config", machine / "data.toml"], stdout=log, stderr=log, start_new_session=True)
 (machine / "pid").write_text(str(node.pid))
 if what == "hang":
     time.sleep(1000)
 print(f"127.0.0.1:{port}")
 """
+
+
+def node_program(c, capacity_bytes=512 << 20):
+    """Writes `PROGRAM` beside the directory of the cluster `c`, and returns its path."""
+    text = PROGRAM.replace("HARNESS_DIR", os.path.dirname(harness.__file__))
+    text = text.replace("CAPACITY_BYTES", str(capacity_bytes)).replace("EBB_PATH", str(harness.EBB))
+    program = c.dir.parent / "nodes"
+    program.write_text(text)
+    program.chmod(0o755)
+    return program
 
 
 @slow
@@ -106,10 +116,7 @@ def test_a_program_starts_nodes_on_other_machines():
     behind, and `ebb down` gives all machines back."""
     with cluster(start=False, nodes=1, flush_after_ms=1000) as c:
         base = c.dir.parent
-        program, machines, trouble = base / "nodes", base / "machines", base / "trouble"
-        text = PROGRAM.replace("HARNESS_DIR", os.path.dirname(harness.__file__))
-        program.write_text(text.replace("PROGRAM", str(harness.EBB)))
-        program.chmod(0o755)
+        program, machines, trouble = node_program(c), base / "machines", base / "trouble"
         trouble.write_text("fail")
         c.up(exec=str(program))
 

@@ -11,7 +11,7 @@ import time
 
 import harness
 from harness import check, cluster, paused_process, slow, wait_for
-from sizing import PROGRAM
+from sizing import node_program
 
 
 def start(c, *args):
@@ -131,10 +131,7 @@ def test_the_cluster_works_again_after_a_killed_down():
 @slow
 def test_down_gives_machines_back_though_the_leader_is_silent_at_its_end():
     with cluster(start=False, nodes=1) as c:
-        program = c.dir.parent / "nodes"
-        program.write_text(PROGRAM.replace("PROGRAM", str(harness.EBB)))
-        program.chmod(0o755)
-        c.up(exec=str(program))
+        c.up(exec=str(node_program(c)))
         wait_for("a node", lambda: any(n["state"] == "active" for n in c.status()["map"]["nodes"]))
         with paused_process(c.pid("controller")):
             down = start(c, "down")
