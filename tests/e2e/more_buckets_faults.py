@@ -253,6 +253,20 @@ def test_a_bucket_that_is_away_leaves_half_of_the_nodes_to_the_others():
 
 
 @slow
+def test_a_failed_flush_is_retried_before_its_file_is_due():
+    with cluster(s3="minio", nodes=1, flush_after_ms=600_000) as c:
+        add(c, "/data", data := c.s3.another_bucket("data"))
+        wait_for_names(d := c.mount() / "data")
+        data.front.rule = away
+        (d / "f").write_bytes(content := random.randbytes(20 * MIB))
+        refused(c.ebb("flush", "--wait", "/data", ok=False), 4)
+        data.front.rule = None
+        wait_for("the retry", lambda: listed(c)["data"]["dirty_inodes"] == 0)
+        wait_for_state(c, "data", "ready")
+        check_objects(data, {"f": content})
+
+
+@slow
 def test_a_bucket_that_is_away_is_removed_only_with_consent():
     with cluster(s3="minio", nodes=1) as c:
         data = c.s3.another_bucket("data")

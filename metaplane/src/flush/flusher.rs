@@ -32,7 +32,7 @@ use ebb_namespace::{DirtyInode, FlushStage, StateReader, UnflushedInodeChange};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -88,6 +88,9 @@ pub(crate) struct FlushTracker {
     /// For each inode whose flush has failed, the unflushed change that the flush was trying to
     /// write to S3.
     pub(super) failed_change_by_inode: Mutex<HashMap<InodeId, UnflushedInodeChange>>,
+    /// The latest time at which one of those inodes became dirty, in ns since 1970. A pass over the
+    /// dirty queue reads at least this far, to retry flushes that had begun ahead of their time.
+    pub(super) latest_failed_dirtied_at_ns: AtomicI64,
     /// The failed deletes, and the S3 requests whose outcome is unknown, by S3 key.
     pub(crate) failures_by_s3_key: FailureTable<String>,
     pub(super) multipart_uploads: RunningMultipartUploads,
@@ -114,6 +117,7 @@ impl FlushTracker {
             upload_throttle: Mutex::default(),
             flush_failures: FailureTable::default(),
             failed_change_by_inode: Mutex::default(),
+            latest_failed_dirtied_at_ns: AtomicI64::new(0),
             failures_by_s3_key: FailureTable::default(),
             multipart_uploads: RunningMultipartUploads::default(),
             leader_part_copy_memory_permits: Semaphore::new(

@@ -70,6 +70,8 @@ impl Flusher {
                 _ => FailureCause::Transient,
             };
             failures.record_failure(*inode, cause, why, Instant::now());
+            let latest = &self.flush_tracker.latest_failed_dirtied_at_ns;
+            latest.fetch_max(change.dirtied_at.0, Ordering::Relaxed);
             self.lock_failed_changes_by_inode().insert(*inode, change);
         }
     }

@@ -19,6 +19,7 @@ use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use ebb_namespace::{DirtyInode, StateReader};
 use ebb_voter::raft::clock::now;
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Each pass of the flush loop flushes the oldest dirty inodes of each volume or top-level
@@ -135,6 +136,8 @@ impl Flusher {
             FlushUrgency::Usual(time) | FlushUrgency::UnderPressure(time) => time,
             FlushUrgency::All => UnixNanos(i64::MAX),
         };
+        let latest_failed = self.flush_tracker.latest_failed_dirtied_at_ns.load(Ordering::Relaxed);
+        let scan_until = older_than.max(UnixNanos(latest_failed));
         let mut due = InodesDueForFlush::default();
         while due.dirty_inodes.len() < FLUSH_BATCH_INODES_MAX
             && scan.due_inode_counts.len() < SUBTREE_COUNTERS_PER_QUEUE_SCAN_MAX
@@ -144,7 +147,7 @@ impl Flusher {
                 let page = r.inodes_due_for_flush_to(
                     bucket.id(),
                     FLUSH_BATCH_INODES_MAX,
-                    older_than,
+                    scan_until,
                     scan.queue_cursor,
                 )?;
                 let is_at_end = page.is_empty();
@@ -153,7 +156,13 @@ impl Flusher {
                         break;
                     }
                     scan.queue_cursor = Some((dirty.dirtied_at, dirty.inode));
-                    self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, &mut due);
+                    // A failed flush is retried even if the inode is young. Otherwise the failure
+                    // would stay in the status, and count against a bucket that works again.
+                    if dirty.dirtied_at <= older_than
+                        || self.flush_tracker.flush_failures.get(&dirty.inode).is_some()
+                    {
+                        self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, &mut due);
+                    }
                 }
                 scan.time_spent_reading_queue += begun.elapsed();
                 Ok(is_at_end)
