@@ -288,10 +288,10 @@ def test_one_voter_becomes_three_and_five_and_one():
 
 
 @contextlib.contextmanager
-def voter_elsewhere(c, number, host, inside):
+def voter_elsewhere(c, number, host, inside, port=None):
     """A server on a machine of its own, started as an operator would, and added to the group."""
     name = f"v{number}"
-    address, ready = f"{host}:{7700 + number}", c.dir / "run" / f"{name}.ready"
+    address, ready = f"{host}:{port or 7700 + number}", c.dir / "run" / f"{name}.ready"
     text = (c.dir / "run" / "meta.toml").read_text()
     for key, value in [
         ("dir", f'"{c.dir.parent / name}"'),
@@ -310,7 +310,7 @@ def voter_elsewhere(c, number, host, inside):
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=c.env()
         )
     try:
-        wait_for(f"{name} to be ready", ready.exists, 30)
+        wait_for(f"{name} to be ready", ready.exists)
         c.ebb("meta", "add", "--id", number, "--address", address)
         yield server
         c.check_sound()

@@ -5,7 +5,8 @@ import shutil
 import signal
 
 from bad_input import refused
-from harness import check, cluster, wait_for
+from harness import check, cluster, free_port, wait_for
+from voters import voter_elsewhere
 from writers import MountWriter
 
 
@@ -66,3 +67,13 @@ def test_fewer_zones_than_copies_and_wrong_zones_get_clear_words():
         c.down("--keep")
         c.up()
         check([zone["name"] for zone in c.status()["zones"]] == ["a"], "after a restart")
+
+
+def test_a_new_voter_with_the_id_of_a_removed_one_lacks_its_zone():
+    with cluster(meta=3, nodes=1) as c:
+        c.ebb("zone", "set", "a", "--meta", 1, "--meta", 2, "--node", "node-1")
+        c.ebb("zone", "set", "b", "--meta", 3)
+        c.ebb("meta", "remove", 3)
+        with voter_elsewhere(c, 3, "127.0.0.1", inside=[], port=free_port()):
+            zones = [zone["name"] for zone in c.status()["zones"]]
+            check("a" in zones and "b" not in zones, f"{zones}")

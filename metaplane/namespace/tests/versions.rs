@@ -158,6 +158,7 @@ fn a_configured_zone_has_precedence_and_an_assigned_one_outlives_a_restart() {
     assert_eq!(zone_after_start(&mut w, ""), "", "the setting was removed");
     for zone in ["a", ""] {
         assert!(assign(&mut w, ServerId::Meta(7), zone));
-        assert_eq!(w.read().assigned_voter_zone(7), zone);
+        let assigned = w.read().assigned_voter_zones().expect("readable");
+        assert_eq!(assigned.get(&7).map(String::as_str), Some(zone).filter(|z| !z.is_empty()));
     }
 }

@@ -19,6 +19,9 @@ impl MetadataShardService {
         asker: CallerRole,
         call: AdminCall,
     ) -> FsResult<AdminReply> {
+        if let AdminCall::AddVoter { .. } | AdminCall::AssignZone(_) = call {
+            Box::pin(self.forget_zones_of_former_voters()).await?;
+        }
         // Calls from operators and the controller may be forwarded to other metadata shards. A call
         // from another metadata server is never forwarded, because the sender contacts each shard
         // itself.

@@ -7,7 +7,7 @@ use ebb_metaplane_protocol::admin::VoterStatus;
 use ebb_metaplane_protocol::upgrade::{ServerId, ServerProgram};
 use ebb_metaplane_protocol::zones::{ZoneAssignment, ZoneStatus, assess_zones};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl MetadataShardService {
     pub(super) async fn assign_zone(&self, assignment: ZoneAssignment) -> FsResult<()> {
@@ -31,6 +31,26 @@ impl MetadataShardService {
         Ok(())
     }
 
+    fn assigned_voter_zones(&self) -> FsResult<BTreeMap<u64, String>> {
+        self.voter.read_local_state(|_, r| r.assigned_voter_zones()).map_err(fs_error)?
+    }
+
+    /// Deletes the zones of removed metadata servers. Call it before a voter is added, which may get
+    /// the same id in another zone, and before an assignment, so that the records stay few.
+    pub(super) async fn forget_zones_of_former_voters(&self) -> FsResult<()> {
+        let mut assigned = self.assigned_voter_zones()?;
+        if !assigned.is_empty() {
+            for voter in self.voters_by_shard().await?.iter().flatten() {
+                assigned.remove(&voter.id);
+            }
+        }
+        for id in assigned.into_keys() {
+            let none = ZoneAssignment { server: ServerId::Meta(id), zone: String::new() };
+            self.submit_server_command(Command::AssignZone(none)).await?;
+        }
+        Ok(())
+    }
+
     /// Returns [`ebb_metaplane_protocol::ClusterStatus::zones`]. `servers` says which ones run.
     pub(super) fn zone_statuses(
         &self,
@@ -40,14 +60,12 @@ impl MetadataShardService {
     ) -> FsResult<Vec<ZoneStatus>> {
         let configured = voters_by_shard.iter().flatten().filter(|voter| !voter.zone.is_empty());
         let configured = BTreeSet::from_iter(configured.map(|voter| voter.id));
-        let fill_in = self.voter.read_local_state(|_, r| {
-            for voter in voters_by_shard.iter_mut().flatten() {
-                if !configured.contains(&voter.id) {
-                    voter.zone = r.assigned_voter_zone(voter.id);
-                }
+        let assigned = self.assigned_voter_zones()?;
+        for voter in voters_by_shard.iter_mut().flatten() {
+            if !configured.contains(&voter.id) {
+                voter.zone = assigned.get(&voter.id).cloned().unwrap_or_default();
             }
-        });
-        fill_in.map_err(fs_error)?;
+        }
         let running = BTreeSet::from_iter(servers.iter().filter(|s| s.is_up).map(|s| s.server));
         Ok(assess_zones(map, &voters_by_shard, |server| running.contains(&server)))
     }

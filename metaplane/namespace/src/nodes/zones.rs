@@ -5,11 +5,12 @@
 
 use crate::StateReader;
 use crate::nodes::map::invalid_request_error;
-use crate::state::tables::{ClusterMapEditor, VOTER_ZONE_TABLE, be_bytes, key};
+use crate::state::tables::{ClusterMapEditor, VOTER_ZONE_TABLE, be_bytes, key, u64_at};
 use ebb_dataplane_protocol::MapVersion;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::upgrade::ServerId;
 use ebb_metaplane_protocol::zones::{ZONE_NAME_RULE, ZoneAssignment, is_valid_zone_name};
+use std::collections::BTreeMap;
 
 fn voter_zone_key(voter: u64) -> Vec<u8> {
     key(VOTER_ZONE_TABLE, &[&be_bytes(voter)])
@@ -23,9 +24,13 @@ pub(crate) fn check_zone_name(zone: &str) -> FsResult<()> {
 }
 
 impl StateReader<'_> {
-    /// Returns the zone that was assigned to a metadata server, or an empty name.
-    pub fn assigned_voter_zone(&self, voter: u64) -> String {
-        String::from_utf8_lossy(&self.0.get(&voter_zone_key(voter)).unwrap_or_default()).into()
+    /// Returns the zones that were assigned to metadata servers, by the servers' ids.
+    pub fn assigned_voter_zones(&self) -> FsResult<BTreeMap<u64, String>> {
+        let records = self.scan_prefix(&[VOTER_ZONE_TABLE], None, usize::MAX);
+        records
+            .iter()
+            .map(|(key, zone)| Ok((u64_at(key, 1)?, String::from_utf8_lossy(zone).into())))
+            .collect()
     }
 }
 
