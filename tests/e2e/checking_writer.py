@@ -8,6 +8,7 @@ The file CONTROL/mode has the bytes of the next files; 0 is a pause. CONTROL/sta
 It also runs in pods, so it imports nothing of the tests.
 """
 
+import datetime
 import fcntl
 import json
 import os
@@ -17,11 +18,16 @@ import time
 from pathlib import Path
 
 CHECKED_BYTES = 1 << 16
-state = {"acknowledged": 0, "lost": 0, "failed": [], "longest": 0, "mode": None}
+state = {"acknowledged": 0, "lost": 0, "failed": [], "longest": 0, "longest_call": "", "mode": None}
 
 
 def content(n, size):
     return (random.Random(n).randbytes(4099) * (size // 4099 + 1))[:size]
+
+
+def time_of_day():
+    """In UTC, like the servers' logs."""
+    return datetime.datetime.now(datetime.UTC).time().isoformat("milliseconds")
 
 
 def call(function, *arguments):
@@ -29,7 +35,8 @@ def call(function, *arguments):
     try:
         return function(*arguments)
     finally:
-        state["longest"] = max(state["longest"], time.monotonic() - began)
+        if (took := time.monotonic() - began) > state["longest"]:
+            state.update(longest=took, longest_call=f"{function.__name__} until {time_of_day()}")
 
 
 class ThroughMount:
@@ -93,7 +100,7 @@ def run(files, control):
             elif is_new_mode and files.checks_all_at_a_pause:
                 state["lost"] += sum(map(is_wrong, range(len(sizes))))
         except OSError as e:
-            state["failed"] = [*state["failed"], f"{time.strftime('%T')} {e}"][:20]
+            state["failed"] = [*state["failed"], f"{time_of_day()} {e}"][:20]
         (control / "new").write_text(json.dumps(state))
         (control / "new").rename(control / "state")
         time.sleep(0.05)  # The pace of the writes.

@@ -16,6 +16,7 @@ import harness
 import python
 from bad_input import refused
 from harness import Skipped, alone, check, check_time, cluster, digest, slow, wait_for
+from sizing import node_program
 from supervisor import copy_of_ebb
 from writers import MountWriter, PackageWriter, all_write_during, longest_call
 
@@ -129,6 +130,29 @@ def test_a_rollback_replaces_a_new_server_that_has_started_and_hangs():
         harness.pause_process(c.pid("node-2"))
         wait_for("the node to be down", lambda: "down" in c.ebb("upgrade").stdout)
         roll_to(c, harness.EBB)
+
+
+@slow
+def test_a_rollback_replaces_voters_that_all_hang():
+    with cluster(**REDUNDANT) as c:
+        c.ebb("cp", __file__, "ebb:/f")
+        roll_to(c, copy_of_ebb(c, "ebb"))
+        for name in "meta", "meta-2", "meta-3":
+            harness.pause_process(c.pid(name))
+        roll_to(c, harness.EBB)
+        check(c.ebb("cat", "/f").stdout == Path(__file__).read_text(), "the file")
+
+
+@slow
+def test_ebb_up_holds_the_upgrade_while_nodes_are_on_other_machines():
+    old = previous_program()
+    with cluster(start=False, nodes=1) as c:
+        c.program = old
+        c.up(exec=str(node_program(c)))
+        c.ebb("cp", __file__, "ebb:/f")
+        roll_to(c, harness.EBB)
+        check(upgrade_status(c)["is_held"], f"{upgrade_status(c)}")
+        check(c.ebb("cat", "/f").stdout == Path(__file__).read_text(), "the file")
 
 
 def cached_bytes_are_hit(c, mount, data):

@@ -66,7 +66,9 @@ def all_write_during(writers, what):
     for writer in writers:
         writer.goes_on()
     took = time.monotonic() - began
-    print(f"{what}: {took:.0f} s, the longest call {longest_call(writers):.1f} s", flush=True)
+    states = [writer.state() for writer in writers]
+    calls = ", ".join(f"{s['longest']:.1f} s ({s['longest_call']})" for s in states)
+    print(f"{what}: {took:.0f} s; each writer's longest call: {calls}", flush=True)
 
 
 def longest_call(writers):
