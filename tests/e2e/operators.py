@@ -397,7 +397,9 @@ def test_three_machines_as_the_operations_page_has_them():
                     seen.append(name)
 
             write()
-            upgrade = commands("Rolling upgrade")[0].splitlines()
+            upgrade = pages.blocks("docs/run/UPGRADE.md", "sh", "On several machines")[
+                0
+            ].splitlines()
             for name in machines:
                 page.run(name, next(line for line in upgrade if line.startswith("systemctl")))
                 write()

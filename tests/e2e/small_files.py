@@ -12,6 +12,7 @@ import time
 
 from bad_input import refused
 from harness import (
+    alone,
     check,
     check_time,
     cluster,
@@ -118,6 +119,7 @@ TIMED_BATCHES_PER_S = 1 / 0.03 + 1 / 0.25
 
 
 @slow
+@alone
 def test_untar_and_rm_take_a_round_trip_and_a_synced_write_for_five_files():
     """On any machine it is one for ten files, plus the most that the timers can add.
 
