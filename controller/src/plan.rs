@@ -27,6 +27,7 @@ use ebb_metaplane_protocol::admin::UnreachableNode;
 use ebb_metaplane_protocol::job::LOST_NODE_JOB_FILE_GRACE_MS;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 /// Maximum age in ms of a data node's last heartbeat for the node to count as alive. Only a live
 /// node is set to `Active`, the state in which it gets placement groups.
@@ -223,6 +224,40 @@ pub(crate) fn is_node_alive(status: &ClusterStatus, node: NodeId) -> bool {
         && find_unreachable_node(status, node).is_none()
 }
 
+/// Chooses the nodes to drain, so that `desired` of the `active` nodes stay. In this order go:
+///
+/// 1. dead nodes
+/// 2. those with a higher `scale_up_order` (in Kubernetes, the pod's ordinal)
+/// 3. those without a zone, then those of the zone with the most nodes, so that all zones keep some
+/// 4. those without placement groups
+/// 5. the youngest, because they have the least data
+fn choose_surplus_nodes(
+    status: &ClusterStatus,
+    active: Vec<NodeId>,
+    desired: usize,
+    scale_up_order: impl Fn(NodeId) -> Option<u32>,
+) -> Vec<NodeId> {
+    let mut surplus = Vec::new();
+    if active.len() <= desired {
+        return surplus;
+    }
+    let zone_of = |node| status.map.node(node).map_or("", |info| info.zone.as_str());
+    let has_groups = |node| status.map.pgs_of_node(node).next().is_some();
+    // Each node with its place in the order, apart from the size of its zone.
+    let mut left = Vec::from_iter(active.into_iter().map(|node| {
+        let first = (is_node_alive(status, node), Reverse(scale_up_order(node)));
+        (node, zone_of(node), first, (has_groups(node), Reverse(node)))
+    }));
+    while left.len() > desired {
+        let mut counts_by_zone: BTreeMap<&str, usize> = BTreeMap::new();
+        left.iter().for_each(|(_, zone, ..)| *counts_by_zone.entry(zone).or_default() += 1);
+        counts_by_zone.insert("", usize::MAX);
+        left.sort_by_key(|(_, zone, first, last)| (*first, Reverse(counts_by_zone[zone]), *last));
+        surplus.push(left.remove(0).0);
+    }
+    surplus
+}
+
 /// Returns the actions that start, activate, drain and remove data nodes until there are `desired`
 /// nodes. Handles only nodes with the storage `medium`: devices or RAM.
 fn plan_nodes_of_medium(
@@ -263,16 +298,9 @@ fn plan_nodes_of_medium(
     // needs some seconds to find that out.
     let is_known = |node: &NodeId| is_node_alive(status, *node) || is_cut_off(*node);
     if active.iter().all(is_known) {
-        // Choose which surplus nodes to drain. Dead nodes go first, then those with a higher
-        // `scale_up_order` (in Kubernetes, the pod's ordinal), then those without placement groups.
-        // Among the rest the youngest go first, because they have the least data.
-        let has_groups = |node| status.map.pgs_of_node(node).next().is_some();
-        active.sort_by_key(|&n| {
-            (is_node_alive(status, n), Reverse(rank(n)), has_groups(n), Reverse(n))
-        });
-        let surplus = active.iter().take(active.len().saturating_sub(desired));
+        let surplus = choose_surplus_nodes(status, active, desired, rank);
         let needless = joining.iter().filter(|_| missing == 0);
-        actions.extend(surplus.chain(needless).map(|node| set(*node, NodeState::Draining)));
+        actions.extend(surplus.iter().chain(needless).map(|node| set(*node, NodeState::Draining)));
     }
 
     // Only a node's process shows that the node was replaced. So the lost nodes of a process leave

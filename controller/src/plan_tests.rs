@@ -544,6 +544,20 @@ fn a_remote_node_that_sends_heartbeats_counts_although_a_newer_one_has_its_name(
 }
 
 #[test]
+fn a_shrink_keeps_nodes_in_as_many_zones_as_possible() {
+    for (zones, desired, left) in [("aabb", 2, "ab"), ("aaabbc", 3, "abc"), (" aab", 3, "aab")] {
+        let mut toy = Toy::new(zones.len() as u32);
+        toy.settle();
+        for (node, zone) in toy.status.map.nodes.iter_mut().zip(zones.chars()) {
+            node.zone = zone.to_string().trim().into();
+        }
+        toy.status.desired_nodes = desired;
+        toy.settle();
+        assert_eq!(String::from_iter(toy.status.map.nodes.iter().map(|n| &*n.zone)), left);
+    }
+}
+
+#[test]
 fn a_dead_node_leaves_before_a_live_one() {
     let mut toy = Toy::new(2);
     toy.settle();

@@ -77,3 +77,18 @@ def test_a_new_voter_with_the_id_of_a_removed_one_lacks_its_zone():
         with voter_elsewhere(c, 3, "127.0.0.1", inside=[], port=free_port()):
             zones = [zone["name"] for zone in c.status()["zones"]]
             check("a" in zones and "b" not in zones, f"{zones}")
+
+
+def test_a_directory_with_copies_of_its_own_leaves_the_answer_for_the_others():
+    with cluster(meta=3, nodes=3, replicas=2, pg_count=8) as c:
+        for n, zone in enumerate("abc", 1):
+            c.ebb("zone", "set", zone, "--meta", n, "--node", f"node-{n}")
+        m = c.mount()
+        for name, copies in ("one", b"1"), ("all", b"3/3"):
+            (m / name).mkdir()
+            os.setxattr(m / name, "user.ebb.replicas", copies)
+            with open(m / name / "f", "wb", buffering=0) as file:
+                file.write(bytes(100_000))
+                os.fsync(file.fileno())
+        wait_for_zones(c, "may be lost; files that ask for one copy are not protected")
+        wait_for_zones(c, "(node-1)")

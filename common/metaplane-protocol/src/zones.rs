@@ -5,7 +5,7 @@
 
 use crate::admin::{VoterRole, VoterStatus};
 use crate::upgrade::ServerId;
-use ebb_dataplane_protocol::{ClusterMap, CoreRef, NodeInfo, NodeState, StorageMedium};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, NodeInfo, NodeState, PgId, StorageMedium};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -39,7 +39,8 @@ pub struct ZoneStatus {
     /// The zone's metadata servers, and then its data nodes.
     pub servers: Vec<ServerId>,
     /// The number of placement groups that have no complete copy on a running node of another zone.
-    /// Their data that isn't in the bucket would be lost. Groups in RAM don't count.
+    /// Their data that isn't in the bucket would be lost. Groups in RAM don't count, nor do
+    /// those for files that [ask for one copy](asks_for_one_copy).
     pub exposed_pgs: u32,
     /// Whether the other zones lack a majority of some shard's voters, or have fewer running nodes
     /// than `min_in_sync`.
@@ -51,6 +52,11 @@ impl ZoneStatus {
     pub fn may_be_lost(&self) -> bool {
         self.exposed_pgs == 0 && !self.is_needed_to_serve
     }
+}
+
+/// Whether a placement group is for directories and jobs that have chosen to keep only one copy.
+pub fn asks_for_one_copy(map: &ClusterMap, pg: PgId) -> bool {
+    map.replication_policy(pg).is_some_and(|policy| policy.replica_count == 1)
 }
 
 /// Returns the status of each zone, by name, or nothing if no server has a zone.
@@ -78,7 +84,8 @@ pub fn assess_zones(
     let is_usable =
         |n: &&NodeInfo| n.state == NodeState::Active && n.storage_medium() == StorageMedium::Device;
     let usable_nodes = Vec::from_iter(map.nodes.iter().filter(is_usable).map(|node| node.id));
-    let min_in_sync = map.pgs_in_use().map(|(_, entry)| entry.min_in_sync).max().unwrap_or(0);
+    // A directory that asks for another `min_in_sync` stops only its own writes.
+    let min_in_sync = map.pgs.first().map_or(0, |of_default_pool| of_default_pool.min_in_sync);
     // With one complete copy, a new node can take a group. A cluster without nodes needs none.
     let nodes_needed = if min_in_sync > 1 && !usable_nodes.is_empty() { min_in_sync } else { 0 };
     let assess = |(name, servers): (&str, Vec<ServerId>)| {
@@ -92,7 +99,8 @@ pub fn assess_zones(
             members.iter().any(|member| !map.is_memory_node(member.node))
                 && !members.iter().any(|member| survives(ServerId::Node(member.node)))
         };
-        let members_by_pg = map.pgs_in_use().map(|(_, entry)| &entry.members[..]);
+        let protected = map.pgs_in_use().filter(|(pg, _)| !asks_for_one_copy(map, *pg));
+        let members_by_pg = protected.map(|(_, entry)| &entry.members[..]);
         let nodes_left = usable_nodes.iter().filter(|id| survives(ServerId::Node(**id))).count();
         ZoneStatus {
             name: name.to_owned(),

@@ -9,7 +9,7 @@ use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_metaplane_protocol::upgrade::ServerId;
-use ebb_metaplane_protocol::zones::{ZoneAssignment, ZoneStatus};
+use ebb_metaplane_protocol::zones::{ZoneAssignment, ZoneStatus, asks_for_one_copy};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 
 /// The command-line arguments of `ebb zone`.
@@ -56,16 +56,28 @@ pub(crate) async fn zone_command(cli: &GlobalOptions, args: &ZoneArgs) -> Result
     }
     let none = || "no server has a zone: see `ebb zone set --help`".to_owned();
     output::print_line(&describe_zones(&status).unwrap_or_else(none))?;
+    let with_name = |server: &ServerId| match status
+        .nodes
+        .iter()
+        .find(|n| ServerId::Node(n.node) == *server && !n.name.is_empty())
+    {
+        Some(node) => format!("{server} ({})", node.name),
+        None => server.to_string(),
+    };
     status.zones.iter().try_for_each(|zone| {
         let name = if zone.name.is_empty() { "without a zone" } else { &zone.name };
-        let servers = Vec::from_iter(zone.servers.iter().map(ToString::to_string));
+        let servers = Vec::from_iter(zone.servers.iter().map(with_name));
         output::print_line(&format!("{name}: {}", servers.join(", ")))
     })
 }
 
 /// Says in one line whether the cluster would survive the loss of a zone. `None`: it has no zones.
 pub(crate) fn describe_zones(status: &ClusterStatus) -> Option<String> {
-    describe(&status.zones, status.replicas)
+    let has_single_copies =
+        status.map.pgs_in_use().any(|(pg, _)| asks_for_one_copy(&status.map, pg));
+    let exception =
+        if has_single_copies { "; files that ask for one copy are not protected" } else { "" };
+    Some(describe(&status.zones, status.replicas)? + exception)
 }
 
 fn describe(zones: &[ZoneStatus], copies: u8) -> Option<String> {
