@@ -389,7 +389,11 @@ impl<L: ServerLauncher> LocalCluster<L> {
             ServerRole::S3 => self.embedded_s3_process.as_mut(),
             ServerRole::Meta(id) => self.voter_processes_by_id.get_mut(id),
             ServerRole::Data(name) => self.data_nodes_by_name.get_mut(name),
-            ServerRole::Gateway => Some(&mut self.gateway_process),
+            ServerRole::Gateway => {
+                // The old gateway finishes its multipart uploads beside the new one (R129).
+                self.gateway_process.stop_serving(&self.cluster_dir, STOP_GRACE).await;
+                None
+            }
         };
         if let Some(process) = process {
             process.stop(&self.cluster_dir, STOP_GRACE).await;
@@ -412,7 +416,10 @@ impl<L: ServerLauncher> LocalCluster<L> {
     /// Stops all processes: the gateway first, then the data nodes, then the metadata servers, then
     /// S3.
     pub async fn stop_all(&mut self) {
-        self.gateway_process.stop(&self.cluster_dir, STOP_GRACE).await;
+        if let Some(pid) = self.gateway_process.stop_serving(&self.cluster_dir, STOP_GRACE).await {
+            // No other gateway comes through which it could finish its uploads.
+            let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
+        }
         for process in self.data_nodes_by_name.values_mut() {
             process.stop(&self.cluster_dir, STOP_GRACE).await;
         }

@@ -207,11 +207,28 @@ impl SupervisedProcess {
 
     /// Sends SIGTERM, and SIGKILL after `grace`.
     pub async fn stop(&mut self, layout: &ClusterDir, grace: Duration) {
+        self.stop_or_release(layout, grace, || false).await;
+    }
+
+    /// Like [`Self::stop`], but also returns when the server removes its ready file, so that a
+    /// successor can start. In that case returns the process, which is no longer supervised.
+    pub async fn stop_serving(&mut self, layout: &ClusterDir, grace: Duration) -> Option<Pid> {
+        let ready_file = self.ready_file_path(layout);
+        let was_ready = ready_file.exists();
+        self.stop_or_release(layout, grace, || was_ready && !ready_file.exists()).await
+    }
+
+    async fn stop_or_release(
+        &mut self,
+        layout: &ClusterDir,
+        grace: Duration,
+        may_release: impl Fn() -> bool,
+    ) -> Option<Pid> {
         if let Some(pid) = self.pid {
             let _ = kill(pid, Signal::SIGTERM);
             let deadline = Instant::now() + grace;
             let mut killed = false;
-            while self.poll_is_running() {
+            while self.poll_is_running() && !may_release() {
                 if Instant::now() > deadline && !killed {
                     tracing::warn!(name = self.name, "the server does not stop: killed");
                     let _ = kill(pid, Signal::SIGKILL);
@@ -225,6 +242,7 @@ impl SupervisedProcess {
         let _ = std::fs::remove_file(self.exit_error_file_path(layout));
         // This end was no crash, so a new start needs no pause.
         self.next_start_at = None;
+        self.pid.take()
     }
 }
 

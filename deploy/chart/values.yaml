@@ -114,6 +114,8 @@ driver:
 gateway:
   # The gateway also serves the web page. With 0 there is no gateway and no page.
   replicas: 1
+  # Time in which a pod that is told to stop finishes its multipart uploads.
+  handOverSeconds: 570
   # Further keys of gateway.toml (docs/use/GATEWAY.md).
   config: {}
   pod:

@@ -197,10 +197,15 @@ def away(program):
         yield
 
 
-def s3(*arguments, endpoint=ENDPOINT, key=KEY):
+def on_control_network(*command, **more):
+    """Runs a program of this machine where it reaches the pods and MinIO."""
     inside = ["nsenter", "--net", "--target", (STATE / "control.pid").read_text().strip()]
+    return run(*inside, *command, **more)
+
+
+def s3(*arguments, endpoint=ENDPOINT, key=KEY):
     env = {"PATH": os.environ["PATH"], "S3_ENDPOINT_URL": endpoint} | key
-    return run(*inside, "s5cmd", *arguments, env=env, ok=None)
+    return on_control_network("s5cmd", *arguments, env=env, ok=None)
 
 
 class Writer(writers.Writer):

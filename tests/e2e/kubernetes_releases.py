@@ -3,9 +3,11 @@
 They run with those of kubernetes.py. They print times, and check none.
 """
 
+import ast
 import json
 import os
 import shutil
+import sys
 from pathlib import Path
 
 import harness
@@ -84,6 +86,29 @@ def writers_of_the_previous_release():
     return [writer("write", "/mnt/old-mount"), writer("put", "old-wheel")]
 
 
+def a_multipart_upload_outlives_its_gateway_pod():
+    def pod_urls():
+        pods = get("pods", "-n", "ebb", "-l", "app.kubernetes.io/component=gateway")
+        staying = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
+        return [f"http://{pod['status'].get('podIP')}:9000" for pod in staying]
+
+    def call(operation, **arguments):
+        """Makes one call of boto3 at the current pod, from the cluster's network."""
+        (url,) = pod_urls()
+        keys = json.loads(ebb("env", "--json", "--gateway", url))
+        arguments |= {"Bucket": "my-bucket", "Key": "parts"}
+        program = f"import boto3; print(boto3.client('s3').{operation}(**{arguments}))"
+        env = keys | {"PATH": os.environ["PATH"]}
+        return ast.literal_eval(kube.on_control_network(sys.executable, "-c", program, env=env))
+
+    upload = {"UploadId": call("create_multipart_upload")["UploadId"]}
+    kubectl("-n", "ebb", "rollout", "restart", "deploy/ebb-gateway")
+    kubectl("-n", "ebb", "rollout", "status", "deploy/ebb-gateway")
+    part = {"PartNumber": 1, "ETag": call("upload_part", **upload, PartNumber=1, Body=b"x")["ETag"]}
+    call("complete_multipart_upload", **upload, MultipartUpload={"Parts": [part]})
+    check(ebb("cat", "/parts") == "x", "the object")
+
+
 def test_helm_upgrades_the_previous_release_under_load_with_a_rollback():
     old = harness.protocol_versions(upgrades.previous_program())[1]
 
@@ -118,4 +143,5 @@ def test_helm_upgrades_the_previous_release_under_load_with_a_rollback():
             wait_for(expected, lambda: expected in ebb("zone"), pause=1)
         status = json.loads(ebb("--json", "upgrade"))
         check(status["older_client_count"] == 2, f"the old mount and the old wheel: {status}")
+        a_multipart_upload_outlives_its_gateway_pod()
         return "; ".join(writer.finish() for writer in everyone)

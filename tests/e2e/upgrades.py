@@ -12,9 +12,11 @@ import subprocess
 import tomllib
 from pathlib import Path
 
+import gateway
 import harness
 import python
 from bad_input import refused
+from front import refuse
 from harness import Skipped, alone, check, check_time, cluster, digest, slow, wait_for
 from sizing import node_program
 from supervisor import copy_of_ebb
@@ -81,6 +83,59 @@ def test_ebb_up_of_another_program_restarts_each_server_and_no_call_fails():
         said = c.ebb("upgrade").stdout
         check("node 2: " in said and "metadata server 3: " in said and "down" not in said, said)
         return writer.finish()
+
+
+def test_a_multipart_upload_outlives_the_replacement_of_its_gateway():
+    parts = [os.urandom(5 << 20), os.urandom(1 << 20)]
+    with cluster(nodes=1) as c:
+        s3, sent = gateway.client(c), []
+        upload = {"Bucket": "ebb", "Key": "big"}
+        upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+
+        def send(n):
+            etag = s3.upload_part(**upload, PartNumber=n, Body=parts[n - 1])["ETag"]
+            sent.append({"PartNumber": n, "ETag": etag})
+
+        send(1)
+        old_gateway = c.pid("gateway")
+        roll_to(c, copy_of_ebb(c, "ebb"))
+        send(2)
+        s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": sent})
+        wait_for("the old gateway to end", lambda: not harness.is_running(old_gateway))
+        check(s3.get_object(Bucket="ebb", Key="big")["Body"].read() == b"".join(parts), "the file")
+        # `ebb down` waits for no upload.
+        s3.create_multipart_upload(Bucket="ebb", Key="unfinished")
+        new_gateway = c.pid("gateway")
+        c.down()
+        check(not harness.is_running(new_gateway), "the gateway has outlived `ebb down`")
+
+
+@slow
+def test_no_upgrade_restarts_the_only_voter_while_the_bucket_fails():
+    with cluster(s3="minio", nodes=1, flush_after_ms=100) as c:
+        c.s3.front.rule = lambda request: refuse(503, "SlowDown") if request.changes else None
+        c.ebb("cp", __file__, "ebb:/f")
+        wait_for("a failed flush", lambda: c.status()["s3_failing"])
+        c.program = other = copy_of_ebb(c, "ebb")
+        refused(c.ebb("up", "--detach", ok=False), 4, "nothing was changed", "the bucket fails")
+        check(not running(c, other), "a server has restarted")
+        c.s3.front.rule = None
+        wait_for("the flush", lambda: not c.status()["s3_failing"])
+        roll_to(c, other)
+
+
+@slow
+def test_a_start_after_a_stop_of_the_previous_release_calls_no_node_down():
+    old = previous_program()
+    with cluster(start=False, nodes=2) as c:
+        c.program = old
+        c.up()
+        said = subprocess.check_output([harness.EBB, "upgrade", "finish"], env=c.env(), text=True)
+        check("newer than all servers" in said, said)
+        c.down("--keep")
+        c.program = harness.EBB
+        said = c.ebb("up", "--detach")
+        check("abandon" not in said.stdout + said.stderr, said)
 
 
 def test_metadata_and_a_bucket_of_an_unknown_version_are_refused_and_stay_as_they_are():

@@ -35,6 +35,10 @@ pub struct GatewayConfig {
     /// The port on which this gateway listens for other gateways. With 0 the system chooses a port.
     #[serde(default)]
     pub peer_port: u16,
+    /// Seconds for which a gateway that is told to stop goes on with its multipart uploads, at
+    /// most. Their requests must then come through another gateway. Default: 0.
+    #[serde(default)]
+    pub hand_over_s: u64,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
     pub metrics: Option<SocketAddr>,
@@ -94,6 +98,7 @@ impl GatewayConfig {
             domain,
             advertise,
             peer_port,
+            hand_over_s: 0,
             metrics: None,
             page: None,
             page_hosts: Vec::new(),

@@ -44,6 +44,8 @@ const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between two scans that abort multipart uploads which are idle, or whose user may no
 /// longer write the object.
 const STALE_UPLOAD_SCAN_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval at which a stopping gateway checks whether its multipart uploads have ended.
+const UPLOAD_END_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a gateway does not start.
 #[derive(Debug, thiserror::Error)]
@@ -179,8 +181,28 @@ pub struct GatewayServer {
     address: SocketAddr,
     metrics_server: MetricsServer,
     certificate: Option<Arc<Certificate>>,
-    shutdown_sender: watch::Sender<bool>,
+    /// The ports for S3 clients and browsers.
+    external_ports: StoppableTasks,
+    /// The port for other gateways, and the scan for stale uploads.
+    upload_tasks: StoppableTasks,
+}
+
+/// Tasks that end at a common signal.
+#[derive(Default)]
+struct StoppableTasks {
+    stop_sender: watch::Sender<bool>,
     tasks: JoinSet<()>,
+}
+
+impl StoppableTasks {
+    fn serve(&mut self, listener: Box<dyn Listener>, port: HttpListenerConfig) {
+        self.tasks.spawn(port::serve(listener, port, self.stop_sender.subscribe()));
+    }
+
+    async fn stop(&mut self) {
+        self.stop_sender.send_replace(true);
+        while self.tasks.join_next().await.is_some() {}
+    }
 }
 
 /// What a gateway takes from its machine. The simulator supplies its own.
@@ -292,17 +314,16 @@ impl GatewayServer {
             connections_max: CONNECTIONS_MAX,
             tls: Some(Box::new(move || Arc::clone(&of_cluster))),
         };
-        let (shutdown_sender, mut stopped) = watch::channel(false);
-        let mut tasks = JoinSet::new();
-        tasks.spawn(port::serve(client_port, for_clients, stopped.clone()));
-        tasks.spawn(port::serve(peer_port, for_peers, stopped.clone()));
-        let swept = Arc::clone(&gateway);
-        tasks.spawn(async move {
+        let [mut external_ports, mut upload_tasks]: [StoppableTasks; 2] = Default::default();
+        external_ports.serve(client_port, for_clients);
+        upload_tasks.serve(peer_port, for_peers);
+        let (swept, mut stopped) = (Arc::clone(&gateway), upload_tasks.stop_sender.subscribe());
+        upload_tasks.tasks.spawn(async move {
             while tokio::time::timeout(STALE_UPLOAD_SCAN_INTERVAL, stopped.changed()).await.is_err() {
                 tokio::select! { () = swept.abort_stale_uploads() => {}, _ = stopped.changed() => return }
             }
         });
-        Ok(Self { gateway, address, metrics_server, certificate, shutdown_sender, tasks })
+        Ok(Self { gateway, address, metrics_server, certificate, external_ports, upload_tasks })
     }
 
     /// Serves `answer` on an additional address, with the gateway's TLS certificate. Returns the
@@ -319,7 +340,7 @@ impl GatewayServer {
             connections_max,
             self.certificate.clone(),
         );
-        self.tasks.spawn(port::serve(listener, port, self.shutdown_sender.subscribe()));
+        self.external_ports.serve(listener, port);
         Ok(address)
     }
 
@@ -333,11 +354,31 @@ impl GatewayServer {
         self.metrics_server.address()
     }
 
+    /// Closes the ports for S3 clients and browsers, and gives their requests some seconds to
+    /// finish. Then serves the active multipart uploads through other gateways until they end, for
+    /// `limit` at most (R129). Calls `on_waiting` first, if there are such uploads.
+    pub async fn finish_uploads(&mut self, limit: Duration, on_waiting: impl FnOnce()) {
+        self.external_ports.stop().await;
+        let uploads = &self.gateway.uploads;
+        if limit.is_zero() || !uploads.is_any_active() {
+            return;
+        }
+        tracing::info!(?limit, "finishing the multipart uploads; a second signal stops at once");
+        on_waiting();
+        let ended = async {
+            while uploads.is_any_active() {
+                tokio::time::sleep(UPLOAD_END_POLL_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(limit, ended).await.is_err() {
+            tracing::warn!("unfinished multipart uploads are lost: raise `hand_over_s`");
+        }
+    }
+
     /// Stops the gateway: gives the requests in progress some seconds to finish, and closes the
     /// session with the cluster, which discards unfinished multipart uploads.
     pub async fn shutdown(mut self) {
-        let _ = self.shutdown_sender.send(true);
-        while self.tasks.join_next().await.is_some() {}
+        tokio::join!(self.external_ports.stop(), self.upload_tasks.stop());
         if let Some(fs) = self.gateway.fs.get() {
             // A timeout is harmless: each acknowledged PUT is durable, and the session expires by
             // itself.

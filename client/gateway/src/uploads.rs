@@ -31,6 +31,8 @@ const UNFINISHED_UPLOADS_MAX: usize = 4_096;
 const PARTS_IN_UNFINISHED_UPLOADS_MAX: usize = 400_000;
 /// A multipart upload is aborted if it gets no request for this long.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+/// A gateway that is told to stop waits for no upload that has had no request for this long.
+const ACTIVE_UPLOAD_IDLE_TIME_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of completed uploads whose results are remembered, so that a retried
 /// CompleteMultipartUpload gets the same reply.
 const REMEMBERED_COMPLETED_UPLOADS_MAX: usize = 4_096;
@@ -273,6 +275,20 @@ impl Uploads {
                 begun: u.initiated_at,
             })
             .collect()
+    }
+
+    /// Whether some upload has a request in progress, or has had one recently.
+    pub(crate) fn is_any_active(&self) -> bool {
+        let mut table = lock(&self.table);
+        let mut is_any_active = false;
+        for entry in table.open_uploads.values_mut() {
+            // Each request in progress holds a reference. Its upload is idle only from its end.
+            if Arc::strong_count(&entry.upload) > 1 {
+                entry.last_request_at = Instant::now();
+            }
+            is_any_active |= entry.last_request_at.elapsed() < ACTIVE_UPLOAD_IDLE_TIME_MAX;
+        }
+        is_any_active
     }
 
     /// Aborts the uploads that have been idle for too long. Returns the id of each remaining

@@ -34,6 +34,7 @@
 {{- include "ebbtide.toml" (mergeOverwrite (dict
   "key_file" "/secret/key" "listen" "0.0.0.0:9000" "page" "0.0.0.0:9001" "metrics" "0.0.0.0:7410"
   "advertise" "${POD_IP}" "peer_port" 7403 "meta" (splitList "," (include "ebbtide.voters" .))
+  "hand_over_s" (int .Values.gateway.handOverSeconds)
   "page_hosts" (list $host (print $host ".svc") (print $host ".svc." .Values.clusterDomain))
   "bucket" .Values.bucket) .Values.gateway.config) }}
 {{- end }}

@@ -123,6 +123,9 @@ fn s3_config_toml(
     .map_err(|e| e.to_string())
 }
 
+/// Seconds for which a replaced gateway goes on with its multipart uploads, beside its successor.
+const GATEWAY_HAND_OVER_S: u64 = 3_600;
+
 fn gateway_config_toml(
     cluster_dir: &ClusterDir,
     config: &ClusterConfig,
@@ -142,6 +145,7 @@ fn gateway_config_toml(
         page,
         page_hosts,
         ready_file,
+        hand_over_s: GATEWAY_HAND_OVER_S,
         metrics: ephemeral_metrics_address(config),
         ..defaults
     })

@@ -7,10 +7,10 @@ use ebb_cli::output::format_count;
 use ebb_controller::layout::ClusterDir;
 use ebb_controller::run::{ROLL_IN_PROGRESS_FILE, fetch_cluster_status, send_admin_call};
 use ebb_controller::{ControllerError, process, program};
-use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::auth::CallerRole;
-use ebb_metaplane_protocol::AdminCall;
-use ebb_metaplane_protocol::upgrade::UpgradeCall;
+use ebb_dataplane_protocol::{Program, ProtocolVersion};
+use ebb_metaplane_protocol::upgrade::{ServerId, UpgradeCall};
+use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, MetaClient, RpcError};
 use nix::sys::signal::{Signal, kill};
@@ -35,6 +35,17 @@ pub(super) fn check_cluster_version(cluster_dir: &ClusterDir) -> Result<(), CliE
     })
 }
 
+/// Whether the cluster's only metadata server would not start again, because it needs its bucket
+/// for that. A return to an older protocol version isn't held up, because the newer release may be
+/// why the bucket fails.
+fn would_stop_cluster(status: &ClusterStatus) -> bool {
+    let mut voters =
+        status.upgrade.servers.iter().filter(|s| matches!(s.server, ServerId::Meta(_)));
+    let (Some(only), None) = (voters.next(), voters.next()) else { return false };
+    let is_newer = |program: &Program| program.versions.newest > ProtocolVersion::NEWEST;
+    status.s3_failing && !only.program.as_ref().is_some_and(is_newer)
+}
+
 /// Moves all of the cluster's processes to this executable, and returns whether there were any to
 /// move. After an error the cluster keeps running, and its controller keeps trying.
 pub(super) async fn roll_to_own_executable(
@@ -51,6 +62,12 @@ pub(super) async fn roll_to_own_executable(
         match fetch_cluster_status(&meta).await {
             // A new controller would cancel the shutdown.
             Ok(status) if status.shutting_down && controller.is_some() => return Ok(false),
+            Ok(status) if would_stop_cluster(&status) => {
+                return Err(CliError::s3(
+                    "nothing was changed: the only metadata server can't restart while the bucket \
+                     fails (`ebb status`). Run `ebb up` again when the bucket works",
+                ));
+            }
             // The machines that start later may still have the old program, and the cluster doesn't
             // see them. So the operator must finish this upgrade.
             Ok(status)

@@ -29,6 +29,8 @@ use std::time::Duration;
 
 /// Timeout for the start of a cluster. Formatting the devices takes most of it.
 pub(super) const CLUSTER_START_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long `ebb up` waits for the nodes of the previous release to register again.
+const NODE_RETURN_WAIT_MAX: Duration = Duration::from_secs(20);
 pub(super) const CLUSTER_START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum size in bytes of a data node's device: enough for the node's journal and checkpoints,
 /// and for some data.
@@ -469,7 +471,13 @@ async fn wait_until_serving(
                     // timeout, so wait for that.
                     let may_resume =
                         s.shutting_down && started_at.elapsed() < 2 * UNCONFIRMED_SHUTDOWN_TIMEOUT;
+                    // After `ebb down --keep` of the previous release, a node counts as old and
+                    // down until it has registered again.
+                    let awaits_nodes = *started
+                        && s.upgrade.servers_to_upgrade().iter().any(|server| !server.is_up)
+                        && started_at.elapsed() < NODE_RETURN_WAIT_MAX;
                     let must_wait = may_resume
+                        || awaits_nodes
                         || (*started
                             && has_gateway
                             && !cluster_dir.path_in_run_dir("gateway.ready").exists());

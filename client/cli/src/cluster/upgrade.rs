@@ -8,6 +8,7 @@ use ebb_cli::output::{format_count, format_duration_ms};
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::run::fetch_cluster_status_with_timeout;
+use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::upgrade::{UpgradeCall, UpgradeStatus};
 use std::collections::BTreeMap;
@@ -47,6 +48,11 @@ pub(crate) async fn upgrade_command(
         return output::print_json(&status);
     }
     output::print_line(&describe_upgrade(&status))?;
+    if status.next_version().is_none() && status.cluster_version < ProtocolVersion::NEWEST {
+        let advice =
+            "this program is newer than all servers: upgrade them first (`ebb up` on one machine)";
+        output::print_line(advice)?;
+    }
     if args.subcommand.is_none() {
         describe_programs(&status).iter().try_for_each(|line| output::print_line(line))?;
     }

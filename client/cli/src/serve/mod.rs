@@ -29,6 +29,7 @@ use ebb_http::metrics::{MetricsServer, cgroup_memory_limit_bytes};
 use panics::PanicPolicy;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// The command-line arguments of `ebb serve`.
 #[derive(Args, Debug)]
@@ -233,7 +234,8 @@ async fn run_embedded_s3_server(config: S3Config) -> Result<(), CliError> {
 }
 
 async fn run_gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
-    let (stopped, ready) = (wait_for_stop_signal()?, config.ready_file.clone());
+    let (stopped, ready) = (wait_for_graceful_stop_signal()?, config.ready_file.clone());
+    let hand_over_time = Duration::from_secs(config.hand_over_s);
     let failed = |e: ebb_gateway::StartError| CliError::new(e.to_string());
     let mut server = ebb_gateway::GatewayServer::start(config.clone()).await.map_err(failed)?;
     let page = crate::page::start_web_page_server(&mut server, config).map_err(failed)?;
@@ -242,6 +244,8 @@ async fn run_gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError>
     }
     tracing::info!(address = %server.address(), "serving the files as objects");
     stopped.await;
+    // The end of the ready file tells a local controller that a successor can have the ports.
+    server.finish_uploads(hand_over_time, || drop(ready.map(std::fs::remove_file))).await;
     server.shutdown().await;
     Ok(())
 }
