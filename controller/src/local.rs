@@ -71,6 +71,8 @@ pub struct LocalCluster<L> {
     launcher: L,
     embedded_s3_process: Option<SupervisedProcess>,
     gateway_process: SupervisedProcess,
+    /// Former gateways that finish their multipart uploads (R129).
+    released_gateways: Vec<SupervisedProcess>,
     voter_processes_by_id: BTreeMap<u64, SupervisedProcess>,
     data_nodes_by_name: BTreeMap<String, SupervisedProcess>,
     memory_node_idle_timer: memory::MemoryNodeIdleTimer,
@@ -99,6 +101,7 @@ impl<L: ServerLauncher> LocalCluster<L> {
         let gateway_process =
             SupervisedProcess::adopt(&layout, &ServerRole::Gateway.process_name());
         let mut cluster = Self {
+            released_gateways: SupervisedProcess::adopt_released(&layout),
             cluster_dir: layout,
             config,
             launcher,
@@ -166,6 +169,7 @@ impl<L: ServerLauncher> LocalCluster<L> {
             // permission, so that later starts don't use it again.
             self.config.steal_bucket = false;
         }
+        self.track_released_gateways()?;
         if !self.config.tuning.gateway.is_empty() && !self.config.meta_addresses().is_empty() {
             if !self.gateway_process.poll_is_running() {
                 let spec = self.launcher.prepare_start_command(
@@ -383,17 +387,23 @@ impl<L: ServerLauncher> LocalCluster<L> {
         s3.chain(voters).chain(nodes).chain(gateway).map(describe).collect()
     }
 
+    /// Makes room for a successor if the gateway has closed its ports, and forgets former gateways
+    /// that have ended.
+    fn track_released_gateways(&mut self) -> Result<(), Error> {
+        let layout = &self.cluster_dir;
+        self.released_gateways.extend(self.gateway_process.release_if_ports_closed(layout)?);
+        let ended = self.released_gateways.extract_if(.., |gateway| !gateway.poll_is_running());
+        ended.for_each(|mut gateway| gateway.forget(layout));
+        Ok(())
+    }
+
     /// Stops a server, and starts it again from this controller's executable, with its data.
     pub async fn restart(&mut self, role: &ServerRole) -> Result<(), Error> {
         let process = match role {
             ServerRole::S3 => self.embedded_s3_process.as_mut(),
             ServerRole::Meta(id) => self.voter_processes_by_id.get_mut(id),
             ServerRole::Data(name) => self.data_nodes_by_name.get_mut(name),
-            ServerRole::Gateway => {
-                // The old gateway finishes its multipart uploads beside the new one (R129).
-                self.gateway_process.stop_serving(&self.cluster_dir, STOP_GRACE).await;
-                None
-            }
+            ServerRole::Gateway => Some(&mut self.gateway_process),
         };
         if let Some(process) = process {
             process.stop(&self.cluster_dir, STOP_GRACE).await;
@@ -416,9 +426,10 @@ impl<L: ServerLauncher> LocalCluster<L> {
     /// Stops all processes: the gateway first, then the data nodes, then the metadata servers, then
     /// S3.
     pub async fn stop_all(&mut self) {
-        if let Some(pid) = self.gateway_process.stop_serving(&self.cluster_dir, STOP_GRACE).await {
-            // No other gateway comes through which it could finish its uploads.
-            let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
+        self.gateway_process.stop(&self.cluster_dir, STOP_GRACE).await;
+        // A gateway that finishes uploads ends at its second signal.
+        for gateway in self.released_gateways.iter_mut().chain([&mut self.gateway_process]) {
+            gateway.stop_even_if_ports_closed(&self.cluster_dir, STOP_GRACE).await;
         }
         for process in self.data_nodes_by_name.values_mut() {
             process.stop(&self.cluster_dir, STOP_GRACE).await;

@@ -18,6 +18,9 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A process that ran for this long counts as stable: its next restart has the shortest backoff.
 const UPTIME_TO_RESET_BACKOFF: Duration = Duration::from_secs(5);
+/// The folder, within the cluster's `run`, with the pid files of processes that were released
+/// ([`SupervisedProcess::release_if_ports_closed`]).
+const RELEASED_PROCESSES_DIR: &str = "released";
 
 /// The command line and environment with which a server process is started.
 #[derive(Clone, Debug)]
@@ -205,30 +208,55 @@ impl SupervisedProcess {
         Ok(true)
     }
 
-    /// Sends SIGTERM, and SIGKILL after `grace`.
+    /// Whether the server has closed its ports, and only finishes some work. It says so with its
+    /// pid in the file `NAME.closed`.
+    fn has_closed_ports(&self, layout: &ClusterDir) -> bool {
+        let said = std::fs::read_to_string(self.ready_file_path(layout).with_extension("closed"));
+        self.pid.is_some_and(|pid| said.is_ok_and(|said| said == pid.to_string()))
+    }
+
+    /// Gives up a server that has closed its ports, so that a successor can start. Returns the old
+    /// process, which must not be restarted.
+    pub fn release_if_ports_closed(&mut self, layout: &ClusterDir) -> Result<Option<Self>, Error> {
+        let Some(pid) = self.pid.filter(|_| self.has_closed_ports(layout)) else { return Ok(None) };
+        let dir = layout.path_in_run_dir(RELEASED_PROCESSES_DIR);
+        std::fs::create_dir_all(&dir).map_err(Error::wrap_io_error("create", &dir))?;
+        let name = format!("{RELEASED_PROCESSES_DIR}/{pid}");
+        write_pid(layout, &name, pid)?;
+        self.forget(layout);
+        Ok(Some(Self::adopt(layout, &name)))
+    }
+
+    /// Finds the processes that earlier controllers have released.
+    pub fn adopt_released(layout: &ClusterDir) -> Vec<Self> {
+        let files = std::fs::read_dir(layout.path_in_run_dir(RELEASED_PROCESSES_DIR));
+        let adopt = |file: std::fs::DirEntry| {
+            let pid = file.file_name().into_string().ok()?.strip_suffix(".pid")?.to_owned();
+            Some(Self::adopt(layout, &format!("{RELEASED_PROCESSES_DIR}/{pid}")))
+        };
+        files.into_iter().flatten().flatten().filter_map(adopt).collect()
+    }
+
+    /// Sends SIGTERM, and SIGKILL after `grace`. A server that says that it has closed its ports is
+    /// left running, for [`Self::release_if_ports_closed`].
     pub async fn stop(&mut self, layout: &ClusterDir, grace: Duration) {
-        self.stop_or_release(layout, grace, || false).await;
+        self.terminate(layout, grace, true).await;
     }
 
-    /// Like [`Self::stop`], but also returns when the server removes its ready file, so that a
-    /// successor can start. In that case returns the process, which is no longer supervised.
-    pub async fn stop_serving(&mut self, layout: &ClusterDir, grace: Duration) -> Option<Pid> {
-        let ready_file = self.ready_file_path(layout);
-        let was_ready = ready_file.exists();
-        self.stop_or_release(layout, grace, || was_ready && !ready_file.exists()).await
+    /// Like [`Self::stop`], but always waits for the process's end.
+    pub async fn stop_even_if_ports_closed(&mut self, layout: &ClusterDir, grace: Duration) {
+        self.terminate(layout, grace, false).await;
     }
 
-    async fn stop_or_release(
-        &mut self,
-        layout: &ClusterDir,
-        grace: Duration,
-        may_release: impl Fn() -> bool,
-    ) -> Option<Pid> {
+    async fn terminate(&mut self, layout: &ClusterDir, grace: Duration, may_go_on: bool) {
         if let Some(pid) = self.pid {
             let _ = kill(pid, Signal::SIGTERM);
             let deadline = Instant::now() + grace;
             let mut killed = false;
-            while self.poll_is_running() && !may_release() {
+            while self.poll_is_running() {
+                if may_go_on && self.has_closed_ports(layout) {
+                    return;
+                }
                 if Instant::now() > deadline && !killed {
                     tracing::warn!(name = self.name, "the server does not stop: killed");
                     let _ = kill(pid, Signal::SIGKILL);
@@ -237,12 +265,17 @@ impl SupervisedProcess {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
+        self.forget(layout);
+    }
+
+    /// Removes the files of a process that has ended or was released.
+    pub fn forget(&mut self, layout: &ClusterDir) {
+        self.pid = None;
         let _ = std::fs::remove_file(layout.path_in_run_dir(&format!("{}.pid", self.name)));
         let _ = std::fs::remove_file(self.ready_file_path(layout));
         let _ = std::fs::remove_file(self.exit_error_file_path(layout));
         // This end was no crash, so a new start needs no pause.
         self.next_start_at = None;
-        self.pid.take()
     }
 }
 

@@ -14,7 +14,7 @@ import harness
 import kube
 import upgrades
 import writers
-from harness import Skipped, check, wait_for
+from harness import Skipped, alone, check, wait_for
 from kube import STATE, ebb, get, kubectl, of_kind, on_machine_with_key, start
 
 
@@ -109,6 +109,7 @@ def a_multipart_upload_outlives_its_gateway_pod():
     check(ebb("cat", "/parts") == "x", "the object")
 
 
+@alone
 def test_helm_upgrades_the_previous_release_under_load_with_a_rollback():
     old = harness.protocol_versions(upgrades.previous_program())[1]
 

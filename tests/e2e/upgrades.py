@@ -103,11 +103,17 @@ def test_a_multipart_upload_outlives_the_replacement_of_its_gateway():
         s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": sent})
         wait_for("the old gateway to end", lambda: not harness.is_running(old_gateway))
         check(s3.get_object(Bucket="ebb", Key="big")["Body"].read() == b"".join(parts), "the file")
-        # `ebb down` waits for no upload.
+        # A signal by hand brings a successor, too. `ebb down` then waits for no upload.
         s3.create_multipart_upload(Bucket="ebb", Key="unfinished")
-        new_gateway = c.pid("gateway")
+        os.kill(second := c.pid("gateway"), signal.SIGTERM)
+        has_successor = lambda: c.pid("gateway") not in (None, second)  # noqa: E731
+        wait_for("a successor", lambda: has_successor() and (c.dir / "run/gateway.ready").exists())
+        s3.create_multipart_upload(Bucket="ebb", Key="unfinished")
+        gateways = [second, c.pid("gateway")]
+        check(harness.is_running(second), "the successor has waited for the second gateway's end")
         c.down()
-        check(not harness.is_running(new_gateway), "the gateway has outlived `ebb down`")
+        wait_for("the gateways to end", lambda: not any(map(harness.is_running, gateways)))
+        check(not list(c.dir.glob("run/released/*")), "the controller has left a gateway alone")
 
 
 @slow
@@ -117,11 +123,21 @@ def test_no_upgrade_restarts_the_only_voter_while_the_bucket_fails():
         c.ebb("cp", __file__, "ebb:/f")
         wait_for("a failed flush", lambda: c.status()["s3_failing"])
         c.program = other = copy_of_ebb(c, "ebb")
-        refused(c.ebb("up", "--detach", ok=False), 4, "nothing was changed", "the bucket fails")
+        settings = (c.dir / "cluster.toml").read_text()
+        said = c.ebb("up", "--detach", "--nodes", 2, ok=False)
+        refused(said, 4, "nothing was changed", "the bucket fails")
+        check((c.dir / "cluster.toml").read_text() == settings, "the settings have changed")
         check(not running(c, other), "a server has restarted")
         c.s3.front.rule = None
         wait_for("the flush", lambda: not c.status()["s3_failing"])
+        # One refused file is no outage.
+        c.s3.front.rule = lambda request: (
+            refuse(403, "AccessDenied") if request.changes and request.key == "g" else None
+        )
+        c.ebb("cp", __file__, "ebb:/g")
+        check("AccessDenied" in c.ebb("flush", "--wait", ok=False).stdout, "the refusal")
         roll_to(c, other)
+        c.s3.front.rule = None
 
 
 @slow

@@ -19,8 +19,11 @@ impl MetadataShardService {
         asker: CallerRole,
         call: AdminCall,
     ) -> FsResult<AdminReply> {
-        if let AdminCall::AddVoter { .. } | AdminCall::AssignZone(_) = call {
-            Box::pin(self.forget_zones_of_former_voters()).await?;
+        if let AdminCall::AddVoter { .. } | AdminCall::AssignZone(_) = call
+            && let Err(error) = Box::pin(self.forget_zones_of_former_voters()).await
+        {
+            // Another shard without a leader must not hold up the repair of this one.
+            tracing::warn!(%error, "cannot check for zones of removed metadata servers");
         }
         // Calls from operators and the controller may be forwarded to other metadata shards. A call
         // from another metadata server is never forwarded, because the sender contacts each shard

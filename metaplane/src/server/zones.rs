@@ -35,8 +35,8 @@ impl MetadataShardService {
         self.voter.read_local_state(|_, r| r.assigned_voter_zones()).map_err(fs_error)?
     }
 
-    /// Deletes the zones of removed metadata servers. Call it before a voter is added, which may get
-    /// the same id in another zone, and before an assignment, so that the records stay few.
+    /// Deletes the zones of removed metadata servers. Call it before a voter is added, which may
+    /// get the same id in another zone, and before an assignment, so that the records stay few.
     pub(super) async fn forget_zones_of_former_voters(&self) -> FsResult<()> {
         let mut assigned = self.assigned_voter_zones()?;
         if !assigned.is_empty() {

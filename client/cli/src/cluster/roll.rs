@@ -9,8 +9,8 @@ use ebb_controller::run::{ROLL_IN_PROGRESS_FILE, fetch_cluster_status, send_admi
 use ebb_controller::{ControllerError, process, program};
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{Program, ProtocolVersion};
+use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::upgrade::{ServerId, UpgradeCall};
-use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, MetaClient, RpcError};
 use nix::sys::signal::{Signal, kill};
@@ -35,15 +35,37 @@ pub(super) fn check_cluster_version(cluster_dir: &ClusterDir) -> Result<(), CliE
     })
 }
 
-/// Whether the cluster's only metadata server would not start again, because it needs its bucket
-/// for that. A return to an older protocol version isn't held up, because the newer release may be
-/// why the bucket fails.
-fn would_stop_cluster(status: &ClusterStatus) -> bool {
+/// Refuses to begin an upgrade that would stop the cluster: a sole metadata server starts only if
+/// its bucket answers. Changes nothing.
+pub(super) async fn check_only_voter_can_restart(cluster_dir: &ClusterDir) -> Result<(), CliError> {
+    let outdated = program::outdated_processes(cluster_dir);
+    let is_outdated = |prefix| outdated.iter().any(|(name, _)| name.starts_with(prefix));
+    // Otherwise the upgrade has begun, or the cluster needs `ebb up` for a controller.
+    if !(is_outdated("controller") && is_outdated("meta")) {
+        return Ok(());
+    }
+    let Some(meta) = controller_meta_client(cluster_dir)? else { return Ok(()) };
+    let Ok(status) = fetch_cluster_status(&meta).await else { return Ok(()) };
     let mut voters =
         status.upgrade.servers.iter().filter(|s| matches!(s.server, ServerId::Meta(_)));
-    let (Some(only), None) = (voters.next(), voters.next()) else { return false };
+    let (Some(only), None) = (voters.next(), voters.next()) else { return Ok(()) };
+    // A newer release may be why the bucket fails. And a bucket that refuses a file does answer.
     let is_newer = |program: &Program| program.versions.newest > ProtocolVersion::NEWEST;
-    status.s3_failing && !only.program.as_ref().is_some_and(is_newer)
+    let is_rollback = only.program.as_ref().is_some_and(is_newer);
+    if is_rollback || !status.s3_failing || status.unstored.is_refused_by_s3 {
+        return Ok(());
+    }
+    Err(CliError::s3(
+        "nothing was changed: the only metadata server can't restart while the bucket fails \
+         (`ebb status`). Run `ebb up` again when the bucket works",
+    ))
+}
+
+/// Returns `None` if the cluster has not published its servers' addresses.
+fn controller_meta_client(cluster_dir: &ClusterDir) -> Result<Option<MetaClient>, CliError> {
+    let Ok(endpoints) = cluster_dir.load_endpoints() else { return Ok(None) };
+    let identity = CallerIdentity::new(cluster_dir.load_cluster_key()?, CallerRole::Controller);
+    Ok(Some(MetaClient::new(endpoints.meta, identity)))
 }
 
 /// Moves all of the cluster's processes to this executable, and returns whether there were any to
@@ -56,18 +78,10 @@ pub(super) async fn roll_to_own_executable(
     let outdated = program::outdated_processes(cluster_dir);
     let Some(&(_, some_pid)) = outdated.first() else { return Ok(false) };
     let controller = process::running_pid(cluster_dir, "controller");
-    if let Ok(endpoints) = cluster_dir.load_endpoints() {
-        let identity = CallerIdentity::new(cluster_dir.load_cluster_key()?, CallerRole::Controller);
-        let meta = MetaClient::new(endpoints.meta, identity);
+    if let Some(meta) = controller_meta_client(cluster_dir)? {
         match fetch_cluster_status(&meta).await {
             // A new controller would cancel the shutdown.
             Ok(status) if status.shutting_down && controller.is_some() => return Ok(false),
-            Ok(status) if would_stop_cluster(&status) => {
-                return Err(CliError::s3(
-                    "nothing was changed: the only metadata server can't restart while the bucket \
-                     fails (`ebb status`). Run `ebb up` again when the bucket works",
-                ));
-            }
             // The machines that start later may still have the old program, and the cluster doesn't
             // see them. So the operator must finish this upgrade.
             Ok(status)

@@ -244,8 +244,12 @@ async fn run_gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError>
     }
     tracing::info!(address = %server.address(), "serving the files as objects");
     stopped.await;
-    // The end of the ready file tells a local controller that a successor can have the ports.
-    server.finish_uploads(hand_over_time, || drop(ready.map(std::fs::remove_file))).await;
+    // This file tells a local controller that a successor can have the ports.
+    let announce = || {
+        let pid = std::process::id().to_string();
+        drop(ready.map(|ready| write_atomically(&ready.with_extension("closed"), pid.as_bytes())));
+    };
+    server.finish_uploads(hand_over_time, announce).await;
     server.shutdown().await;
     Ok(())
 }
