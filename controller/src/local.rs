@@ -169,7 +169,7 @@ impl<L: ServerLauncher> LocalCluster<L> {
             // permission, so that later starts don't use it again.
             self.config.steal_bucket = false;
         }
-        self.track_released_gateways()?;
+        self.track_released_gateways();
         if !self.config.tuning.gateway.is_empty() && !self.config.meta_addresses().is_empty() {
             if !self.gateway_process.poll_is_running() {
                 let spec = self.launcher.prepare_start_command(
@@ -389,12 +389,15 @@ impl<L: ServerLauncher> LocalCluster<L> {
 
     /// Makes room for a successor if the gateway has closed its ports, and forgets former gateways
     /// that have ended.
-    fn track_released_gateways(&mut self) -> Result<(), Error> {
+    fn track_released_gateways(&mut self) {
         let layout = &self.cluster_dir;
-        self.released_gateways.extend(self.gateway_process.release_if_ports_closed(layout)?);
+        match self.gateway_process.release_if_ports_closed(layout) {
+            Ok(released) => self.released_gateways.extend(released),
+            // A full disk must not keep the controller from restarting data nodes.
+            Err(error) => tracing::warn!(%error, "cannot start the next gateway yet"),
+        }
         let ended = self.released_gateways.extract_if(.., |gateway| !gateway.poll_is_running());
         ended.for_each(|mut gateway| gateway.forget(layout));
-        Ok(())
     }
 
     /// Stops a server, and starts it again from this controller's executable, with its data.

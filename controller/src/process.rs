@@ -174,6 +174,8 @@ impl SupervisedProcess {
         }
         let ready = self.ready_file_path(layout);
         let _ = std::fs::remove_file(&ready);
+        // The new process may get the pid that an earlier one wrote there.
+        let _ = std::fs::remove_file(self.closed_file_path(layout));
         let log_path = layout.log_path(&self.name);
         let log = std::fs::OpenOptions::new()
             .create(true)
@@ -208,15 +210,18 @@ impl SupervisedProcess {
         Ok(true)
     }
 
-    /// Whether the server has closed its ports, and only finishes some work. It says so with its
-    /// pid in the file `NAME.closed`.
+    /// The file to which a server writes its pid when it has closed its ports, but still runs.
+    fn closed_file_path(&self, layout: &ClusterDir) -> PathBuf {
+        layout.path_in_run_dir(&format!("{}.closed", self.name))
+    }
+
     fn has_closed_ports(&self, layout: &ClusterDir) -> bool {
-        let said = std::fs::read_to_string(self.ready_file_path(layout).with_extension("closed"));
+        let said = std::fs::read_to_string(self.closed_file_path(layout));
         self.pid.is_some_and(|pid| said.is_ok_and(|said| said == pid.to_string()))
     }
 
-    /// Gives up a server that has closed its ports, so that a successor can start. Returns the old
-    /// process, which must not be restarted.
+    /// Stops supervising a server that has closed its ports, so that a successor can start. Returns
+    /// the old process, which must not be restarted.
     pub fn release_if_ports_closed(&mut self, layout: &ClusterDir) -> Result<Option<Self>, Error> {
         let Some(pid) = self.pid.filter(|_| self.has_closed_ports(layout)) else { return Ok(None) };
         let dir = layout.path_in_run_dir(RELEASED_PROCESSES_DIR);

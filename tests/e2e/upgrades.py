@@ -99,6 +99,9 @@ def test_a_multipart_upload_outlives_the_replacement_of_its_gateway():
         send(1)
         old_gateway = c.pid("gateway")
         roll_to(c, copy_of_ebb(c, "ebb"))
+        check(
+            not (c.dir / "run/gateway.closed").exists(), "the old gateway's pid could match again"
+        )
         send(2)
         s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": sent})
         wait_for("the old gateway to end", lambda: not harness.is_running(old_gateway))
