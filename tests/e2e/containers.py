@@ -177,8 +177,13 @@ def test_readers_writers_and_a_local_cache_keep_a_mount_within_256_mib():
             return (heap_kib * 1024 + journal.stat().st_blocks * 512) // MIB
 
         def read(path):
-            with open(path, "rb", 0) as file:
-                return all(file.read(MIB) == data[at : at + MIB] for at in range(0, len(data), MIB))
+            """The first round fills the local cache, and the others read from it."""
+            for _ in range(3):
+                with open(path, "rb", 0) as file:
+                    if any(file.read(MIB) != data[at : at + MIB] for at in range(0, 8 * MIB, MIB)):
+                        return False
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            return True
 
         def make_files():
             (m / "d").mkdir()

@@ -47,6 +47,10 @@ impl BufferMemory {
         Self(limit_bytes.map(|bytes| Arc::new(MemoryBudget::new(bytes))))
     }
 
+    pub(crate) fn has_limit(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Returns a budget of `limit_bytes`, whose bytes count `copy_count` times in this memory.
     /// Beyond `guaranteed_bytes`, they must fit into both.
     pub(crate) fn share(

@@ -157,11 +157,15 @@ impl LocalCache {
         let (permit, cache) =
             (Arc::clone(&self.read_permits).acquire_owned().await, Arc::clone(self));
         let work = move || {
-            let _permit = permit;
             let directory = cache.open_directory().inspect_err(|e| cache.pause(e)).ok()?;
-            Some(work(&cache, &directory))
+            let result = work(&cache, &directory);
+            // In a mount, the permit lasts until the task has the result. Otherwise the threads
+            // would fill a buffer for each read that waits for a processor (R265). The caller of a
+            // library may leave its future unpolled, and must hold up no other read.
+            Some((result, cache.buffer_memory.has_limit().then_some(permit)))
         };
-        run_blocking(work).await.ok()?
+        let (result, _permit) = run_blocking(work).await.ok()??;
+        Some(result)
     }
 
     fn read_blocking(
