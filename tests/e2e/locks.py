@@ -9,6 +9,7 @@ import struct
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 from harness import (
     also_delegated,
@@ -219,4 +220,9 @@ def test_local_locks_are_local():
         first = holder(b / "f")
         check(not is_free(b / "f"), "on that mount it is locked")
         check(is_free(a / "f"), "other mounts don't see it")
+        second = holder(a / "g")
+        table = Path("/proc/locks").read_text()
+        listed = [f":{path.stat().st_ino} " in table for path in (b / "f", a / "g")]
+        check(listed == [True, False], table)
         first.kill()
+        second.kill()
