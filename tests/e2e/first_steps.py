@@ -42,6 +42,7 @@ def test_no_output_has_the_control_characters_of_a_name():
         for command in ["ls", "/"], ["flush", "--wait"], ["status"], ["stat", f"/{name}"]:
             said = c.ebb(*command, ok=False)
             texts[command[0]] = said.stdout + said.stderr
+        texts["an error"] = c.ebb("cat", f"/{name}/below", ok=False).stderr
         texts["the logs"] = "".join(log.read_text() for log in (c.dir / "log").iterdir())
         check(all("title" in text for text in texts.values()), f"a text lacks the name: {texts}")
         raw = "\x1b]", "\x07", "\x9b", "\nforged"

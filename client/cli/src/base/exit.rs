@@ -10,6 +10,7 @@
 //! | 5 | refused, because dirty data would be lost, or a deadline has passed |
 //! | 6 | the token doesn't allow it, has ended, or was revoked |
 
+use super::output::{print_note_lines, replace_control_chars};
 use ebb_client::ClientError;
 use ebb_controller::ControllerError;
 use ebb_dataplane_protocol::ReplyStatus;
@@ -27,13 +28,16 @@ pub fn report_result(result: Result<(), CliError>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.code == 0 => ExitCode::SUCCESS,
         Err(error) => {
-            super::output::print_note(&format!("ebb: {}", error.message));
+            print_note_lines(&format!("ebb: {}", error.message));
             ExitCode::from(error.code())
         }
     }
 }
 
 /// An error message for the user, with an exit code.
+///
+/// A message may have a name that another user has chosen. So its line feeds become `?`, like all
+/// control characters. Only the methods that say so begin a new line.
 #[derive(Debug)]
 pub struct CliError {
     message: String,
@@ -49,30 +53,30 @@ impl std::fmt::Display for CliError {
 impl CliError {
     /// Creates the error for a general failure (exit code 1).
     pub fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: 1 }
+        Self::with_code(message, 1)
     }
     /// Creates the error for a cluster that can't be found or reached (exit code 3).
     pub fn no_cluster(message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: 3 }
+        Self::with_code(message, 3)
     }
     /// Creates the error for a request that S3 refused or didn't answer (exit code 4).
     pub fn s3(message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: 4 }
+        Self::with_code(message, 4)
     }
     /// Creates the error for a command that stopped because it would lose data, or because its
     /// deadline passed (exit code 5).
     pub fn data_at_risk(message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: 5 }
+        Self::with_code(message, 5)
     }
     /// Creates the error for wrong arguments that clap can't detect itself (exit code 2).
     pub fn usage(message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: 2 }
+        Self::with_code(message, 2)
     }
     /// Creates the error for a failed write to standard output. A closed pipe, as after `head`,
     /// gets exit code 0, so the command ends silently.
     pub fn from_stdout_error(e: &std::io::Error) -> Self {
         let code = u8::from(e.kind() != std::io::ErrorKind::BrokenPipe);
-        Self { message: format!("cannot print: {e}"), code }
+        Self::with_code(format!("cannot print: {e}"), code)
     }
     /// Returns the code with which the program exits after this error.
     pub fn code(&self) -> u8 {
@@ -80,11 +84,27 @@ impl CliError {
     }
     /// Creates an error with any exit code, for example the code of a child process that failed.
     pub fn with_code(message: impl Into<String>, code: u8) -> Self {
-        Self { message: message.into(), code }
+        Self { message: replace_control_chars(&message.into()), code }
+    }
+    /// Creates an error that keeps the lines of `text`. Only for a text that no other user can
+    /// influence, such as a quote from a configuration file, or another [`CliError`].
+    pub fn from_lines(text: &str, code: u8) -> Self {
+        let message = Vec::from_iter(text.lines().map(replace_control_chars)).join("\n");
+        Self { message, code }
+    }
+    /// Adds exactly one line to the message.
+    pub fn with_line(mut self, line: &str) -> Self {
+        self.message.push('\n');
+        self.message += &replace_control_chars(line);
+        self
+    }
+    /// Adds exactly one indented line for each item.
+    pub fn with_list(self, items: impl IntoIterator<Item = String>) -> Self {
+        items.into_iter().fold(self, |error, item| error.with_line(&format!("  {item}")))
     }
     /// Puts the name of the failed operation in front of the message.
     pub fn context(mut self, what: impl std::fmt::Display) -> Self {
-        self.message = format!("{what}: {}", self.message);
+        self.message = format!("{}: {}", replace_control_chars(&what.to_string()), self.message);
         self
     }
 }
@@ -134,7 +154,8 @@ impl From<ControllerError> for CliError {
         match e {
             ControllerError::Meta(e) => e.into(),
             ControllerError::Refused(e) => e.into(),
-            e @ ControllerError::Tuning { .. } => Self::usage(e.to_string()),
+            e @ ControllerError::Tuning { .. } => Self::from_lines(&e.to_string(), 2),
+            e @ ControllerError::BadConfig { .. } => Self::from_lines(&e.to_string(), 1),
             e => Self::new(e.to_string()),
         }
     }

@@ -63,14 +63,14 @@ pub fn print_lines(text: &str) -> Result<(), CliError> {
     write_to_stdout(&filter_lines(text, replace_control_chars))
 }
 
-/// Prints a text of one or more lines to standard error. Unlike `eprintln`, it ignores a failure.
+/// Prints exactly one line to standard error.
 pub fn print_note(text: &str) {
-    let _ = std::io::stderr().write_all(filter_lines(text, replace_control_chars).as_bytes());
+    print_note_lines(&replace_control_chars(text));
 }
 
-/// Formats a list for the end of an error's line. Each item becomes exactly one indented line.
-pub fn format_list(items: impl Iterator<Item = String>) -> String {
-    items.map(|item| format!("\n  {}", replace_control_chars(&item))).collect()
+/// Prints a text of several lines to standard error. Unlike `eprintln`, it ignores a failure.
+pub fn print_note_lines(text: &str) {
+    let _ = std::io::stderr().write_all(filter_lines(text, replace_control_chars).as_bytes());
 }
 
 /// Formats a number with its noun in singular or plural: "1 file", "2 directories".
@@ -135,7 +135,7 @@ impl ProgressBar {
     }
     /// Prints exactly one line to standard error, above the bar.
     pub fn print_note(&self, text: &str) {
-        self.0.suspend(|| print_note(&replace_control_chars(text)));
+        self.0.suspend(|| print_note(text));
     }
     /// Removes the bar from the terminal.
     pub fn finish_and_clear(&self) {

@@ -221,7 +221,7 @@ async fn remove_bucket(
 /// Fails unless the user consents to lose the changes that a removal waits for.
 fn confirm_giving_up(args: &RemoveArgs, status: &BucketStatus) -> Result<(), CliError> {
     let waits = status.waits_for.iter().map(|(path, why)| format!("{path}: {why}"));
-    let (directory, waits) = (&args.directory, output::format_list(waits));
+    let directory = &args.directory;
     let changes = format!(
         "{} of {}",
         output::format_count(status.dirty_inodes, "unflushed change"),
@@ -232,16 +232,19 @@ fn confirm_giving_up(args: &RemoveArgs, status: &BucketStatus) -> Result<(), Cli
         return Err(CliError::data_at_risk(format!(
             "the removal can't be undone any more, and /{directory} gives EIO until it has ended. \
              Fix the cause and run it again. Or end it with --give-up: that drops {changes}, and \
-             the next cluster may need --steal-bucket. The removal has waited for:{waits}"
-        )));
+             the next cluster may need --steal-bucket. The removal has waited for:"
+        ))
+        .with_list(waits));
     }
     if !args.give_up {
         return Err(CliError::data_at_risk(format!(
             "the bucket of /{directory} stays, with {changes}. Fix the cause and try again, or \
-             drop the changes with --give-up. The removal has waited for:{waits}"
-        )));
+             drop the changes with --give-up. The removal has waited for:"
+        ))
+        .with_list(waits));
     }
-    output::print_note(&format!("Giving up drops {changes}. The removal has waited for:{waits}"));
+    output::print_note(&format!("Giving up drops {changes}. The removal has waited for:"));
+    waits.for_each(|wait| output::print_note(&format!("  {wait}")));
     let mut answer = String::new();
     if !args.yes && std::io::stdin().is_terminal() {
         output::print_note(&format!("Type /{directory} to go on:"));

@@ -233,14 +233,14 @@ async fn block_writes_and_flush(
 
 /// Returns the last S3 errors of the metadata leader and the data nodes, one on each line, to be
 /// included in an error message.
-async fn describe_s3_errors(meta: &MetaClient) -> String {
-    let Ok(status) = fetch_cluster_status(meta).await else { return String::new() };
+async fn describe_s3_errors(meta: &MetaClient) -> Vec<String> {
+    let Ok(status) = fetch_cluster_status(meta).await else { return Vec::new() };
     let nodes = status.nodes.into_iter().filter_map(|n| n.s3_error);
     let mut errors: Vec<String> =
         status.s3_error.into_iter().chain(nodes).map(|(error, _)| error).collect();
     errors.sort();
     errors.dedup();
-    errors.iter().map(|error| format!("bucket error: {error}\n")).collect()
+    errors.iter().map(|error| format!("bucket error: {error}")).collect()
 }
 
 /// Repeats the shutdown call until nothing is dirty. Fails if `--timeout` passes without progress,
@@ -274,14 +274,12 @@ async fn flush_until_clean(
                 FlushReport { dirty_inode_count: fewest_remaining, ..FlushReport::default() }
             }
             Err(e) => {
-                return Err(CliError::data_at_risk(format!(
-                    "the cluster did not shut down within {} s: {}\n{}`ebb down --keep` stops it \
-                     without a flush. It then still owns the bucket, so another cluster needs \
-                     --steal-bucket",
-                    args.timeout,
-                    first_error.unwrap_or(e),
-                    describe_s3_errors(meta).await
-                )));
+                let (seconds, e) = (args.timeout, first_error.unwrap_or(e));
+                let why = format!("the cluster did not shut down within {seconds} s: {e}");
+                let advice = "`ebb down --keep` stops it without a flush. It then still owns the \
+                              bucket, so another cluster needs --steal-bucket";
+                let error = CliError::data_at_risk(why).with_list(describe_s3_errors(meta).await);
+                return Err(error.with_line(advice));
             }
         };
         // Act on Ctrl-C only here, between two `AdminCall::Shutdown` calls. A shutdown call that is
@@ -305,22 +303,21 @@ async fn flush_until_clean(
             last_progress = Instant::now();
         }
         if last_progress.elapsed() >= timeout {
-            let failed: Vec<String> = report
-                .failed_paths_and_reasons
-                .iter()
-                .map(|(p, why)| output::replace_control_chars(&format!("  {p}: {why}")))
-                .collect();
+            let s3_errors = describe_s3_errors(meta).await;
+            let failed = report.failed_paths_and_reasons.iter();
             return Err(CliError::data_at_risk(format!(
                 "the bucket is not up to date: {} left, and no progress for {} s; the cluster \
-                 still runs.\n{}{}\n\
-                 `ebb down --keep` stops it and keeps this work for the next `ebb up`; \
-                 `ebb down --abandon` drops it, with all data that is not in the bucket.",
+                 still runs.",
                 // Not each of them is a file: a request that S3 may still apply counts, too.
                 output::format_count(report.dirty_inode_count, "bucket operation"),
-                args.timeout,
-                describe_s3_errors(meta).await,
-                failed.join("\n")
-            )));
+                args.timeout
+            ))
+            .with_list(s3_errors)
+            .with_list(failed.map(|(path, why)| format!("{path}: {why}")))
+            .with_line(
+                "`ebb down --keep` stops it and keeps this work for the next `ebb up`; \
+                 `ebb down --abandon` drops it, with all data that is not in the bucket.",
+            ));
         }
         tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
     }
@@ -347,13 +344,13 @@ async fn ensure_no_running_jobs(cli: &GlobalOptions, args: &DownArgs) -> Result<
         return jobs::end_jobs(cli, &live.iter().map(|job| job.dir_name()).collect::<Vec<_>>())
             .await;
     }
-    let lines: Vec<String> = live
+    let lines = live
         .iter()
-        .map(|job| format!("  {} {}", job.dir_name(), jobs::describe_job_age_and_holder(job)))
-        .collect();
-    Err(CliError::data_at_risk(format!(
-        "there are jobs, and S3 doesn't get their files:\n{}\n`ebb down --end-jobs` ends them and \
-         removes their files; `ebb down --keep` keeps both for the next `ebb up`",
-        lines.join("\n")
-    )))
+        .map(|job| format!("{} {}", job.dir_name(), jobs::describe_job_age_and_holder(job)));
+    Err(CliError::data_at_risk("there are jobs, and S3 doesn't get their files:")
+        .with_list(lines)
+        .with_line(
+            "`ebb down --end-jobs` ends them and removes their files; `ebb down --keep` keeps both \
+             for the next `ebb up`",
+        ))
 }

@@ -423,7 +423,7 @@ async fn wait_until_meta_server_ready(cluster_dir: &ClusterDir, id: u64) -> Resu
             std::fs::read_to_string(cluster_dir.path_in_run_dir(&format!("{name}.failed")))
         {
             let message = message.split_once('\n').map_or(message.as_str(), |w| w.1).to_owned();
-            return Err(CliError::new(format!("{name} does not start: {message}")));
+            return Err(CliError::from_lines(&format!("{name} does not start: {message}"), 1));
         }
         if Instant::now() > end {
             return Err(CliError::new(format!(

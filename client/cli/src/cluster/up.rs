@@ -580,8 +580,8 @@ pub(super) fn failed_server_name_and_error(
 /// `.failed` file, whose first line is the server's exit code.
 pub(super) fn server_start_error(cluster_dir: &ClusterDir, name: &str, message: &str) -> CliError {
     let (code, message) = message.split_once('\n').unwrap_or(("1", message));
-    CliError::with_code(
-        format!(
+    CliError::from_lines(
+        &format!(
             "{name} does not start: {} (log: {})",
             message.trim(),
             cluster_dir.log_path(name).display()

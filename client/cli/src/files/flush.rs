@@ -213,10 +213,10 @@ async fn poll_flush_and_fail_on_stall(
                 .into_iter()
                 .chain(recent.map(|(text, _)| text));
             return CliError::s3(format!(
-                "the bucket has taken nothing for {} s; {remaining}. The cluster keeps trying.{}",
-                timeout.as_secs(),
-                output::format_list(reasons)
-            ));
+                "the bucket has taken nothing for {} s; {remaining}. The cluster keeps trying.",
+                timeout.as_secs()
+            ))
+            .with_list(reasons);
         }
     }
 }
@@ -291,11 +291,14 @@ pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(),
     }
     let failed = report.failed_paths_and_reasons.iter().map(|(path, why)| format!("{path}: {why}"));
     Err(CliError::data_at_risk(format!(
-        "{} changes are not in the bucket; the cluster still runs.{}\n`ebb down --keep` stops it \
-         and keeps them for the next `ebb up`; `ebb down --abandon` drops them.",
-        report.dirty_inode_count,
-        output::format_list(failed)
-    )))
+        "{} changes are not in the bucket; the cluster still runs.",
+        report.dirty_inode_count
+    ))
+    .with_list(failed)
+    .with_line(
+        "`ebb down --keep` stops it and keeps them for the next `ebb up`; `ebb down --abandon` \
+         drops them.",
+    ))
 }
 
 /// Runs the command `ebb evict`.

@@ -179,7 +179,7 @@ pub(crate) async fn end_job_and_print_usage(
     fs.cluster().end_job(number).await?;
     if let Some(job) = jobs.iter().find(|job| job.id == number && job.peak_total_file_bytes > 0) {
         let text = match cli.json {
-            true => job_json(job).to_string(),
+            true => output::escape_control_chars(&job_json(job).to_string()),
             false => format!("ebb: {}", crate::users::usage::job_usage_text(job)),
         };
         output::print_note(&text);

@@ -173,7 +173,7 @@ async fn run_child_and_print_stats(
         output::print_json(&during)?;
     } else {
         let text = format_stats_table(mount, &format!("while {name} ran"), &during, None);
-        output::print_note(&format!("\n{text}"));
+        output::print_note_lines(&format!("\n{text}"));
     }
     match exit_code(ended) {
         0 => Ok(()),

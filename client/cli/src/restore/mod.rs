@@ -228,10 +228,10 @@ fn refuse_unless_restorable(
     }
     Err(CliError::data_at_risk(format!(
         "nothing was restored, because of {} in the way. With --to you can restore to another \
-         place.{}",
-        output::format_count(checked.obstacles.count, "path"),
-        output::format_list(checked.obstacles.first.iter().cloned())
-    )))
+         place.",
+        output::format_count(checked.obstacles.count, "path")
+    ))
+    .with_list(checked.obstacles.first.iter().cloned()))
 }
 
 fn print_report(

@@ -180,7 +180,7 @@ fn read_config<T: serde::de::DeserializeOwned>(file: &ConfigFile) -> Result<T, C
              that table",
             keys.join(" and ")
         )),
-        None => wrong(e.to_string()),
+        None => CliError::from_lines(&format!("{}: {e}", file.config.display()), 2),
     })
 }
 

@@ -102,7 +102,7 @@ impl ScratchCluster {
         }
         let printed = [ended.stderr, ended.stdout].concat();
         let printed = String::from_utf8_lossy(&printed).trim().replace('\n', "\n    ");
-        Err(CliError::new(format!("{name}: {printed}")))
+        Err(CliError::from_lines(&format!("{name}: {printed}"), 1))
     }
 
     /// Starts a new cluster, which knows only what the bucket has.
