@@ -411,7 +411,7 @@ def wrong_volumes_are_refused_in_words():
         kind = of_kind("StorageClass", name, version="storage.k8s.io/v1", provisioner=DRIVER)
         apply(kind | {"parameters": parameters}, claim(name, kind=name))
     pods = {
-        "unknown mount option": volume("option", "option", options=["sync"], path=path),
+        "unknown mount option": volume("option", "option", options=["noexek"], path=path),
         "unknown attribute": volume("attribute", "attribute", folder="/a"),
         "has no folder /none": volume("none", "none", namespaces="*"),
         "no folder below the root": volume("root", "root", path="/", namespaces="*"),

@@ -14,10 +14,10 @@ use crate::servers::FuseMountSpec;
 use crate::settings::{self, MountOptions, kubernetes_injected_parameter, short_sha256_hex};
 use crate::supervisor::FuseMountSupervisor;
 use ebb_client::{JobInfo, Journal, SetAttr};
-use ebb_fuse::MountConfig;
 use ebb_fuse::driver::{
     MountTableEntry, mount_dev_fuse, mount_table, raise_kernel_readahead_limit,
 };
+use ebb_fuse::{GenericMountOptions, MountConfig};
 use ebb_metaplane_protocol::job::POD_LABEL_PREFIX;
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::user_table::{AccessRight, is_path_within};
@@ -146,7 +146,7 @@ impl CsiNodeService {
     /// because the kubelet repeats the call as long as the pod runs.
     pub(crate) async fn publish_volume(&self, request: PublishVolumeRequest) -> Result<()> {
         let target = canonical_target_path(&request.volume_id, &request.target_path)?;
-        let mut options =
+        let (mut options, generic) =
             MountOptions::from_capability(&request.capability.clone().unwrap_or_default())?;
         options.read_only |= request.readonly;
         let _guard = self.path_locks.try_lock(&request.target_path)?;
@@ -179,7 +179,7 @@ impl CsiNodeService {
             .cluster
             .token_for_volume(&access.user, &access.volume_path, options.read_only)
             .await?;
-        let source = self.find_or_create_fuse_mount(&access, token.to_text(), options)?;
+        let source = self.find_or_create_fuse_mount(&access, token.to_text(), options, generic)?;
         // A mount that is still at the target is dead: no process has its `/dev/fuse` descriptor
         // any more. Detach the dead mount to make room for the new one. A running container sees
         // the new mount only after the container restarts.
@@ -244,11 +244,15 @@ impl CsiNodeService {
         access: &PodVolumeAccess,
         token: String,
         options: MountOptions,
+        generic: GenericMountOptions,
     ) -> Result<Arc<PathBuf>> {
-        let (mut reserved_mount_points, mount_id_prefix) = (
-            self.lock_mount_points_being_published(),
-            short_sha256_hex(&format!("{token} {options:?}")),
-        );
+        // Without generic options the id is that of the previous release, whose mounts stay shared.
+        let mut settings = format!("{token} {options:?}");
+        if generic != GenericMountOptions::default() {
+            settings += &format!(" {} {:?}", generic.flags.bits(), generic.security_options);
+        }
+        let (mut reserved_mount_points, mount_id_prefix) =
+            (self.lock_mount_points_being_published(), short_sha256_hex(&settings));
         let ids = self.supervisor.connected_mount_ids().unwrap_or_default().into_iter();
         let mut points = ids
             .filter(|id| id.starts_with(&mount_id_prefix))
@@ -263,7 +267,10 @@ impl CsiNodeService {
                     MountConfig::new(&point),
                 );
                 std::fs::create_dir(&point).map_err(internal_error)?;
-                let config = MountConfig { read_only: options.read_only, ..config };
+                let GenericMountOptions { flags, security_options, warnings } = generic;
+                warnings.iter().for_each(|warning| tracing::warn!(%id, "{warning}"));
+                let config =
+                    MountConfig { read_only: options.read_only, flags, security_options, ..config };
                 let device = mount_dev_fuse(&config, &point).map_err(internal_error)?;
                 let name = format!("/{}/{}", self.kubernetes_node_name, access.volume_path);
                 let (cluster, options) =

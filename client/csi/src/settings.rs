@@ -5,6 +5,7 @@ use crate::grpc::Result;
 use crate::messages::{READ_ONLY_ACCESS_MODES, StringMap, VolumeCapability};
 use ebb_client::JobHints;
 use ebb_dataplane_protocol::token::is_volume_path;
+use ebb_fuse::{GenericMountOptions, join_quoted_values};
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
@@ -53,7 +54,7 @@ pub(crate) fn short_sha256_hex(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..16])
 }
 
-/// The options of a mount.
+/// The options of a mount's server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MountOptions {
     pub(crate) read_only: bool,
@@ -62,7 +63,10 @@ pub(crate) struct MountOptions {
 }
 
 impl MountOptions {
-    pub(crate) fn from_capability(capability: &VolumeCapability) -> Result<Self> {
+    /// Returns the options for the server, and those for mount(2).
+    pub(crate) fn from_capability(
+        capability: &VolumeCapability,
+    ) -> Result<(Self, GenericMountOptions)> {
         let (Some(mount), Some(mode)) = (&capability.mount, &capability.access_mode) else {
             return Err(Status::invalid_argument(
                 "a volume needs an access mode, and is no block device",
@@ -70,21 +74,26 @@ impl MountOptions {
         };
         let mut options =
             Self { read_only: READ_ONLY_ACCESS_MODES.contains(&mode.number), ..Self::default() };
-        for flag in mount.mount_flags.iter().flat_map(|flags| flags.split(',')) {
-            match flag {
+        let mut generic = GenericMountOptions::default();
+        let pieces = mount.mount_flags.iter().flat_map(|flags| flags.split(','));
+        for flag in join_quoted_values(&Vec::from_iter(pieces.map(str::to_owned))) {
+            match flag.as_str() {
                 "ro" => options.read_only = true,
                 "local_locks" => options.local_locks = true,
                 "wsync" => options.wsync = true,
-                "rw" | "nosuid" | "nodev" | "noatime" => {}
-                _ => {
-                    return Err(Status::invalid_argument(format!(
-                        "unknown mount option {flag:?}; the known ones are ro, rw, local_locks, \
-                         wsync, nosuid, nodev, noatime"
-                    )));
+                "rw" => {}
+                other => {
+                    if !generic.try_apply(other) {
+                        return Err(Status::invalid_argument(format!(
+                            "unknown mount option {other:?}; the known ones are ro, rw, \
+                             local_locks, wsync, and the generic ones of mount(8), such as noexec"
+                        )));
+                    }
                 }
             }
         }
-        Ok(options)
+        options.wsync |= generic.implies_wsync();
+        Ok((options, generic))
     }
 
     /// The options in the format of `ebb mount -o`.
@@ -132,6 +141,8 @@ fn parse_kubernetes_quantity(text: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::messages::{EnumMessage, MountVolume};
+    use nix::mount::MsFlags;
 
     #[test]
     fn hints_are_read_or_refused() {
@@ -146,6 +157,24 @@ mod tests {
         {
             assert!(of(name, value).expect_err(name).message().contains(name));
         }
+    }
+
+    #[test]
+    fn generic_mount_options_are_taken_and_unknown_ones_refused() {
+        let parse = |flags: &str| {
+            let mount = MountVolume { fs_type: String::new(), mount_flags: vec![flags.to_owned()] };
+            let access_mode = Some(EnumMessage::default());
+            MountOptions::from_capability(&VolumeCapability { mount: Some(mount), access_mode })
+        };
+        let (options, generic) = parse(r#"noexec,sync,context="s0:c1,c2""#).expect("generic");
+        assert_eq!(options.to_option_string(), "rw,wsync");
+        assert!(generic.flags.contains(MsFlags::MS_NOEXEC | MsFlags::MS_SYNCHRONOUS));
+        assert_eq!(generic.security_options, [r#"context="s0:c1,c2""#]);
+        assert_eq!(
+            parse("nosuid,nodev,noatime").expect("defaults").1,
+            GenericMountOptions::default()
+        );
+        assert!(parse("cache_dir=/etc").expect_err("a path").message().contains("unknown"));
     }
 
     #[test]

@@ -38,6 +38,7 @@ mod mountinfo;
 mod nodes;
 mod notes;
 mod open_files;
+mod options;
 mod pages;
 mod privileges;
 mod processes;
@@ -53,9 +54,10 @@ mod write;
 mod xattr;
 
 pub use mount::{
-    DEFAULT_MOUNT_FLAGS, MS_NOSYMFOLLOW, MountConfig, MountError, check_dev_fuse_access,
-    is_mounted, mount, mounts, prepare_mount_point, remount, stop_signal, unmount,
+    MountConfig, MountError, check_dev_fuse_access, is_mounted, mount, mounts, prepare_mount_point,
+    remount, stop_signal, unmount,
 };
+pub use options::{GenericMountOptions, join_quoted_values};
 pub use stats::{FuseRequestMeter, FuseRequestStats, LATENCY_BUCKET_BOUNDS_US, MountStats};
 pub use supervisor::{
     MountHandover, MountProcessRole, SupervisorLink, exec_as_mount_supervisor,

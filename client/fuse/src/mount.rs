@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The default of [`MountConfig::flags`]. Reads change no access time, whatever the flags say.
-pub const DEFAULT_MOUNT_FLAGS: MsFlags = MsFlags::MS_NOATIME;
+pub(crate) const DEFAULT_MOUNT_FLAGS: MsFlags = MsFlags::MS_NOATIME;
 /// The flag of the option `nosymfollow`, which nix lacks.
-pub const MS_NOSYMFOLLOW: MsFlags = MsFlags::from_bits_retain(libc::MS_NOSYMFOLLOW);
+pub(crate) const MS_NOSYMFOLLOW: MsFlags = MsFlags::from_bits_retain(libc::MS_NOSYMFOLLOW);
 /// The flags that have an effect, or show one, with their names for fusermount3.
 const FUSERMOUNT_FLAG_NAMES: [(MsFlags, &str); 6] = [
     (MsFlags::MS_RDONLY, "ro"),

@@ -83,7 +83,7 @@ pub(crate) async fn mount_command(cli: &GlobalOptions, args: &MountArgs) -> Resu
         return Err(CliError::usage("ebb mount [SOURCE] DIR"));
     };
     let (options, dir) = (MountOptions::parse(&args.options)?, Path::new(dir));
-    for warning in &options.warnings {
+    for warning in &options.generic.warnings {
         output::print_note(&format!("ebb: warning: {warning}"));
     }
     if args.foreground {

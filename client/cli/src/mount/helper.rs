@@ -66,7 +66,7 @@ fn remount(dir: &Path, options: &MountOptions) -> Result<(), CliError> {
             dir.display()
         )));
     }
-    ebb_fuse::remount(dir, options.read_only, options.flags)
+    ebb_fuse::remount(dir, options.read_only, options.generic.flags)
         .map_err(|e| CliError::new(e.to_string()))
 }
 

@@ -135,7 +135,7 @@ pub(crate) async fn run_fuse_server(
         wsync,
         metrics_address,
         local_cache,
-        ..
+        generic,
     } = options;
     if local_cache.as_ref().is_some_and(|cache| cache.dir.starts_with(&dir)) {
         return Err(CliError::usage("cache_dir must be outside of the mount"));
@@ -145,7 +145,7 @@ pub(crate) async fn run_fuse_server(
     // text to recognise a file system that is already mounted.
     config.source = source.map_or_else(|| addresses.join(","), str::to_owned);
     (config.read_only, config.local_locks) = (read_only, local_locks);
-    (config.flags, config.security_options) = (options.flags, options.security_options);
+    (config.flags, config.security_options) = (generic.flags, generic.security_options);
     config.allow_other |= allow_other;
     let metrics_server = match MetricsServer::start("mount", metrics_address).await {
         // The previous FUSE server may keep the metrics port until its last thread has ended. That
