@@ -4,6 +4,7 @@ byte."""
 import collections
 import contextlib
 import fcntl
+import json
 import mmap
 import multiprocessing
 import os
@@ -225,6 +226,50 @@ def test_a_growing_file_shows_no_zeros_and_a_mapping_writes_none_back():
 @slow
 def test_thousands_of_growths_show_no_zeros():
     check_growing_files(4000, 1000)
+
+
+@slow
+def test_followers_of_many_files_take_few_threads_of_their_mount():
+    """Each growth blocks a thread on a page that is being read. If growths got all threads, none
+    would be left for these reads, and the mount would hang for good."""
+    count = 400
+    with (
+        cluster(nodes=1, flush_after_ms=600_000) as c,
+        ThreadPoolExecutor(2 * count) as pool,
+        contextlib.ExitStack() as files,
+    ):
+        m, other = c.mount(), c.mount("other")
+        names = [f"d/{n}" for n in range(count)]
+        (other / "d").mkdir()
+        for name in names:
+            os.mknod(other / name)
+
+        def resize_all(size):
+            list(pool.map(lambda name: os.truncate(other / name, size), names))
+
+        resize_all(2 * MIB + 1)
+        fds = list(pool.map(lambda name: os.open(m / name, os.O_RDONLY), names))
+        files.callback(lambda: list(pool.map(os.close, fds)))
+        tasks = Path(f"/proc/{server_of(m)}/task")
+
+        def begun(kind):
+            # A new process would close the files at its start.
+            stats = json.loads(os.getxattr(m, "system.ebb.stats"))
+            return stats["calls"].get(kind, {"count": 0})["count"]
+
+        with paused_process(c.pid("node-1")):
+            reads = [pool.submit(os.pread, fd, 1, 2 * MIB) for fd in fds]
+            wait_for("each read", lambda: begun("read") >= count)
+            resize_all(2 * MIB + 2)
+            before, stats = begun("getattr"), [pool.submit(os.fstat, fd) for fd in fds]
+            wait_for("each stat", lambda: begun("getattr") >= before + count)
+            wait_for("the growths", lambda: len(os.listdir(tasks)) > 256)
+        check(all(stat.result().st_size == 2 * MIB + 2 for stat in stats), "an old size")
+        # Idle threads stay for 10 s.
+        threads = len(os.listdir(tasks))
+        check(all(read.result() == bytes(1) for read in reads), "wrong bytes")
+        check(threads < 360, f"{threads} threads")
+    return f"{threads} threads"
 
 
 def read_beside_truncates(path, truncate, rounds):

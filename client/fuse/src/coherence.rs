@@ -19,11 +19,11 @@ use crate::nodes::current_fuse_node_id;
 use crate::open_files::{DirectOverwrite, Growth, ReadAtEnd, UNKNOWN_THREAD};
 use crate::processes::{ThreadActivity, ThreadWatch, finished_read_count};
 use crate::shim::MountState;
+use crate::threads::{PAGE_THREADS, POLLING_THREADS};
 use bytes::Bytes;
 use ebb_client::{Attr, FileHandle, InodeId, Result};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use tokio::task::spawn_blocking;
 
 /// How long a growth waits for the file's last byte. After that time the mount only drops the last
 /// page, so that a `stat` doesn't wait for a silent data node.
@@ -51,7 +51,7 @@ pub(crate) async fn wait_at_read_barrier(growth: Weak<ThreadWatch>) {
             std::thread::sleep(THREAD_POLL_INTERVAL);
         }
     };
-    let _ = spawn_blocking(wait).await;
+    POLLING_THREADS.run(wait).await;
 }
 
 #[derive(PartialEq, Eq)]
@@ -129,11 +129,11 @@ impl MountState {
                 self.kernel_cache.open_files.add_overwrite(node, DirectOverwrite { offset, data });
             let drop_pages = || {
                 let (s, length) = (Arc::clone(self), write.data.len() as u64);
-                spawn_blocking(move || s.device().invalidate_page_range(node, offset, length))
+                PAGE_THREADS.run(move || s.device().invalidate_page_range(node, offset, length))
             };
-            let _ = drop_pages().await;
+            drop_pages().await;
             self.fs.write(io.file_handle, offset, &write.data).await?;
-            let _ = drop_pages().await;
+            drop_pages().await;
         }
         self.grow_in_kernel(node, end).await;
         Ok(())
@@ -176,7 +176,7 @@ impl MountState {
                 s.device().try_store_in_page_cache(node, size - 1, &byte);
             }
         };
-        spawn_blocking(steps).await.is_ok()
+        PAGE_THREADS.run(steps).await.is_some()
     }
 
     /// Records that `thread` is about to get a file's size, for a read through `handle`.

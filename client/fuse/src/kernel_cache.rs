@@ -17,6 +17,7 @@
 use crate::connection::Connection;
 use crate::nodes::{FuseNodeTable, current_fuse_node_id, fuse_node_ids_used_so_far};
 use crate::open_files::KernelOpenFiles;
+use crate::threads::PAGE_THREADS;
 use ebb_client::{Attr, CacheInvalidationCause, FileKind, FileSystem, InodeId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -349,14 +350,19 @@ impl KernelCache {
 
     /// Makes the kernel drop a file's pages.
     pub(crate) async fn invalidate_pages(&self, inode: InodeId) {
-        let connection = Arc::clone(&self.connection);
-        // This runs in a blocking thread, because the kernel may wait for reads and writes that
-        // this process must serve first.
         let nodes =
             fuse_node_ids_used_so_far(inode, self.fs.s3_replacement_count_of_open_file(inode));
-        let forget =
-            move || nodes.for_each(|node| _ = connection.device.invalidate_inode_cache(node, true));
-        let _ = tokio::task::spawn_blocking(forget).await;
+        for node in nodes {
+            let (connection, files) = (Arc::clone(&self.connection), Arc::clone(&self.open_files));
+            // The kernel may wait for reads and writes that this process must serve first. So a
+            // drop needs a thread, and one file gets only one.
+            let _one_at_a_time = files.page_drop_lock(node).lock_owned().await;
+            let forget = move || {
+                begin_attr_change(&files, node, 0);
+                connection.device.invalidate_inode_cache(node, true);
+            };
+            PAGE_THREADS.run(forget).await;
+        }
     }
 }
 

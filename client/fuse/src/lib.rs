@@ -48,6 +48,7 @@ mod shim;
 mod stale;
 mod stats;
 mod supervisor;
+mod threads;
 mod truncates;
 mod versions;
 mod write;

@@ -93,6 +93,7 @@ struct KernelOpenFile {
     /// carries the growth out.
     read_barrier: Option<(u64, Weak<ThreadWatch>)>,
     growth_lock: Arc<tokio::sync::Mutex<()>>,
+    page_drop_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl KernelOpenFile {
@@ -255,6 +256,11 @@ impl KernelOpenFiles {
             let newer = std::mem::replace(&mut file.reading_threads, threads);
             file.reading_threads.extend(newer);
         });
+    }
+
+    /// Returns the lock that lets one drop of all of a file's pages run at a time.
+    pub(crate) fn page_drop_lock(&self, node: u64) -> Arc<tokio::sync::Mutex<()>> {
+        self.with_file(node, |file| Arc::clone(&file.page_drop_lock)).unwrap_or_default()
     }
 
     /// Returns the lock that lets one [`Growth`] of the file run at a time. `None`: the kernel may

@@ -3,9 +3,9 @@
 
 use crate::nodes::current_fuse_node_id;
 use crate::shim::MountState;
+use crate::threads::PAGE_THREADS;
 use ebb_client::{Attr, FileHandle};
 use std::sync::Arc;
-use tokio::task::spawn_blocking;
 
 impl MountState {
     /// Stores a small file in the page cache, if the client has its bytes or is fetching them. Must
@@ -27,7 +27,8 @@ impl MountState {
         // would wait for their reads, which need a tokio worker.
         let is_stored = match tokio::task::try_id() {
             None => store(),
-            Some(_) => spawn_blocking(store).await.unwrap_or(false),
+            Some(_) if PAGE_THREADS.are_all_busy() => false,
+            Some(_) => PAGE_THREADS.run(store).await.unwrap_or(false),
         };
         if is_stored {
             self.kernel_file_versions.confirm_page_drop_by_read(a.inode, file);

@@ -12,6 +12,7 @@ use crate::coherence::{STARVED_THREAD_TIMEOUT, wait_until_thread_has_run};
 use crate::kernel::ReadWriteArgs;
 use crate::kernel_cache::REPLY_DELIVERY_DELAY_MAX;
 use crate::open_files::UNKNOWN_THREAD;
+use crate::threads::POLLING_THREADS;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -52,9 +53,7 @@ impl Truncate {
                     .await;
             }
             let deadline = replied_at + STARVED_THREAD_TIMEOUT;
-            let _ =
-                tokio::task::spawn_blocking(move || wait_until_thread_has_run(thread, deadline))
-                    .await;
+            POLLING_THREADS.run(move || wait_until_thread_has_run(thread, deadline)).await;
         };
         self.applied.get_or_init(wait).await;
     }
