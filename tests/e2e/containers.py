@@ -22,6 +22,7 @@ from harness import (
     slow,
     wait_for,
 )
+from supervisor import python, server_waits_for_page
 
 MIB = 1 << 20
 # When the first process of these namespaces ends, the kernel kills all others.
@@ -50,7 +51,8 @@ def running(c, script, *options):
 
 def server_under(supervisor):
     """`server_of` can't tell the server from `ebb mount --run`."""
-    return int(Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text())
+    children = Path(f"/proc/{supervisor}/task/{supervisor}/children")
+    return int(wait_for("a child", children.read_text))
 
 
 def check_ended(run, code, words=""):
@@ -71,6 +73,37 @@ def test_a_container_that_ends_loses_no_file_and_holds_nothing():
         check(len(c.status()["sessions"]) == 1, "the container's session is left")
         texts = {path.name: path.read_text() for path in (reader / "d").iterdir()}
         check(texts == {str(n): f"{n}\n" for n in range(1, 301)}, f"{len(texts)} files")
+
+
+def check_container_ends_while_its_server_waits_for_a_page(*arguments):
+    """The container's first process is `ebb mount`, and gets SIGTERM."""
+    if os.geteuid():
+        raise Skipped("namespaces need root")
+    with cluster(nodes=1) as c:
+        m = mount_point(c)
+        command = [*CONTAINER, harness.EBB, "mount", m, *arguments]
+        with subprocess.Popen(command, env=c.env()) as container:
+            try:
+                server = server_under(harness.supervisor_of(m))
+                inside = Path(f"/proc/{server}/root{m}")
+                wait_for("the mount", lambda: inside.stat().st_dev != m.stat().st_dev)
+                # A file that stays open for writing makes `--run` end without stopping the mount.
+                writer = python("log = open(sys.argv[1], 'w'); wait()", inside / "log")
+                with writer, server_waits_for_page(c, inside, server):
+                    os.kill(server_under(container.pid), signal.SIGTERM)
+                    wait_for("the container to end", lambda: container.poll() is not None)
+            finally:
+                container.kill()
+
+
+@slow
+def test_a_container_of_a_command_ends_although_the_server_waits_for_a_page():
+    check_container_ends_while_its_server_waits_for_a_page("--run", "sleep", "600")
+
+
+@slow
+def test_a_container_of_a_mount_ends_although_the_server_waits_for_a_page():
+    check_container_ends_while_its_server_waits_for_a_page("--foreground")
 
 
 def test_a_command_in_a_mount_keeps_its_exit_code_signals_umask_and_directory():

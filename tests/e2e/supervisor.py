@@ -6,6 +6,7 @@ import ctypes
 import errno
 import fcntl
 import itertools
+import json
 import os
 import random
 import re
@@ -321,29 +322,58 @@ pages[0]
 """
 
 
-def test_the_death_of_both_ends_a_mount_whose_server_waits_for_a_page():
+@contextlib.contextmanager
+def server_waits_for_page(c, m, server):
     """A thread of the server drops a page that is being read. No signal ends that wait, and the
-    thread keeps /dev/fuse open."""
+    thread keeps /dev/fuse open. Yields the reader."""
+    other, connection = c.mount(f"other-{server}"), os.minor(m.stat().st_dev)
+    (other / "f").write_bytes(bytes(1 << 20))
+    p = python(MAPPED, m / "f")
+
+    def waits_for_page():
+        with contextlib.suppress(OSError):
+            places = Path(f"/proc/{server}/task").glob("*/wchan")
+            return any(re.search("folio|page", place.read_text()) for place in places)
+
+    try:
+        with paused_process(c.pid("node-1")):
+            print(file=p.stdin, flush=True)
+            stats = m, "system.ebb.stats"
+            wait_for("the read", lambda: "read" in json.loads(os.getxattr(*stats))["calls"])
+            os.truncate(other / "f", 2 << 20)
+            wait_for("the server to drop the page", waits_for_page)
+            yield p
+    finally:
+        if is_running(server):
+            abort = f'mount -t fusectl none "$0" && echo 1 > "$0/{connection}/abort"'
+            subprocess.run(["unshare", "--mount", "sh", "-c", abort, c.dir], check=False)
+        p.kill()
+        p.wait(HANG_SECONDS)
+
+
+# Opens a socket that is named like that of a mount's supervisor, as another user.
+FALSE_SUPERVISOR = """
+import socket
+os.setuid(65534)
+listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+listener.bind(f"\\0ebb-supervisor-0:{sys.argv[1]}-x")
+listener.listen(1000)
+wait()
+"""
+
+
+def test_the_death_of_both_ends_a_mount_whose_server_waits_for_a_page():
+    """That holds although another user poses as the supervisor."""
+    if os.geteuid():
+        raise Skipped("another user needs root")
     with cluster(nodes=1) as c:
-        m, other = c.mount(), c.mount("other")
-        (other / "f").write_bytes(bytes(1 << 20))
-        p, server = python(MAPPED, m / "f"), server_of(m)
-
-        def waits_for_page():
-            with contextlib.suppress(OSError):
-                places = Path(f"/proc/{server}/task").glob("*/wchan")
-                return any(re.search("folio|page", place.read_text()) for place in places)
-
+        m = c.mount()
+        server, impostor = server_of(m), python(FALSE_SUPERVISOR, os.minor(m.stat().st_dev))
         try:
-            with paused_process(c.pid("node-1")):
-                print(file=p.stdin, flush=True)
-                wait_for("the read", lambda: calls_begun(m, "read"))
-                os.truncate(other / "f", 2 << 20)
-                wait_for("the server to drop the page", waits_for_page)
-                for pid in supervisor_of(m), server, p.pid:
+            with impostor, server_waits_for_page(c, m, server) as reader:
+                for pid in supervisor_of(m), server, reader.pid:
                     os.kill(pid, signal.SIGKILL)
                 wait_for("the server to end", lambda: not is_running(server))
-                p.wait(HANG_SECONDS)
         finally:
             subprocess.run(["umount", "--force", "--lazy", "--no-canonicalize", m], check=False)
             c.mounts.remove(m)

@@ -151,6 +151,11 @@ impl SeqpacketSocket {
     pub(crate) fn peer_uid(&self) -> io::Result<u32> {
         Ok(net::sockopt::socket_peercred(&self.0)?.uid.as_raw())
     }
+
+    /// The id of the process at the other end. For a pair, that is the process that has made it.
+    pub(crate) fn peer_pid(&self) -> io::Result<i32> {
+        Ok(net::sockopt::socket_peercred(&self.0)?.pid.as_raw_nonzero().get())
+    }
 }
 
 fn send_with_fds(

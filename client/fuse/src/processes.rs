@@ -106,7 +106,7 @@ pub(crate) fn bind_supervisor_socket(device: &str) -> io::Result<SeqpacketSocket
 
 /// The sockets in this network namespace that are named like that of the supervisor of the mount
 /// with the number `device`. Any user may have opened them.
-pub(crate) fn supervisor_socket_names(device: &str) -> Vec<String> {
+fn supervisor_socket_names(device: &str) -> Vec<String> {
     let sockets = std::fs::read("/proc/net/unix").unwrap_or_default();
     let (prefix, sockets) =
         (supervisor_socket_name_prefix(device), String::from_utf8_lossy(&sockets));
@@ -118,13 +118,22 @@ pub(crate) fn supervisor_socket_names(device: &str) -> Vec<String> {
 /// socket. Returns `None` if the mount has no supervisor in this network namespace.
 pub(crate) fn find_supervisor(path: &Path) -> Option<SeqpacketSocket> {
     let mounted = mountinfo::find_mount_at(path)?;
+    find_supervisor_of_device(&mounted.device_number, mounted.owner_uid)
+}
+
+/// The same for the mount with the number `device`. Only a socket of root, of this process's user
+/// or of `owner_uid` counts.
+pub(crate) fn find_supervisor_of_device(
+    device: &str,
+    owner_uid: Option<u32>,
+) -> Option<SeqpacketSocket> {
     let connect = |name: &str| -> io::Result<(SeqpacketSocket, u32)> {
         let socket =
             SeqpacketSocket::connect(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
         socket.peer_uid().map(|user| (socket, user))
     };
-    let names = supervisor_socket_names(&mounted.device_number);
+    let names = supervisor_socket_names(device);
     let mut links = names.iter().filter_map(|name| connect(name).ok());
-    let trusted = [Some(0), Some(geteuid().as_raw()), mounted.owner_uid];
+    let trusted = [Some(0), Some(geteuid().as_raw()), owner_uid];
     links.find(|(_, user)| trusted.contains(&Some(*user))).map(|(link, _)| link)
 }

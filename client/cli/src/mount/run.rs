@@ -8,7 +8,8 @@
 //! 3. It detaches the mount, syncs it through the open root, and asks it whether anything was lost.
 //! 4. It stops the mount's processes, which end their session.
 //!
-//! If the cluster hasn't confirmed everything, those processes stay, and go on sending.
+//! If the cluster hasn't confirmed everything, those processes stay, and go on sending. Only
+//! a container's first process kills them, and waits until they are gone (R263).
 
 use super::commands::{MOUNT_STATE_POLL_INTERVAL, MountProcess, unmount};
 use ebb_cli::child::{CaughtSignals, cluster_environment, exit_code};
@@ -18,7 +19,9 @@ use ebb_cli::target::GlobalOptions;
 use ebb_fuse::MountStats;
 use ebb_rpc::awake::Instant;
 use futures::FutureExt;
-use nix::sys::signal::Signal::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+use nix::sys::signal::Signal::{
+    SIGCHLD, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2,
+};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 use rustix::process::{WaitOptions, getpgrp};
@@ -78,6 +81,9 @@ pub(super) async fn run_command_in_mount(
         }
         Err(why) => Err(why),
     };
+    if std::process::id() == 1 {
+        kill_mount_and_reap(&mount).await;
+    }
     let durable = durable.map_err(|why| {
         let (dir, log) = (dir.display(), mount.log_path.display());
         CliError::data_at_risk(format!("not all in {dir} is durable: {why}. See {log}"))
@@ -188,5 +194,16 @@ async fn stop_mount(mount: &mut MountProcess, root: Option<File>) {
     let deadline = Instant::now() + MOUNT_EXIT_TIMEOUT;
     while matches!(mount.supervisor.try_wait(), Ok(None)) && Instant::now() < deadline {
         tokio::time::sleep(MOUNT_STATE_POLL_INTERVAL).await;
+    }
+}
+
+/// Kills the mount's server and supervisor, if they still run, and waits until they are gone. The
+/// kernel would kill the server's guard with them, which the server may need for its exit.
+async fn kill_mount_and_reap(mount: &MountProcess) {
+    let group = Pid::from_raw(mount.supervisor.id() as i32);
+    let deadline = Instant::now() + MOUNT_EXIT_TIMEOUT;
+    while killpg(group, SIGKILL).is_ok() && Instant::now() < deadline {
+        tokio::time::sleep(MOUNT_STATE_POLL_INTERVAL).await;
+        while let Ok(Some(_)) = rustix::process::wait(WaitOptions::NOHANG) {}
     }
 }

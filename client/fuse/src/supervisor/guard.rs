@@ -7,13 +7,14 @@
 //!
 //! Each server starts a guard, which ends with it. The guard must survive a kill that is meant for
 //! the mount. So it has a process group of its own, and no `ebb` in its name or its arguments.
+//! The end of a container kills it, too, so a container's first process must not exit too early.
 
 use super::{GUARD_ROLE_NAME, HUGE_PAGES_ENV_VAR, ROLE_ENV_VAR};
 use crate::kernel::{Device, Request};
 use crate::link::SeqpacketSocket;
 use crate::mount::abort_fuse_connection;
 use crate::mountinfo::MountIdentity;
-use crate::processes::{has_process_died, supervisor_socket_names};
+use crate::processes::{find_supervisor_of_device, has_process_died};
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::unistd::{Pid, getpid};
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,8 @@ const UNSUPERVISED_CHECKS_MAX: u32 = 4;
 #[derive(Serialize, Deserialize)]
 struct GuardedServer {
     pid: i32,
+    /// The supervisor that has started the server. Another one may have replaced it.
+    supervisor_pid: i32,
     mount: MountIdentity,
 }
 
@@ -43,9 +46,14 @@ pub(super) struct Guard {
 
 impl Guard {
     /// Starts the guard of this process, which serves `mount` through `device`.
-    pub(super) fn start(mount: MountIdentity, device: BorrowedFd<'_>) -> io::Result<Self> {
+    pub(super) fn start(
+        mount: MountIdentity,
+        device: BorrowedFd<'_>,
+        supervisor: &SeqpacketSocket,
+    ) -> io::Result<Self> {
         let (own, other) = SeqpacketSocket::pair()?;
-        own.send(&GuardedServer { pid: getpid().as_raw(), mount }, &[device])?;
+        let (pid, supervisor_pid) = (getpid().as_raw(), supervisor.peer_pid()?);
+        own.send(&GuardedServer { pid, supervisor_pid, mount }, &[device])?;
         let process = Command::new("/proc/self/exe")
             .arg0("fuse-guard")
             .envs([(ROLE_ENV_VAR, GUARD_ROLE_NAME), (HUGE_PAGES_ENV_VAR, "0")])
@@ -63,31 +71,39 @@ pub(super) fn run() -> io::Result<()> {
     let socket = SeqpacketSocket::from_stdin()?;
     let Some((server, mut descriptors)) = socket.receive::<GuardedServer>() else { return Ok(()) };
     let Some(device) = descriptors.pop().map(Device::new) else { return Ok(()) };
-    let mut unsupervised_checks = 0;
+    let (mut unsupervised_checks, mut has_supervisor_died) = (0, false);
     while unsupervised_checks < UNSUPERVISED_CHECKS_MAX {
         // The socket closes when the server's last thread has exited.
         if poll(&mut [PollFd::new(socket.0.as_fd(), PollFlags::POLLIN)], GUARD_POLL_MS) == Ok(1) {
             return Ok(());
         }
-        let is_unsupervised = has_process_died(Pid::from_raw(server.pid))
-            && supervisor_socket_names(&server.mount.device).is_empty();
+        // This is remembered, because another process may get the id later.
+        has_supervisor_died |= has_process_died(Pid::from_raw(server.supervisor_pid));
+        let is_unsupervised = has_supervisor_died
+            && has_process_died(Pid::from_raw(server.pid))
+            && find_supervisor_of_device(&server.mount.device, None).is_none();
         unsupervised_checks = if is_unsupervised { unsupervised_checks + 1 } else { 0 };
     }
     tracing::error!(
         "the mount's server and supervisor have died: calls get ENOTCONN. Run `ebb mount` again"
     );
-    // An abort needs sysfs, or root and the mount point. Replies need neither.
-    if !device.try_resend_unanswered_requests() {
-        abort_fuse_connection(&server.mount);
-    }
-    fail_requests_until_closed(&device, &socket)
+    fail_requests_until(&device, &server.mount, || socket.poll_readable(0))
 }
 
-/// Answers each request with ENOTCONN, until `socket` is closed or the mount has ended.
-fn fail_requests_until_closed(device: &Device, socket: &SeqpacketSocket) -> io::Result<()> {
+/// Answers each request with ENOTCONN, also those that a dead server has read. Returns when that
+/// server `has_exited`, or the mount has ended.
+pub(super) fn fail_requests_until(
+    device: &Device,
+    mount: &MountIdentity,
+    mut has_exited: impl FnMut() -> bool,
+) -> io::Result<()> {
+    // An abort needs sysfs, or root and the mount point. Replies need neither.
+    if !device.try_resend_unanswered_requests() {
+        abort_fuse_connection(mount);
+    }
     device.set_nonblocking()?;
     let mut buffer = Device::alloc_request_buffer();
-    while !socket.poll_readable(0) {
+    while !has_exited() {
         match device.read_request(&mut buffer) {
             Ok(Some(length)) => {
                 if let Some(request) = Request::parse(&buffer[..length]) {
@@ -96,8 +112,7 @@ fn fail_requests_until_closed(device: &Device, socket: &SeqpacketSocket) -> io::
             }
             Ok(None) => break,
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                let both = [device.as_fd(), socket.0.as_fd()];
-                let _ = poll(&mut both.map(|fd| PollFd::new(fd, PollFlags::POLLIN)), GUARD_POLL_MS);
+                let _ = poll(&mut [PollFd::new(device.as_fd(), PollFlags::POLLIN)], GUARD_POLL_MS);
             }
             Err(e) => return Err(e),
         }

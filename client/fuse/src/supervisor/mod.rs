@@ -25,6 +25,7 @@ mod server;
 
 pub use server::{MountHandover, SupervisorLink, UNSEEN_SERVER_IS_DEAD_ENV_VAR};
 
+use crate::kernel::Device;
 use crate::link::{
     MountFdOrigin, NOTIFY_SOCKET_ENV_VAR, SeqpacketSocket, SupervisorMessage, notify_systemd,
     take_inherited_fd,
@@ -236,6 +237,9 @@ pub fn run_mount_supervisor() -> io::Result<u8> {
         // Without the abort, system calls on the mount would hang after the supervisor's exit.
         supervisor.mount_identity.iter().for_each(crate::mount::abort_fuse_connection);
     }
+    if std::process::id() == 1 && fd_origin == MountFdOrigin::Server {
+        supervisor.let_dead_servers_exit();
+    }
     // Tell systemd to close the descriptors in its file descriptor store. While systemd holds
     // /dev/fuse open, the kernel keeps waiting for replies, so system calls on the mount would
     // hang.
@@ -331,6 +335,15 @@ impl Supervisor {
                 }
             }
         }
+    }
+
+    /// Does the work of a guard, which would die with this process as a container's first (R263).
+    fn let_dead_servers_exit(self) {
+        let device = self.device_and_journal_fds.into_iter().next().filter(is_fuse_device_mounted);
+        let (Some(device), Some(mount)) = (device, self.mount_identity) else { return };
+        let mut servers = self.unreaped_servers;
+        let have_exited = || servers.iter_mut().all(|child| !matches!(child.try_wait(), Ok(None)));
+        let _ = guard::fail_requests_until(&Device::new(device), &mount, have_exited);
     }
 
     fn handover_message(&self) -> SupervisorMessage {

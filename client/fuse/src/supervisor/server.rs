@@ -258,7 +258,7 @@ impl SupervisorLink {
             // systemd and the caller of `--fd` start the next server, however late. And a
             // supervisor that is a container's first process would take the guard with it.
             if fd_origin == MountFdOrigin::Server && getppid().as_raw() != 1 {
-                match Guard::start(place.clone(), device.as_fd()) {
+                match Guard::start(place.clone(), device.as_fd(), &self.current_socket()) {
                     Ok(guard) => drop(GUARD.set(guard)),
                     Err(e) => tracing::warn!(error = %e, "cannot start the mount's guard"),
                 }
