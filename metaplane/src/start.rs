@@ -157,9 +157,8 @@ async fn run_server_until_shutdown(
     let advertised_address = config.advertise.clone().unwrap_or_else(|| local.to_string());
     let monitor = MetricsServer::start("meta", config.metrics).await?;
 
-    let bucket = Bucket::connect_through(config.bucket.clone(), environment.s3_http_client.clone())
-        .await
-        .with_hedged_reads();
+    let bucket =
+        Bucket::connect_through(config.bucket.clone(), environment.s3_http_client.clone()).await;
     let rpc_counters = Arc::new(ebb_rpc::server::RpcServerCounters::default());
     let mut servers: Vec<String> = config.members.values().cloned().collect();
     if servers.is_empty() {

@@ -4,7 +4,7 @@
 use super::open::OpenBucket;
 use bytes::Bytes;
 pub(super) use ebb_bucket::BUCKET_OWNER_OBJECT_KEY;
-use ebb_bucket::{ErrorKind, Etag, Metadata, S3Error, WritePrecondition};
+use ebb_bucket::{ErrorKind, Etag, S3Error, WritePrecondition};
 use ebb_dataplane_protocol::version::UnsupportedVersion;
 use ebb_dataplane_protocol::{BucketId, ProtocolVersion};
 use serde::{Deserialize, Serialize};
@@ -116,7 +116,7 @@ impl OpenBucket {
                 WritePrecondition::None
             }
         };
-        self.put(key, body, &Metadata::new(), &condition).await
+        self.put_own_object(key, body, &condition).await
     }
 
     pub(super) async fn read_owner_object(

@@ -125,12 +125,6 @@ impl Bucket {
         Self::with_new_cache(self.inner.id, Arc::clone(&self.inner.driver), transport)
     }
 
-    /// Makes this client and its clones send a read again if its reply is overdue (R233). Not for
-    /// a client that fills its link with GETs, whose replies wait behind each other.
-    pub fn with_hedged_reads(self) -> Self {
-        Self { transport: self.transport.with_hedged_reads(), ..self }
-    }
-
     fn with_new_cache(id: BucketId, driver: Arc<LazyDriver>, transport: Transport) -> Self {
         let over = |transport, crc_table_fetch_client| {
             let (driver, crc_table_cache) = (Arc::clone(&driver), Default::default());

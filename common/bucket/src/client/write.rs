@@ -15,7 +15,25 @@ use crate::{
     types::{Etag, Metadata, Protection, WritePrecondition},
 };
 
+/// A larger PUT isn't hedged: its reply may be overdue because the link is slow.
+const HEDGED_PUT_BYTES_MAX: usize = 64 << 10;
+
 impl Bucket {
+    /// Stores one of Ebbtide's own objects below `.ebb/`. If the PUT is small and has a condition,
+    /// it is hedged like a read, because only one copy can take effect (R233). The caller must pass
+    /// only a condition that the server enforces.
+    #[boxed]
+    pub async fn put_own_object(
+        &self,
+        key: &str,
+        body: Vec<u8>,
+        condition: &WritePrecondition,
+    ) -> Result<Etag, S3Error> {
+        let is_hedged = *condition != WritePrecondition::None && body.len() <= HEDGED_PUT_BYTES_MAX;
+        let bucket = Self { transport: self.transport.with_hedged_puts(is_hedged), ..self.clone() };
+        bucket.put(key, body, &Metadata::new(), condition).await
+    }
+
     /// Uploads a whole object with one PUT. If `content_md5` is configured (the default), the
     /// server verifies the bytes with an MD5, and the object's metadata gets checksums for readers,
     /// if they fit.

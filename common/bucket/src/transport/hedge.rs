@@ -1,5 +1,5 @@
-//! Sends a read again that has had no reply for a while: a *hedge* (PROTOCOL R233). Otherwise a
-//! silent connection holds the read up until its timeout.
+//! Sends a request again that has had no reply for a while: a *hedge* (PROTOCOL R233). Otherwise a
+//! silent connection holds the request up until its timeout.
 //!
 //! The first answer counts. The first request is never given up for a hedge, because S3 may just be
 //! slow. A slow S3 gets few hedges: their delay follows its reply times, and only a few are in
@@ -15,7 +15,7 @@ use tokio::{sync::Semaphore, time::sleep};
 
 use crate::{error::S3Error, operation::Operation};
 
-/// The time without a reply after which a read is hedged, if S3's replies are fast.
+/// The time without a reply after which a request is hedged, if S3's replies are fast.
 const HEDGE_DELAY_MIN: Duration = Duration::from_secs(2);
 /// The same time, however slow S3's replies are.
 const HEDGE_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -25,7 +25,7 @@ const HEDGE_DELAY_STEP: Duration = Duration::from_millis(500);
 /// Maximum number of hedges in flight, beyond the client's `concurrency`. LISTs have as many again.
 const HEDGES_IN_FLIGHT_MAX: usize = 4;
 
-pub(super) struct ReadHedger {
+pub(super) struct Hedger {
     permits: Semaphore,
     /// The comparisons with the bucket depend on LISTs, and must not wait behind a crowd's HEADs.
     list_permits: Semaphore,
@@ -33,7 +33,7 @@ pub(super) struct ReadHedger {
     reply_times: Mutex<BTreeMap<Operation, Duration>>,
 }
 
-impl ReadHedger {
+impl Hedger {
     pub(super) fn new() -> Self {
         let [permits, list_permits] = [HEDGES_IN_FLIGHT_MAX; 2].map(Semaphore::new);
         Self { permits, list_permits, reply_times: Mutex::default() }

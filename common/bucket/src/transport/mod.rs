@@ -3,10 +3,11 @@
 //!
 //! - Retries: the SDK's own are off. Reads (GET up to its first byte, HEAD, LIST) are tried up to
 //!   `read_attempts` times, with a growing, random pause. A mutation that may have been done is
-//!   never sent again (I3, I7): only the owner of the key's state may retry, after it has looked at
+//!   never retried (I3, I7): only the owner of the key's state may retry, after it has looked at
 //!   the object. After a SlowDown S3 did nothing, so every request is repeated, for up to
 //!   `throttled_ms` (`throttle.rs`).
-//! - Hedges: a client may send a read again while it still waits for the reply (`hedge.rs`).
+//! - Hedges: a request that may be repeated is sent again while its reply is overdue (`hedge.rs`).
+//!   Those are all reads, and the small conditional PUTs of Ebbtide's own objects.
 //! - Bounded (I9): at most `concurrency` requests are in flight, plus a few hedges and GETs of
 //!   stored checksums. A GET counts until its body is dropped, so never hold more open bodies than
 //!   that. Requests that move many bytes leave a quarter of that number to the others (R146).
@@ -63,8 +64,8 @@ pub(crate) struct Transport {
     /// While the client tests which form of etag the S3 server accepts in `If-Match` (quoted or
     /// bare): the form under test. It overrides the form in [`SharedS3EndpointState`].
     etag_quoting_override: Option<EtagForm>,
-    /// Set by [`crate::Bucket::with_hedged_reads`].
-    hedger: Option<Arc<hedge::ReadHedger>>,
+    /// Whether this clone's PUTs are hedged ([`crate::Bucket::put_own_object`]).
+    are_puts_hedged: bool,
 }
 
 struct TransportState {
@@ -75,6 +76,7 @@ struct TransportState {
     /// and each mutation of a multipart upload, takes a permit here before it takes one from
     /// `request_permits`.
     large_request_permits: Semaphore,
+    hedger: hedge::Hedger,
     endpoint_state: Arc<SharedS3EndpointState>,
 }
 
@@ -105,8 +107,7 @@ impl Transport {
         let request_counters = Arc::clone(&self.inner.endpoint_state.request_counters);
         let state = SharedS3EndpointState { request_counters, ..Default::default() };
         let requests_max = config.concurrency;
-        let other = Self::with_state(config, Arc::new(state), requests_max);
-        if self.hedger.is_some() { other.with_hedged_reads() } else { other }
+        Self::with_state(config, Arc::new(state), requests_max)
     }
 
     /// Returns a transport to the same server, with its own limit of requests in flight.
@@ -126,6 +127,7 @@ impl Transport {
             config,
             request_permits: Arc::new(Semaphore::new(requests_max)),
             large_request_permits: Semaphore::new(requests_max - requests_max / 4),
+            hedger: hedge::Hedger::new(),
             endpoint_state,
         };
         Self {
@@ -133,12 +135,12 @@ impl Transport {
             backdated_signing_time: None,
             is_probing_s3_capabilities: false,
             etag_quoting_override: None,
-            hedger: None,
+            are_puts_hedged: false,
         }
     }
 
-    pub(crate) fn with_hedged_reads(self) -> Self {
-        Self { hedger: Some(Arc::new(hedge::ReadHedger::new())), ..self }
+    pub(crate) fn with_hedged_puts(&self, are_puts_hedged: bool) -> Self {
+        Self { are_puts_hedged, ..self.clone() }
     }
 
     pub(crate) fn for_capability_probe(&self, form: EtagForm) -> Self {
@@ -302,21 +304,26 @@ impl Transport {
                 return Err(S3Error::new(ErrorKind::Late, op, key, "it waited for other requests"));
             }
             let first = self.send_attempt(op, key, turn, timeout, call().boxed());
-            let result = match &self.hedger {
-                Some(hedger) if !op.is_mutation() => {
-                    let send_again = || {
-                        let request = call().boxed();
-                        async move {
-                            let turn = throttle.wait_for_turn().await;
-                            self.send_attempt(op, key, turn, timeout, request).await
-                        }
-                    };
-                    Box::pin(hedger.race(op, first, send_again)).await
-                }
-                _ => first.await,
+            let mut is_sent_twice = false;
+            let result = if !op.is_mutation() || self.are_puts_hedged {
+                let send_again = || {
+                    is_sent_twice = true;
+                    let request = call().boxed();
+                    async move {
+                        let turn = throttle.wait_for_turn().await;
+                        self.send_attempt(op, key, turn, timeout, request).await
+                    }
+                };
+                Box::pin(self.inner.hedger.race(op, first, send_again)).await
+            } else {
+                first.await
             };
             let error = match result {
                 Ok(value) => return Ok((value, permit)),
+                // The other copy may have taken effect.
+                Err(error) if is_sent_twice && op.is_mutation() => {
+                    S3Error { kind: ErrorKind::Ambiguous, ..error }
+                }
                 Err(error) => error,
             };
             let throttled = error.kind == ErrorKind::Throttled;

@@ -1,7 +1,7 @@
-//! A read of S3 gets no reply, and is sent again (R233).
+//! A request to S3 gets no reply, and is sent again (R233).
 
 use crate::common::{SECOND, connect};
-use ebb_bucket::{Bucket, ListRequest, Operation};
+use ebb_bucket::{Bucket, ListRequest, Operation, WritePrecondition};
 use ebb_client::{FileOwner, InodeId};
 use ebb_sim::cluster::{ClusterPlan, SimCluster};
 use ebb_sim::s3::{FaultKind, FaultRule, S3Server};
@@ -18,7 +18,7 @@ async fn start_s3(rules: &[(u64, FaultKind)]) -> (S3Server, Bucket) {
         s3.add_rule(FaultRule::for_next_requests(Operation::Head, *count, kind.clone()));
     }
     let bucket = Bucket::connect_through(s3.bucket_config(), Some(s3.http_client())).await;
-    (s3, bucket.with_hedged_reads())
+    (s3, bucket)
 }
 
 #[test]
@@ -37,11 +37,59 @@ fn a_lookup_and_a_first_listing_outlast_lost_replies() {
 }
 
 #[test]
-fn a_new_leader_flushes_although_its_read_of_the_owner_gets_no_reply() {
+fn a_cold_read_outlasts_lost_replies_to_a_data_node() {
     ebb_sim::test(|| async {
+        let cluster = SimCluster::start(ClusterPlan::default()).await;
+        let (fs, s3) = (connect(&cluster).await, cluster.s3());
+        s3.put("file", vec![1; 200 << 10].into());
+        sleep(10 * SECOND).await;
+        let rule = FaultRule::for_next_requests(Operation::Get, 2, SILENCE);
+        s3.add_rule(rule.with_key_containing("file"));
+        let read = timeout(8 * SECOND, fs.read_file(b"/file")).await;
+        assert_eq!(read.expect("in time").expect("read").len(), 200 << 10);
+        assert_eq!(s3.rule_hit_count(), 2);
+    });
+}
+
+#[test]
+fn a_hedged_put_that_has_taken_effect_is_never_reported_as_refused() {
+    ebb_sim::test(|| async {
+        let (s3, bucket) = start_s3(&[]).await;
+        s3.add_rule(FaultRule::for_next_requests(Operation::Put, 1, SILENCE));
+        let put = bucket.put_own_object(".ebb/own", vec![1], &WritePrecondition::IfAbsent);
+        let error = timeout(5 * SECOND, put).await.expect("in time").expect_err("no reply");
+        assert!(error.is_ambiguous() && s3.get(".ebb/own").is_some(), "{error}");
+    });
+}
+
+#[test]
+fn a_put_without_a_condition_is_not_hedged() {
+    ebb_sim::test(|| async {
+        let (s3, bucket) = start_s3(&[]).await;
+        s3.add_rule(FaultRule::for_every_request(Operation::Put, SILENCE));
+        let put = bucket.put_own_object(".ebb/own", vec![1], &WritePrecondition::None);
+        timeout(30 * SECOND, put).await.expect_err("no reply");
+        assert_eq!(s3.rule_hit_count(), 1);
+    });
+}
+
+#[test]
+fn a_new_leader_flushes_although_its_read_of_the_owner_gets_no_reply() {
+    check_new_leader_flushes(Operation::Get, SILENCE);
+}
+
+#[test]
+fn a_new_leader_flushes_although_its_put_of_the_owner_gets_no_reply() {
+    check_new_leader_flushes(Operation::Put, SILENCE);
+    check_new_leader_flushes(Operation::Put, FaultKind::Delay { ms: 600_000 });
+}
+
+/// The new leader's first `operation` on the owner object meets `fault`.
+fn check_new_leader_flushes(operation: Operation, fault: FaultKind) {
+    ebb_sim::test(move || async move {
         let cluster = SimCluster::start(ClusterPlan { servers: 3, ..ClusterPlan::default() }).await;
         sleep(5 * SECOND).await;
-        let rule = FaultRule::for_next_requests(Operation::Get, 1, SILENCE);
+        let rule = FaultRule::for_next_requests(operation, 1, fault);
         cluster.s3().add_rule(rule.with_key_containing(".ebb/owner"));
         cluster.leader(0).await.kill();
         let fs = connect(&cluster).await;
