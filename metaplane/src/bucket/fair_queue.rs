@@ -155,7 +155,7 @@ pub(crate) struct S3RequestFairQueue {
 /// The right to have one request in flight at S3.
 pub(crate) struct S3Permit {
     fair_queue: Arc<S3RequestFairQueue>,
-    user: UserIdOrNoneIfInternal,
+    pub(super) user: UserIdOrNoneIfInternal,
 }
 
 impl Drop for S3Permit {

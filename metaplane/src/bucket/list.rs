@@ -297,9 +297,9 @@ impl BucketManager {
         let bucket = self.bucket_of(prefix);
         let fetch_task = fair_queue::spawn_inheriting_s3_requester(async move {
             bucket.check_added_view().await?;
-            let _permit =
+            let permit =
                 bucket.request_queue.acquire_permit(Operation::List, &request.prefix).await?;
-            Ok(bucket.list(&request).await)
+            Ok(bucket.for_user(permit.user).list(&request).await)
         });
         S3ListPageRequest {
             sent_at: Instant::now(),

@@ -45,11 +45,11 @@ impl BucketManager {
     /// requests. Returns `None` if there is no such object.
     pub(super) async fn send_head_request(
         &self,
-        _permit: S3Permit,
+        permit: S3Permit,
         key: &str,
     ) -> Result<Option<ObjectInfo>, S3Error> {
         increment_counter(&self.event_counters.s3_head_requests);
-        let bucket = self.bucket_of(key);
+        let bucket = self.bucket_of(key).for_user(permit.user);
         let silent = |_| {
             let error = S3Error::new(ErrorKind::Timeout, Operation::Head, key, "no reply in time");
             bucket.breaker().record_failure(&error.to_string());
@@ -123,8 +123,8 @@ impl BucketManager {
         &self,
         request: &ListRequest,
     ) -> Result<ListPage, S3Error> {
-        let _permit = self.acquire_request_permit(Operation::List, &request.prefix).await?;
-        self.bucket_of(&request.prefix).list(request).await
+        let permit = self.acquire_request_permit(Operation::List, &request.prefix).await?;
+        self.bucket_of(&request.prefix).for_user(permit.user).list(request).await
     }
 
     /// Whether any key in the bucket begins with `prefix`. A key that equals `prefix` counts.
@@ -133,13 +133,14 @@ impl BucketManager {
             .await
     }
 
-    async fn send_prefix_probe(&self, _permit: S3Permit, prefix: &str) -> Result<bool, S3Error> {
+    async fn send_prefix_probe(&self, permit: S3Permit, prefix: &str) -> Result<bool, S3Error> {
         increment_counter(&self.event_counters.s3_list_requests);
         let request =
             ListRequest { prefix: prefix.to_owned(), max_keys: Some(1), ..ListRequest::default() };
         let bucket = self.bucket_of(prefix);
+        let client = bucket.for_user(permit.user);
         let page = tokio::select! {
-            page = bucket.list(&request) => page?,
+            page = client.list(&request) => page?,
             error = self.wait_until_s3_ping_fails(&bucket) => return Err(error),
         };
         Ok(!page.objects.is_empty())

@@ -20,7 +20,7 @@ mod versions;
 mod write;
 
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::{BucketId, stats::S3Requests};
+use ebb_dataplane_protocol::{BucketId, UserId, stats::S3Requests};
 use std::sync::Arc;
 
 pub use body::GetBody;
@@ -123,6 +123,12 @@ impl Bucket {
     pub fn with_separate_limit(&self) -> Self {
         let transport = self.transport.with_separate_limit(self.config().concurrency);
         Self::with_new_cache(self.inner.id, Arc::clone(&self.inner.driver), transport)
+    }
+
+    /// Returns a clone whose hedges take the turn of `user` (R233). `None` stands for the process'
+    /// own work.
+    pub fn for_user(&self, user: Option<UserId>) -> Self {
+        Self { transport: self.transport.for_user(user), inner: Arc::clone(&self.inner) }
     }
 
     fn with_new_cache(id: BucketId, driver: Arc<LazyDriver>, transport: Transport) -> Self {

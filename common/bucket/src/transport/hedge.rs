@@ -3,15 +3,19 @@
 //!
 //! The first answer counts. The first request is never given up for a hedge, because S3 may just be
 //! slow. A slow S3 gets few hedges: their delay follows its reply times, and only a few are in
-//! flight (I9). The body of a GET is not hedged.
+//! flight (I9). Users take turns for these. The body of a GET is not hedged.
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
-use tokio::{sync::Semaphore, time::sleep};
+use ebb_dataplane_protocol::UserId;
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::sleep,
+};
 
 use crate::{error::S3Error, operation::Operation};
 
@@ -25,17 +29,42 @@ const HEDGE_DELAY_STEP: Duration = Duration::from_millis(500);
 /// Maximum number of hedges in flight, beyond the client's `concurrency`. LISTs have as many again.
 const HEDGES_IN_FLIGHT_MAX: usize = 4;
 
-pub(super) struct Hedger {
+/// The permits for hedges, which go round-robin to the users that wait.
+struct FairPermits {
     permits: Semaphore,
+    /// Only the request that holds its user's lock waits at `permits`. The user table bounds the
+    /// number of entries.
+    turn_by_user: Mutex<BTreeMap<Option<UserId>, Arc<tokio::sync::Mutex<()>>>>,
+}
+
+impl FairPermits {
+    fn new() -> Self {
+        Self { permits: Semaphore::new(HEDGES_IN_FLIGHT_MAX), turn_by_user: Mutex::default() }
+    }
+
+    /// The semaphore is never closed.
+    async fn acquire(&self, user: Option<UserId>) -> Option<SemaphorePermit<'_>> {
+        let turn = {
+            let mut turns = self.turn_by_user.lock().unwrap_or_else(PoisonError::into_inner);
+            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+            Arc::clone(turns.entry(user).or_default())
+        };
+        let _turn = turn.lock().await;
+        self.permits.acquire().await.ok()
+    }
+}
+
+pub(super) struct Hedger {
+    permits: FairPermits,
     /// The comparisons with the bucket depend on LISTs, and must not wait behind a crowd's HEADs.
-    list_permits: Semaphore,
+    list_permits: FairPermits,
     /// A moving average of the time that S3 takes for an answer.
     reply_times: Mutex<BTreeMap<Operation, Duration>>,
 }
 
 impl Hedger {
     pub(super) fn new() -> Self {
-        let [permits, list_permits] = [HEDGES_IN_FLIGHT_MAX; 2].map(Semaphore::new);
+        let (permits, list_permits) = (FairPermits::new(), FairPermits::new());
         Self { permits, list_permits, reply_times: Mutex::default() }
     }
 
@@ -43,6 +72,7 @@ impl Hedger {
     pub(super) async fn race<T, F>(
         &self,
         op: Operation,
+        user: Option<UserId>,
         first: impl Future<Output = Result<T, S3Error>>,
         send_again: impl FnMut() -> F,
     ) -> Result<T, S3Error>
@@ -53,7 +83,7 @@ impl Hedger {
         let (result, took) = tokio::select! {
             biased;
             result = first => (result, sent.elapsed()),
-            answer = self.hedge_until_answered(op, send_again) => answer,
+            answer = self.hedge_until_answered(op, user, send_again) => answer,
         };
         if is_answer(&result) {
             let mut reply_times = self.reply_times();
@@ -67,6 +97,7 @@ impl Hedger {
     async fn hedge_until_answered<T, F>(
         &self,
         op: Operation,
+        user: Option<UserId>,
         mut send_again: impl FnMut() -> F,
     ) -> (Result<T, S3Error>, Duration)
     where
@@ -75,7 +106,7 @@ impl Hedger {
         self.wait_for_delay(op).await;
         let permits = if op == Operation::List { &self.list_permits } else { &self.permits };
         loop {
-            let _permit = permits.acquire().await;
+            let _permit = permits.acquire(user).await;
             tracing::debug!(%op, "an S3 request has no reply, sending it again");
             let (sent, hedge) = (Instant::now(), send_again());
             let answer = async {

@@ -28,7 +28,7 @@ use std::{
 };
 
 use aws_smithy_types::byte_stream::ByteStream;
-use ebb_dataplane_protocol::stats::S3Requests;
+use ebb_dataplane_protocol::{UserId, stats::S3Requests};
 use futures::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
@@ -66,6 +66,8 @@ pub(crate) struct Transport {
     etag_quoting_override: Option<EtagForm>,
     /// Whether this clone's PUTs are hedged ([`crate::Bucket::put_own_object`]).
     are_puts_hedged: bool,
+    /// Set by [`crate::Bucket::for_user`].
+    user: Option<UserId>,
 }
 
 struct TransportState {
@@ -136,11 +138,16 @@ impl Transport {
             is_probing_s3_capabilities: false,
             etag_quoting_override: None,
             are_puts_hedged: false,
+            user: None,
         }
     }
 
     pub(crate) fn with_hedged_puts(&self, are_puts_hedged: bool) -> Self {
         Self { are_puts_hedged, ..self.clone() }
+    }
+
+    pub(crate) fn for_user(&self, user: Option<UserId>) -> Self {
+        Self { user, ..self.clone() }
     }
 
     pub(crate) fn for_capability_probe(&self, form: EtagForm) -> Self {
@@ -314,7 +321,7 @@ impl Transport {
                         self.send_attempt(op, key, turn, timeout, request).await
                     }
                 };
-                Box::pin(self.inner.hedger.race(op, first, send_again)).await
+                Box::pin(self.inner.hedger.race(op, self.user, first, send_again)).await
             } else {
                 first.await
             };

@@ -3,6 +3,7 @@
 use crate::common::{SECOND, connect};
 use ebb_bucket::{Bucket, ListRequest, Operation, WritePrecondition};
 use ebb_client::{FileOwner, InodeId};
+use ebb_dataplane_protocol::UserId;
 use ebb_sim::cluster::{ClusterPlan, SimCluster};
 use ebb_sim::s3::{FaultKind, FaultRule, S3Server};
 use futures::future::join_all;
@@ -149,5 +150,25 @@ fn an_s3_that_is_always_slow_soon_gets_no_hedges() {
             requests.push(s3.rule_hit_count() - before);
         }
         assert_eq!(requests[3..], [1, 1, 1], "{requests:?}");
+    });
+}
+
+#[test]
+fn a_hedge_does_not_wait_behind_all_hedges_of_another_user() {
+    ebb_sim::test(|| async {
+        let (s3, bucket) = start_s3(&[]).await;
+        s3.choose_faults_with(|request| (request.key == "crowd").then_some(SILENCE));
+        let [greedy, modest] = [1, 2].map(|user| bucket.for_user(Some(UserId(user))));
+        let head = async {
+            sleep(3 * SECOND).await;
+            let rule = FaultRule::for_next_requests(Operation::Head, 1, SILENCE);
+            s3.add_rule(rule.with_key_containing("key"));
+            timeout(5 * SECOND, modest.head("key")).await
+        };
+        tokio::select! {
+            _ = join_all((0..36).map(|_| greedy.head("crowd"))) => panic!("the HEADs have ended"),
+            found = head => drop(found.expect("in time").expect("found")),
+        }
+        assert_eq!(s3.rule_hit_count(), 1);
     });
 }
