@@ -47,7 +47,7 @@ async fn delete_old_job_spills(
         futures::stream::iter(page.objects)
             .map(Ok)
             .try_for_each_concurrent(DELETES_IN_FLIGHT_MAX, |object| async move {
-                bucket.delete_checksums(&object.key).await?;
+                bucket.delete_checksums(&object.key, None).await?;
                 bucket.delete(&object.key, None).await
             })
             .await?;

@@ -40,7 +40,7 @@ const PENDING_S3_KEYS_PER_BATCH: usize = 200;
 const S3_RESULT_BATCHING_DELAY: Duration = Duration::from_millis(250);
 /// After its signature has expired, a request that S3 has accepted may still run for this long. The
 /// clocks of S3's servers may differ a little, too.
-const GRACE_AFTER_SIGNATURE_EXPIRY: Duration = Duration::from_secs(10);
+pub(super) const GRACE_AFTER_SIGNATURE_EXPIRY: Duration = Duration::from_secs(10);
 
 /// Estimate of how long the cleanup loop takes to abort a multipart upload whose completion got no
 /// reply. The leader waits this long before it checks that upload's outcome again.

@@ -30,7 +30,7 @@ use super::{Bucket, ObjectVersion};
 use crate::{
     checksums::{CHECKSUM_UNIT_BYTES, CHECKSUMMED_PART_BYTES, ChecksumVerifier},
     error::S3Error,
-    types::{Etag, Metadata, WritePrecondition},
+    types::{Etag, WritePrecondition},
 };
 
 /// The key prefix of the objects that hold the checksums of multipart objects.
@@ -167,23 +167,35 @@ fn decode_crc_table_section(
 impl Bucket {
     /// Stores the CRCs of the multipart object `key` in a separate object, `.ebb/sums/KEY`. `parts`
     /// has one list of CRCs for each 16 MiB ([`CHECKSUMMED_PART_BYTES`]). An empty list means that
-    /// those CRCs are unknown.
+    /// those CRCs are unknown. `condition` is about the checksum object.
     pub async fn put_checksums(
         &self,
         key: &str,
         etag: &Etag,
         size: u64,
         parts: &[Vec<u32>],
+        condition: &WritePrecondition,
     ) -> Result<(), S3Error> {
         let body = encode_checksum_object(etag, size, parts).into_bytes();
-        let key = key_of_checksums(key);
-        self.put(&key, body, &Metadata::new(), &WritePrecondition::None).await.map(drop)
+        self.put_own_object(&key_of_checksums(key), body, condition).await.map(drop)
+    }
+
+    /// Returns the etag of the checksum object of `key`, or `None` if there is no such object.
+    pub async fn etag_of_checksums(&self, key: &str) -> Result<Option<Etag>, S3Error> {
+        match self.head(&key_of_checksums(key)).await {
+            Err(error) if error.is_not_found() => Ok(None),
+            found => Ok(Some(found?.etag)),
+        }
     }
 
     /// Deletes `.ebb/sums/KEY`, the object with the CRCs of the multipart object `key`. Call this
     /// after the multipart object was deleted, or replaced by a plain object.
-    pub async fn delete_checksums(&self, key: &str) -> Result<(), S3Error> {
-        self.delete(&key_of_checksums(key), None).await
+    pub async fn delete_checksums(
+        &self,
+        key: &str,
+        if_match: Option<&Etag>,
+    ) -> Result<(), S3Error> {
+        self.delete(&key_of_checksums(key), if_match).await
     }
 
     /// Returns the stored CRCs around the offset `at`, if `object` is a multipart object. Other

@@ -135,3 +135,73 @@ fn a_deposed_leader_does_not_delete_the_checksums_of_the_next_object() {
 fn a_deposed_leader_does_not_overwrite_the_checksums_of_the_next_object() {
     ebb_sim::test(|| check_checksums_after_leader_change(Operation::CompleteMultipart, 18 << 20));
 }
+
+/// The first `operation` on the checksums loses its connection, and reaches S3 `late_ms` later.
+async fn check_checksums_after_late_request(plan: ClusterPlan, operation: Operation, late_ms: u64) {
+    let cluster = SimCluster::start(plan).await;
+    let (fs, s3, owner) = (connect(&cluster).await, cluster.s3(), FileOwner::default());
+    let late = FaultRule::for_next_requests(operation, 1, FaultKind::Late { ms: late_ms });
+    s3.add_rule(late.with_key_containing(".ebb/sums/"));
+    let flush = || cluster.admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
+    for size in [17 << 20, 1, 19 << 20] {
+        fs.write_file(b"/file", &vec![1; size], 0o644, owner).await.expect("written");
+        flush().await.expect("flushed");
+    }
+    assert!(s3.rule_hit_count() == 1 && has_checksums(&cluster, 19 << 20));
+    sleep(90 * SECOND).await;
+    assert!(has_checksums(&cluster, 19 << 20));
+}
+
+#[test]
+fn a_late_put_of_checksums_spares_those_of_the_next_object() {
+    let plan = ClusterPlan::default;
+    ebb_sim::test(move || check_checksums_after_late_request(plan(), Operation::Put, 60_000));
+}
+
+#[test]
+fn a_late_delete_of_checksums_spares_those_of_the_next_object() {
+    let plan = ClusterPlan::default;
+    ebb_sim::test(move || check_checksums_after_late_request(plan(), Operation::Delete, 60_000));
+}
+
+#[test]
+fn a_late_delete_of_checksums_spares_the_next_ones_on_a_server_without_its_condition() {
+    ebb_sim::test(|| {
+        let mut plan = ClusterPlan::default();
+        plan.s3_features.capabilities.delete_if_match = false;
+        check_checksums_after_late_request(plan, Operation::Delete, 20_000)
+    });
+}
+
+#[test]
+fn an_overwritten_large_file_gets_new_checksums() {
+    ebb_sim::test(|| async {
+        let cluster = SimCluster::start(ClusterPlan::default()).await;
+        let (fs, owner) = (connect(&cluster).await, FileOwner::default());
+        for size in [17 << 20, 18 << 20] {
+            fs.write_file(b"/file", &vec![1; size], 0o644, owner).await.expect("written");
+            flush_until(&cluster, || has_checksums(&cluster, size)).await;
+        }
+    });
+}
+
+#[test]
+fn a_failed_delete_of_checksums_holds_up_no_other_delete() {
+    ebb_sim::test(|| async {
+        let mut plan = ClusterPlan::default();
+        plan.s3_features.capabilities.delete_if_match = false;
+        let cluster = SimCluster::start(plan).await;
+        let (fs, s3, owner) = (connect(&cluster).await, cluster.s3(), FileOwner::default());
+        fs.write_file(b"/file", &vec![1; 17 << 20], 0o644, owner).await.expect("written");
+        fs.write_file(b"/other", b"x", 0o644, owner).await.expect("written");
+        let flush = || cluster.admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
+        flush().await.expect("flushed");
+        let failed = FaultRule::for_next_requests(Operation::Delete, 1, FaultKind::InternalError);
+        s3.add_rule(failed.with_key_containing(".ebb/sums/"));
+        for name in ["file", "other"] {
+            fs.unlink(InodeId::ROOT, name.as_bytes()).await.expect("removed");
+            timeout(10 * SECOND, flush()).await.expect("in time").expect("flushed");
+        }
+        assert!(s3.rule_hit_count() == 1 && s3.get("other").is_none());
+    });
+}
