@@ -25,6 +25,8 @@ const CONTINUATION_TOKEN_BYTES_MAX: usize = 16 << 10;
 pub(super) const PAGE_ENTRIES_MAX: usize = 2_000;
 /// For all keys and etags of a page, which becomes one entry of the Raft log.
 const PAGE_BYTES_MAX: usize = 1_536 << 10;
+/// A page of this many entries is within [`PAGE_BYTES_MAX`], whatever their keys and etags.
+pub(super) const SHORT_PAGE_ENTRIES: u32 = 250;
 /// For all pages of a listing of parts, or of unfinished uploads.
 const LISTED_PARTS_OR_UPLOADS_MAX: usize = 10_000;
 
@@ -121,16 +123,23 @@ impl Bounded for ListPage {
         length_at_most("entries", self.objects.len() + self.prefixes.len(), PAGE_ENTRIES_MAX)?;
         let token_bytes = self.next_continuation_token.as_ref().map_or(0, String::len);
         length_at_most("bytes in a token", token_bytes, CONTINUATION_TOKEN_BYTES_MAX)?;
-        let mut page_bytes = 0;
         for object in &self.objects {
             at_most("bytes in an object", object.size, OBJECT_BYTES_MAX)?;
             object.etag.check_bounds()?;
-            page_bytes += object.etag.as_str().len();
         }
         for key in self.objects.iter().map(|object| &object.key).chain(&self.prefixes) {
             length_at_most("bytes in a key", key.len(), LISTED_KEY_BYTES_MAX)?;
-            page_bytes += key.len();
         }
-        length_at_most("bytes of keys and etags", page_bytes, PAGE_BYTES_MAX)
+        length_at_most("bytes of keys and etags", page_bytes(self), PAGE_BYTES_MAX)
     }
+}
+
+fn page_bytes(page: &ListPage) -> usize {
+    let objects = page.objects.iter().map(|object| object.key.len() + object.etag.as_str().len());
+    objects.chain(page.prefixes.iter().map(String::len)).sum()
+}
+
+/// Whether a page has too many bytes. An honest page of Azure may, if its keys aren't ASCII.
+pub(super) fn is_page_too_long(page: &ListPage) -> bool {
+    page_bytes(page) > PAGE_BYTES_MAX
 }

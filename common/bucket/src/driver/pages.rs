@@ -7,7 +7,10 @@
 //! A page that is out of order is an error, because callers assume that they have seen every key up
 //! to a page's last key.
 
-use super::{Driver, bounds::within_bounds};
+use super::{
+    Driver,
+    bounds::{SHORT_PAGE_ENTRIES, is_page_too_long, within_bounds},
+};
 use crate::{
     config::StoreKind,
     error::{ErrorKind, S3Error},
@@ -36,6 +39,11 @@ pub(crate) async fn list_until_entry(
     request.max_keys.get_or_insert(1_000);
     for _ in 0..LIST_PAGES_MAX {
         let page = driver.list(transport, &request).await;
+        if request.max_keys > Some(SHORT_PAGE_ENTRIES) && page.as_ref().is_ok_and(is_page_too_long)
+        {
+            request.max_keys = Some(SHORT_PAGE_ENTRIES);
+            continue;
+        }
         let page = within_bounds(Operation::List, &request.prefix, page)?;
         if !is_in_order(store, &page) {
             return Err(fail("the server doesn't list keys in order"));

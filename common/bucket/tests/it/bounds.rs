@@ -203,3 +203,22 @@ async fn nested_properties_of_a_blob_cause_no_recursion() {
     let body = format!("<EnumerationResults>{blobs}</EnumerationResults>");
     assert!(list(StoreKind::Azure, body).await.is_err());
 }
+
+/// An Azure whose keys have 3,000 bytes, as 1,000 Chinese characters have.
+#[derive(Debug)]
+struct LongKeys;
+
+impl HttpConnector for LongKeys {
+    fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
+        let (_, query) = request.uri().split_once("maxresults=").expect("a listing");
+        let count = query.split('&').next().and_then(|text| text.parse().ok()).expect("a number");
+        Server::with_body(page(StoreKind::Azure, count, 3_000, 1, "1")).call(request)
+    }
+}
+
+#[tokio::test]
+async fn a_directory_with_azures_longest_keys_is_listed_in_shorter_pages() {
+    let config = Server::default().bucket(StoreKind::Azure).await.config().clone();
+    let bucket = Bucket::connect_through(config, Some(HttpClient::new(LongKeys))).await;
+    assert_eq!(bucket.list(&ListRequest::default()).await.expect("a page").objects.len(), 250);
+}
