@@ -25,6 +25,7 @@ use aws_smithy_types::{
 use bytes::Bytes;
 use ebb_dataplane_protocol::grant::UNIQUE_VERSION_ETAG_PREFIX;
 use hyper::http::{self, Method};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{GetReply, login::Login, percent_encode_except, range_and_size_of_reply, range_header};
 use crate::{
@@ -42,6 +43,10 @@ const REPLY_BYTES_MAX: usize = 256 << 10;
 /// Maximum size of a page of a listing. On Azure, each of its 1,000 blobs comes with its metadata,
 /// which may have 8 KiB.
 const LISTING_BYTES_MAX: usize = 16 << 20;
+/// A page of more bytes is *long*. Usual pages have less than half of this.
+const LONG_LISTING_BYTES_MIN: usize = 2 << 20;
+/// Maximum number of long pages of one bucket in memory. The rest of a further one stays unread.
+const LONG_LISTINGS_MAX: usize = 4;
 
 /// The headers that stay when an object is overwritten (R76).
 pub(super) const PRESERVED_HEADERS: [&str; 5] = [
@@ -97,20 +102,27 @@ pub(super) fn none_unless_transient(
     reply.map(Some).or_else(|error| if error.is_transient() { Err(error) } else { Ok(None) })
 }
 
-/// Reads a body to its end, or until more than `bytes_max` have arrived.
-async fn read_start_of_body(body: SdkBody, bytes_max: usize) -> Result<Bytes, String> {
-    let (mut stream, mut all) = (ByteStream::new(body), Vec::new());
-    while let Some(piece) = stream.next().await {
+/// Appends to `all` until the body ends, or `all` has more than `bytes_max`.
+async fn read_up_to(
+    body: &mut ByteStream,
+    all: &mut Vec<u8>,
+    bytes_max: usize,
+) -> Result<(), String> {
+    while all.len() <= bytes_max
+        && let Some(piece) = body.next().await
+    {
         all.extend_from_slice(&piece.map_err(|e| format!("the reply broke off: {e}"))?);
-        if all.len() > bytes_max {
-            break;
-        }
     }
+    Ok(())
+}
+
+async fn read_start_of_body(body: SdkBody) -> Result<Bytes, String> {
+    let mut all = Vec::new();
+    read_up_to(&mut ByteStream::new(body), &mut all, REPLY_BYTES_MAX).await?;
     Ok(all.into())
 }
 
-async fn read_body_of_at_most(body: SdkBody, bytes_max: usize) -> Result<Bytes, String> {
-    let all = read_start_of_body(body, bytes_max).await?;
+fn at_most(all: Bytes, bytes_max: usize) -> Result<Bytes, String> {
     if all.len() > bytes_max {
         return Err(format!("the reply is longer than {bytes_max} bytes"));
     }
@@ -119,17 +131,29 @@ async fn read_body_of_at_most(body: SdkBody, bytes_max: usize) -> Result<Bytes, 
 
 /// Reads a short reply, such as an error or a token.
 pub(super) async fn read_whole_body(body: SdkBody) -> Result<Bytes, String> {
-    read_body_of_at_most(body, REPLY_BYTES_MAX).await
+    at_most(read_start_of_body(body).await?, REPLY_BYTES_MAX)
 }
 
-/// Reads as much of a successful reply as a driver needs.
-async fn read_body_for(op: Operation, body: SdkBody) -> Result<Bytes, String> {
-    match op {
-        Operation::List => read_body_of_at_most(body, LISTING_BYTES_MAX).await,
-        // Azure lists up to 100,000 uncommitted blocks, and its driver needs only the first.
-        Operation::ListParts => read_start_of_body(body, REPLY_BYTES_MAX).await,
-        _ => read_whole_body(body).await,
+/// The bytes of a page. A long page has a permit until they are dropped.
+struct Listing {
+    bytes: Vec<u8>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for Listing {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
+}
+
+async fn read_listing(body: SdkBody, long_listings: &Arc<Semaphore>) -> Result<Bytes, String> {
+    let (mut body, mut bytes, mut permit) = (ByteStream::new(body), Vec::new(), None);
+    read_up_to(&mut body, &mut bytes, LONG_LISTING_BYTES_MIN).await?;
+    if bytes.len() > LONG_LISTING_BYTES_MIN {
+        permit = Arc::clone(long_listings).acquire_owned().await.ok();
+        read_up_to(&mut body, &mut bytes, LISTING_BYTES_MAX).await?;
+    }
+    at_most(Bytes::from_owner(Listing { bytes, _permit: permit }), LISTING_BYTES_MAX)
 }
 
 /// A pool of connections for each of HTTP and HTTPS.
@@ -142,13 +166,25 @@ pub(super) struct Connectors {
     tls: Arc<OnceLock<Connector>>,
     /// If set, it carries all requests in place of the two pools.
     http_client: Option<HttpClient>,
+    long_listings: Arc<Semaphore>,
 }
 
 impl Connectors {
     pub(super) fn new(config: &BucketConfig, http_client: Option<HttpClient>) -> Self {
         let timeout = config.timeouts.connect_timeout();
         let settings = HttpConnectorSettings::builder().connect_timeout(timeout).build();
-        Self { settings, plain: Arc::default(), tls: Arc::default(), http_client }
+        let long_listings = Arc::new(Semaphore::new(LONG_LISTINGS_MAX));
+        Self { settings, plain: Arc::default(), tls: Arc::default(), http_client, long_listings }
+    }
+
+    /// Reads as much of a successful reply as a driver needs.
+    async fn read_body_for(&self, op: Operation, body: SdkBody) -> Result<Bytes, String> {
+        match op {
+            Operation::List => read_listing(body, &self.long_listings).await,
+            // Azure lists up to 100,000 uncommitted blocks, and its driver needs only the first.
+            Operation::ListParts => read_start_of_body(body).await,
+            _ => read_whole_body(body).await,
+        }
     }
 
     pub(super) async fn call(
@@ -316,7 +352,7 @@ impl RestClient {
         body: SdkBody,
     ) -> Result<Reply, S3Error> {
         let mut reply = self.begin_exchange(transport, request, body).await?;
-        let body = read_body_for(request.op, reply.take_body()).await;
+        let body = self.connectors.read_body_for(request.op, reply.take_body()).await;
         let body = body.map_err(|why| unreadable_reply(request.op, request.key, why))?;
         Ok(Reply { status: reply.status().as_u16(), headers: reply.headers().clone(), body })
     }
@@ -374,11 +410,27 @@ mod tests {
     #[tokio::test]
     async fn only_a_listing_of_keys_or_of_blocks_may_be_long() {
         let body = |bytes: usize| SdkBody::from(vec![b' '; bytes]);
+        let connectors = Connectors::new(&BucketConfig::new("b"), None);
+        let read_body_for = |op, body| connectors.read_body_for(op, body);
         assert!(read_body_for(Operation::Head, body(REPLY_BYTES_MAX)).await.is_ok());
         assert!(read_body_for(Operation::Head, body(REPLY_BYTES_MAX + 1)).await.is_err());
         assert!(read_body_for(Operation::List, body(REPLY_BYTES_MAX + 1)).await.is_ok());
         assert!(read_body_for(Operation::List, body(LISTING_BYTES_MAX + 1)).await.is_err());
         assert!(read_body_for(Operation::ListParts, body(LISTING_BYTES_MAX + 1)).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn only_a_few_long_listings_are_in_memory_at_once() {
+        use futures::FutureExt;
+        let connectors = Connectors::new(&BucketConfig::new("b"), None);
+        let read = |bytes: usize| {
+            connectors.read_body_for(Operation::List, vec![b' '; bytes].into()).now_or_never()
+        };
+        let mut long = Vec::from_iter((0..10).map_while(|_| read(LONG_LISTING_BYTES_MIN + 1)));
+        assert_eq!(long.len(), LONG_LISTINGS_MAX);
+        assert!(read(LONG_LISTING_BYTES_MIN).is_some(), "a usual page waits");
+        long.pop();
+        assert!(read(LONG_LISTING_BYTES_MIN + 1).is_some());
     }
 
     #[test]
