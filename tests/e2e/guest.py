@@ -363,6 +363,23 @@ def check_name_is_refused(path):
 
 
 @slow
+def test_a_directory_name_that_is_too_long_for_minio_is_refused():
+    with cluster(s3="minio", nodes=1) as c:
+        d = c.mount() / "d"
+        d.mkdir()
+        # After these calls, the directory is delegated.
+        for number in range(20):
+            (d / str(number)).mkdir()
+        too_long = d / ("d" * 247)
+        for make in too_long.mkdir, lambda: (d / "0").rename(too_long):
+            check(errno_of(make) == errno.EINVAL, "a name of 247 bytes isn't refused")
+        (d / ("d" * 246)).mkdir()
+        (d / ("f" * 255)).write_text("kept")
+        c.ebb("flush", "--wait")
+        check({f"d/{'d' * 246}/", f"d/{'f' * 255}"} <= set(c.s3.keys()), c.s3.keys())
+
+
+@slow
 def test_names_that_minio_never_takes_are_refused_and_refused_data_is_dropped():
     with cluster(start=False, s3="minio", nodes=1) as c:
         c.s3.put("shut/old", b"stored")

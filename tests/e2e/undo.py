@@ -91,6 +91,26 @@ def test_a_removed_tree_is_restored():
         check_links_and_xattrs(t, "first")
 
 
+@slow
+def test_removed_directories_do_not_return_from_a_minio_with_versions():
+    with cluster(start=False, s3="minio", nodes=1) as c:
+        keep_versions(c)
+        c.up()
+        m = c.mount()
+        for script in "mkdir -p top/a kept/gone/b; touch top/a/f kept/gone/b/f", "rm -r top kept/*":
+            subprocess.run(["sh", "-ec", script], cwd=m, check=True)
+            c.ebb("flush", "--wait")
+        listed = c.s3.boto.list_objects_v2(Bucket=BUCKET, Delimiter="/")["CommonPrefixes"]
+        check({"Prefix": "top/"} in listed, f"MinIO lists no removed folder: {listed}")
+        c.umount(m)
+        c.down()
+        c.up()
+        m = c.mount()
+        check(not (m / "top").exists() and not (m / "kept/gone").exists(), "a lookup finds one")
+        found = [str(path.relative_to(m)) for path in m.rglob("*")]
+        check(found == ["kept"], found)
+
+
 def directory_modes_and_owners(top):
     found = {str(path.relative_to(top)): path.stat() for path in top.rglob("*") if path.is_dir()}
     return {path: (oct(st.st_mode & 0o7777), st.st_uid) for path, st in found.items()}

@@ -8,7 +8,7 @@ use super::{
     CachedInode, DelegatedDir, DelegationTable, MonotonicAndWallTime, QueuedChangeObserver,
     S3_REVALIDATION_INTERVAL, StagedBytes,
 };
-use ebb_dataplane_protocol::{ContentId, Generation, InlineData, InodeId, Lineage, NAME_BYTES_MAX};
+use ebb_dataplane_protocol::{ContentId, Generation, InlineData, InodeId, Lineage};
 use ebb_metaplane_protocol::attr::{
     Attr, FileKind, SetAttr, TimeChange, UnixNanos, inherited_mode_and_gid,
 };
@@ -84,11 +84,14 @@ pub struct NewInodeSpec<'a> {
     pub content: Option<(QueuedContentKind, &'a [u8])>,
 }
 
+/// MinIO takes no directory with a longer name.
+const PORTABLE_NAME_BYTES_MAX: usize = 246;
+
 /// Whether `name` is a valid name in the bucket of any store. The leader decides about the others,
 /// because only it knows the store (R258).
 pub(super) fn is_valid_entry_name(name: &[u8]) -> bool {
     let Ok(name) = str::from_utf8(name) else { return false };
-    (1..=NAME_BYTES_MAX).contains(&name.len())
+    (1..=PORTABLE_NAME_BYTES_MAX).contains(&name.len())
         && !name.contains(|c: char| matches!(c, '/' | '\\') || c.is_control())
         && name.trim() == name
         && !name.ends_with('.')

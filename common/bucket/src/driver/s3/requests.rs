@@ -35,6 +35,9 @@ use crate::{
     },
 };
 
+/// MinIO keeps a directory marker in a folder whose name is 9 bytes longer, and at most 255.
+const MINIO_DIR_NAME_BYTES_MAX: usize = 246;
+
 #[async_trait]
 impl Driver for S3Driver {
     async fn get(
@@ -412,6 +415,14 @@ impl Driver for S3Driver {
         let is_dots = |name: &str| matches!(name.trim(), "." | "..");
         if self.versions.is_minio() && key.split('/').any(is_dots) {
             let text = "MinIO takes no name that is '.' or '..' with white space around it";
+            return Err(S3Error::new(ErrorKind::Invalid, Operation::Put, key, text));
+        }
+        let dir_name = key.strip_suffix('/').and_then(|dir| dir.rsplit('/').next());
+        if self.versions.is_minio() && dir_name.map(str::len) > Some(MINIO_DIR_NAME_BYTES_MAX) {
+            let text = format!(
+                "MinIO takes no directory whose name has more than \
+                 {MINIO_DIR_NAME_BYTES_MAX} bytes: choose a shorter name"
+            );
             return Err(S3Error::new(ErrorKind::Invalid, Operation::Put, key, text));
         }
         refuse_history_key(Operation::Put, key)
