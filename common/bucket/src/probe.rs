@@ -10,7 +10,7 @@
 //! a new probe overwrites the objects of the last.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use crate::{
     config::EtagForm,
     error::{ErrorKind, S3Error},
     operation::Operation,
-    types::{Etag, Metadata, PROBE_PREFIX, Part, UploadId, WritePrecondition},
+    types::{Etag, ListRequest, Metadata, PROBE_PREFIX, Part, UploadId, WritePrecondition},
 };
 
 /// Maximum number of attempts to test UploadPartCopy. If all replies are ambiguous, the server
@@ -176,6 +176,26 @@ async fn probe_with_if_match_form(
         return Err(S3Error::new(ErrorKind::Timeout, Operation::Put, PROBE_PREFIX, text));
     }
     Ok(found)
+}
+
+/// Deletes the test objects of killed probes, up to one page of them. Only probes write below
+/// `.ebb/probe/`, and one that has run this long fails anyway.
+#[boxed]
+pub async fn delete_abandoned_test_objects(bucket: &Bucket) -> Result<(), S3Error> {
+    let bucket = bucket.without_key_root();
+    let request = ListRequest { prefix: PROBE_PREFIX.into(), ..ListRequest::default() };
+    let page = bucket.list(&request).await?;
+    let Some(now_s) = bucket.server_time_s() else { return Ok(()) };
+    let since_1970 = Duration::from_secs(now_s).saturating_sub(ABANDONED_PROBE_UPLOAD_AGE);
+    for object in page.objects {
+        // The key is checked, too, because a server may ignore the listing's prefix (I13).
+        if object.key.starts_with(PROBE_PREFIX)
+            && object.is_older_than(SystemTime::UNIX_EPOCH + since_1970)
+        {
+            bucket.delete(&object.key, None).await?;
+        }
+    }
+    Ok(())
 }
 
 struct S3CapabilityProbe<'a> {

@@ -18,7 +18,7 @@ use crate::{ErrorKind, Operation, S3Error};
 pub const PROBE_PREFIX: &str = ".ebb/probe/";
 /// The key of the object that names the cluster which writes to a bucket (R39).
 pub const BUCKET_OWNER_OBJECT_KEY: &str = ".ebb/owner";
-/// The age, by S3's clock, from which a probe's multipart upload counts as abandoned.
+/// The age, by S3's clock, from which a probe's upload or object counts as abandoned.
 pub const ABANDONED_PROBE_UPLOAD_AGE: Duration = Duration::from_secs(10 * 60);
 
 /// The metadata of an object. For user metadata, the name is in lower case without `x-amz-meta-`,
@@ -266,6 +266,12 @@ pub struct ListedObject {
 }
 
 impl ListedObject {
+    /// Whether the object is certainly older than `time`. A driver gives the start of 1970 for an
+    /// unreadable time, and such an object may be new.
+    pub(crate) fn is_older_than(&self, time: SystemTime) -> bool {
+        self.last_modified != SystemTime::UNIX_EPOCH && self.last_modified < time
+    }
+
     /// Returns the directory marker that this entry stands for, if it is no file but a folder blob
     /// (R269). Such an entry has the key `a` in place of `a/`, because the store sorts it there.
     pub fn marker_key_if_folder_blob(&self) -> Option<String> {

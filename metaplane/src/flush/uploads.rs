@@ -10,7 +10,7 @@
 use super::Flusher;
 use crate::base::StopSignal;
 use crate::bucket::open::OpenBucket;
-use ebb_bucket::probe::ABANDONED_PROBE_UPLOAD_AGE;
+use ebb_bucket::probe::{ABANDONED_PROBE_UPLOAD_AGE, delete_abandoned_test_objects};
 use ebb_bucket::{Metadata, S3Error, UploadId};
 use ebb_dataplane_protocol::BucketId;
 use ebb_dataplane_protocol::bucket_key::object_key;
@@ -148,23 +148,27 @@ impl Flusher {
         }
     }
 
-    /// The loop that removes a bucket's parts which no log knows, such as those of killed S3
-    /// probes. For the first bucket only the first shard's leader runs it. It sleeps first, because
+    /// The loop that removes the objects of killed S3 probes, and a bucket's parts which no log
+    /// knows. For the first bucket only the first shard's leader runs it. It sleeps first, because
     /// a probe that was killed just before this leader began is not old enough yet.
     pub(crate) async fn run_probe_upload_cleanup(&self, bucket: &OpenBucket, stop: StopSignal) {
         if self.config.shard != 0 && bucket.id() == BucketId::FIRST || bucket.config().read_only {
             return;
         }
+        let mut may_remove_parts = true;
         while !stop.is_stopped_after_sleep(ABANDONED_PROBE_UPLOAD_AGE).await {
             if !self.bucket_manager.owns(bucket) {
                 continue;
             }
-            if let Err(error) = bucket.remove_abandoned_parts().await {
+            if !bucket.probed_capabilities().delete_denied
+                && let Err(error) = delete_abandoned_test_objects(bucket).await
+            {
+                tracing::debug!(%error, "the objects of S3 probes were not cleaned up");
+            }
+            if may_remove_parts && let Err(error) = bucket.remove_abandoned_parts().await {
                 tracing::debug!(%error, "the uploads of S3 probes were not cleaned up");
                 // The rights to list and to abort uploads are optional.
-                if error.is_permanent() {
-                    return;
-                }
+                may_remove_parts = !error.is_permanent();
             }
         }
     }

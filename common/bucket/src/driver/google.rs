@@ -208,12 +208,6 @@ fn md5_of_object(headers: &Headers) -> Option<&str> {
     hashes.find_map(|hash| hash.trim().strip_prefix("md5="))
 }
 
-/// Whether an object is certainly older than `time`. [`parse_time`] gives the start of 1970 for an
-/// unreadable time, and such an object may be a part that an upload still needs.
-fn is_made_before(object: &ListedObject, time: SystemTime) -> bool {
-    object.last_modified != SystemTime::UNIX_EPOCH && object.last_modified < time
-}
-
 /// An object that a compose reads.
 #[derive(Clone)]
 struct Component {
@@ -400,7 +394,7 @@ impl GoogleDriver {
                 list_until_entry(self, transport, &request).await?;
             // The key is checked, too, because a server may ignore the listing's prefix (I13).
             objects.retain(|object| object.key.starts_with(&request.prefix));
-            objects.retain(|object| made_before.is_none_or(|time| is_made_before(object, time)));
+            objects.retain(|object| made_before.is_none_or(|time| object.is_older_than(time)));
             stream::iter(objects)
                 .map(|object| async move {
                     ignore_not_found(self.delete(transport, &object.key, None).await)
@@ -674,7 +668,7 @@ mod tests {
         let is_old = |made: &str| {
             let (key, etag) = (String::new(), Etag::new("v:1"));
             let part = ListedObject { key, size: 0, etag, last_modified: time(made) };
-            is_made_before(&part, time("2026-01-08T00:00:00Z"))
+            part.is_older_than(time("2026-01-08T00:00:00Z"))
         };
         assert!(is_old("2026-01-07T23:59:59.500Z"));
         assert!(!is_old("2026-01-08T00:00:01Z") && !is_old("") && !is_old("yesterday"));

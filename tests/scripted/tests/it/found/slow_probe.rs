@@ -73,3 +73,29 @@ fn a_leader_whose_probe_is_slow_hands_over_to_a_server_that_can_flush() {
         assert!(cluster.s3().get("d/").is_some());
     });
 }
+
+#[test]
+fn the_objects_of_a_killed_probe_are_deleted_and_no_others() {
+    ebb_sim::test(|| async {
+        let cluster = SimCluster::start(ClusterPlan { nodes: 0, ..Default::default() }).await;
+        let (s3, server) = (cluster.s3(), &cluster.servers()[0]);
+        let test_objects =
+            || Vec::from_iter(s3.keys().into_iter().filter(|key| key.starts_with(".ebb/probe/")));
+        s3.put("theirs", "old".into());
+        let slow = ebb_sim::s3::FaultKind::Delay { ms: 20_000 };
+        s3.add_rule(ebb_sim::s3::FaultRule::for_every_request(ebb_bucket::Operation::Copy, slow));
+        server.kill();
+        server.start();
+        while test_objects().is_empty() {
+            sleep(SECOND).await;
+        }
+        server.kill();
+        s3.clear_rules();
+        cluster.heal().await;
+        sleep(1_000 * SECOND).await;
+        s3.put(".ebb/probe/young", "x".into());
+        sleep(230 * SECOND).await;
+        assert_eq!(test_objects(), [".ebb/probe/young"]);
+        assert!(s3.get("theirs").is_some());
+    });
+}
