@@ -384,7 +384,7 @@ impl FileSystem {
         self.state.mutate_discarding_reply(Op::Rmdir { parent, name: name.to_vec() }).await
     }
 
-    /// Renames; `flags` are `RENAME_NOREPLACE` and `RENAME_EXCHANGE`.
+    /// Renames; `flags` are `RENAME_NOREPLACE`, `RENAME_EXCHANGE` and `RENAME_KEEP_WRITTEN`.
     pub async fn rename(
         &self,
         parent: InodeId,

@@ -15,6 +15,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const RENAME_NOREPLACE: u32 = 1;
 /// Exchange the two names (RENAME_EXCHANGE).
 pub const RENAME_EXCHANGE: u32 = 2;
+/// Fail with `Busy` if the target is open for writing, or has unflushed data (R261). Linux has no
+/// such flag. It needs cluster version 2.
+pub const RENAME_KEEP_WRITTEN: u32 = 1 << 16;
 
 /// The name of a directory entry: 1 to 255 bytes, without `/` and NUL.
 pub type EntryName = Vec<u8>;
@@ -132,7 +135,7 @@ pub enum Op {
         new_parent: InodeId,
         /// The entry's name after the rename.
         new_name: EntryName,
-        /// A combination of [`RENAME_NOREPLACE`] and [`RENAME_EXCHANGE`].
+        /// A combination of [`RENAME_NOREPLACE`], [`RENAME_EXCHANGE`] and [`RENAME_KEEP_WRITTEN`].
         flags: u32,
     },
     /// Closes up to [`HANDLES_PER_RELEASE_MAX`] file handles that have no unreported writes. No
@@ -329,7 +332,7 @@ pub enum FileReplaceCondition {
     /// with `NotFound` if the name doesn't exist.
     Version(InodeId, UnixNanos),
     /// Like [`Self::Version`], but without a ctime any will do. Fails with `Busy` if the inode is
-    /// open for writing (R261).
+    /// open for writing, or has unflushed data (R261).
     WithoutWriter(#[rkyv(with = Needs<2>)] InodeId, #[rkyv(with = Needs<2>)] Option<UnixNanos>),
 }
 

@@ -18,6 +18,7 @@ use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::attr::parse_device_number;
 use ebb_metaplane_protocol::flush::AttrsFromS3Object;
 use ebb_metaplane_protocol::object::OBJECT_SETTINGS_XATTR;
+use ebb_metaplane_protocol::op::{RENAME_KEEP_WRITTEN, RENAME_NOREPLACE};
 use futures::{StreamExt, TryStreamExt, stream};
 use nix::libc::{EMLINK, ENOENT, ESTALE, EXDEV};
 use std::cell::RefCell;
@@ -381,8 +382,13 @@ impl Restorer {
             return Ok(());
         }
         let renamed = async {
-            self.confirm_replaceable(file, old).await?;
-            Ok(self.fs.rename(dir, name.as_bytes(), dir, file.name().as_bytes(), 0).await?)
+            let flags = match self.confirm_replaceable(file, old).await? {
+                FileReplaceCondition::Nothing => RENAME_NOREPLACE,
+                FileReplaceCondition::WithoutWriter(..) => RENAME_KEEP_WRITTEN,
+                FileReplaceCondition::Any | FileReplaceCondition::Version(..) => 0,
+            };
+            let rename = self.fs.rename(dir, name.as_bytes(), dir, file.name().as_bytes(), flags);
+            rename.await.map_err(publish_error)
         }
         .await;
         if renamed.is_err() {

@@ -366,6 +366,9 @@ impl CommandContext<'_> {
         };
         if let Some(t) = &target {
             self.reader().check_rename_target(session, first.inode.is_dir(), t)?;
+            if self.reader().keeps_written_target(flags) {
+                self.reader().check_is_not_written(t)?;
+            }
         }
         for t in &payload.moved_inodes {
             if self.reader().find_inode(t.inode.id)?.is_some() {

@@ -83,9 +83,7 @@ impl StateReader<'_> {
                 if shown_inode != inode || ctime.is_some_and(|ctime| ctime != shown_ctime) {
                     return Err(FsError::Exists);
                 }
-                if self.is_open_for_writing(inode)? {
-                    return Err(FsError::Busy);
-                }
+                self.check_is_not_written(&n)?;
             }
             FileReplaceCondition::Nothing | FileReplaceCondition::Version(..) => {
                 return Err(FsError::Exists);

@@ -10,9 +10,9 @@ use crate::limits::DELEGATED_DIR_SPARE_KEY_BYTES;
 use crate::state::inode::Inode;
 use crate::state::inode_parts::S3ListingState;
 use crate::state::tables::CommandContext;
-use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_dataplane_protocol::{InodeId, ProtocolVersion, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_NOREPLACE};
+use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_KEEP_WRITTEN, RENAME_NOREPLACE};
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 
@@ -44,6 +44,21 @@ impl StateReader<'_> {
             (false, false) => Ok(()),
             (true, true) => self.check_rmdir_allowed(target, session),
         }
+    }
+
+    /// Fails if the loss of this name could lose writes that S3 lacks, or later ones (R261).
+    pub(crate) fn check_is_not_written(&self, name: &Inode) -> FsResult<()> {
+        let file = self.inode(name.client_visible_inode_id())?;
+        let has_unflushed_data = file.may_hold_dirty_data() || file.has_inline_data();
+        if has_unflushed_data || self.is_open_for_writing(file.id)? {
+            return Err(FsError::Busy);
+        }
+        Ok(())
+    }
+
+    /// Whether a rename's flags have [`RENAME_KEEP_WRITTEN`], and the cluster version allows that.
+    pub(crate) fn keeps_written_target(&self, flags: u32) -> bool {
+        flags & RENAME_KEEP_WRITTEN != 0 && self.cluster_version() >= ProtocolVersion(2)
     }
 
     /// The S3 key of `source`, if it has one, and the key that it would have under the name `to`.
@@ -100,6 +115,8 @@ impl CommandContext<'_> {
     ) -> FsResult<OpOutcome> {
         let exchange = flags & RENAME_EXCHANGE != 0;
         let no_replace = flags & RENAME_NOREPLACE != 0;
+        let keeps_written = self.reader().keeps_written_target(flags);
+        let flags = if keeps_written { flags & !RENAME_KEEP_WRITTEN } else { flags };
         if flags & !(RENAME_EXCHANGE | RENAME_NOREPLACE) != 0 || (exchange && no_replace) {
             return Err(FsError::Invalid("rename flags".into()));
         }
@@ -134,6 +151,9 @@ impl CommandContext<'_> {
             }
             if !exchange {
                 self.reader().check_rename_target(session, source.is_dir(), t)?;
+            }
+            if keeps_written {
+                self.reader().check_is_not_written(t)?;
             }
         }
         self.reader().check_rename_into_dir(&source, to.dir, to.name)?;

@@ -1,9 +1,10 @@
 //! Renames between metadata shards, of files that are being uploaded (R64).
 
-use super::client::Client;
+use super::client::{Client, errno};
 use super::rig::{MIB, MINUTE, Rig, only_if, plan_with_flushes_after, random_bytes, run, wait_for};
 use crate::common::SECOND;
 use ebb_bucket::Operation::{Put, UploadPart};
+use ebb_metaplane_protocol::op::RENAME_KEEP_WRITTEN;
 use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::s3::FaultKind;
@@ -99,5 +100,43 @@ fn a_flush_of_all_shards_finds_a_file_that_goes_to_a_flushed_one() {
         };
         tokio::join!(rig.flush(), rename);
         assert!(rig.has(&new, "text"));
+    });
+}
+
+/// `ebb restore` renames like this. A writer may come just after its last question (R261).
+#[test]
+fn the_rename_of_a_restore_replaces_no_name_of_a_written_file() {
+    run(async |rig| {
+        let (m, [other, own]) = start(rig, 600_000).await;
+        let (restorer, dir) = (rig.library().await, m.stat(&own).await.inode);
+        for (source, prefix) in [(&own, "near"), (&other, "far")] {
+            let names = ["first", "second"].map(|name| format!("{prefix}-{name}"));
+            let path = format!("{own}/{}", names[0]);
+            m.write_synced(&path, random_bytes(200_000)).await;
+            m.fs.link(m.stat(&path).await.inode, dir, names[1].as_bytes()).await.expect("linked");
+            let from = m.stat(source).await.inode;
+            let replace = async |name: &String| {
+                restorer.write(&format!("{source}/restored"), "old").await;
+                let (name, flags) = (name.as_bytes(), RENAME_KEEP_WRITTEN);
+                errno(Box::pin(restorer.fs.rename(from, b"restored", dir, name, flags)).await)
+            };
+            let writer = m.open_to_write(&path).await;
+            rig.flush().await;
+            for name in &names {
+                assert_eq!(replace(name).await, libc::EBUSY, "{name} has an idle writer");
+            }
+            m.write_at(writer, 0, b"new").await;
+            m.close(writer).await;
+            m.sync().await;
+            sleep(5 * SECOND).await;
+            for name in &names {
+                assert_eq!(replace(name).await, libc::EBUSY, "{name} has unflushed data");
+            }
+            rig.flush().await;
+            // The loss of the first name makes the file dirty, but its data is in the bucket.
+            for name in &names {
+                assert_eq!(replace(name).await, 0, "{name} is flushed");
+            }
+        }
     });
 }
