@@ -91,7 +91,7 @@ def test_a_restore_replaces_no_file_of_an_idle_writer():
 
 
 @slow
-def test_a_restore_replaces_no_file_of_servers_that_cannot_name_its_writers():
+def test_a_restore_needs_a_promise_if_the_servers_cannot_name_writers():
     with cluster(start=False, s3="minio", nodes=1) as c:
         keep_versions(c)
         for name in "changed", "same":
@@ -104,6 +104,8 @@ def test_a_restore_replaces_no_file_of_servers_that_cannot_name_its_writers():
         c.ebb("cp", __file__, "ebb:/d/changed")
         c.ebb("flush", "--wait")
         refused(c.ebb("restore", "/d", "--at", at, ok=False), 5, "1 path", "upgrade all servers")
+        check(restore(c, "/d", at, "--no-writers")["files"] == 1, "the user's promise")
+        check(c.ebb("cat", "/d/changed").stdout == "old", "the file isn't replaced")
         c.ebb("rm", "/d/changed")
         check(restore(c, "/d", at)["files"] == 1, "a removed file isn't restored")
 

@@ -41,7 +41,7 @@ pub(super) const UNFLUSHED_MESSAGE: &str =
 const OPEN_FOR_WRITING_MESSAGE: &str =
     "a program has it open for writing: end that program, and run `ebb flush --wait`";
 const OLD_SERVERS_MESSAGE: &str = "release 0.1.0 can't tell whether a program has it open for \
-    writing: upgrade all servers, or rename the file";
+    writing: upgrade all servers, or make sure that none has, and give --no-writers";
 
 /// A file's mtime and write generation. An open for writing raises that of a clean file.
 pub(super) type WriteStamp = (UnixNanos, Generation);
@@ -78,6 +78,8 @@ pub(super) struct Restorer {
     pub cluster_version: ProtocolVersion,
     /// Whether some server supports only protocol version 1.
     pub has_old_servers: bool,
+    /// The user's promise, in place of the answer that old servers can't give.
+    pub assumes_no_writers: bool,
     /// The target's bucket, as it is now.
     pub present: Bucket,
     target_keeps_versions: bool,
@@ -116,6 +118,7 @@ impl Restorer {
             cluster_key: None,
             cluster_version: ProtocolVersion::FIRST,
             has_old_servers: true,
+            assumes_no_writers: false,
             present,
             target_keeps_versions: false,
             default_headers: None,
@@ -191,7 +194,7 @@ impl Restorer {
     /// Returns the refusal of a file that a program may have open for writing.
     async fn why_in_use(&self, old: &Attr) -> Result<Option<&'static str>, CliError> {
         if self.has_old_servers {
-            return Ok(Some(OLD_SERVERS_MESSAGE));
+            return Ok((!self.assumes_no_writers).then_some(OLD_SERVERS_MESSAGE));
         }
         match Box::pin(self.fs.is_open_for_writing(old.inode)).await {
             // The inode was evicted or removed, so no program has it open.

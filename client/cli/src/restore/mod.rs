@@ -51,6 +51,9 @@ pub(crate) struct RestoreArgs {
     /// List the files that would be restored, and change nothing
     #[arg(long)]
     pub dry_run: bool,
+    /// Promise that no program has the files open for writing; servers of 0.1.0 can't tell
+    #[arg(long)]
+    pub no_writers: bool,
 }
 
 /// A number of remarks about paths, and the first of them.
@@ -175,6 +178,7 @@ pub(crate) async fn restore_command(
         let present = Bucket::connect(BucketConfig { read_only: true, ..config }).await;
         let mut restorer = Restorer::new(fs.clone(), view, present, args.dry_run);
         restorer.source_bucket = source_bucket;
+        restorer.assumes_no_writers = args.no_writers;
         restorer.cluster_version = status.upgrade.cluster_version;
         restorer.has_old_servers = restorer.cluster_version == ProtocolVersion::FIRST
             && (status.upgrade.next_version().is_none()
