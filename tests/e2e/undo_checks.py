@@ -10,7 +10,7 @@ from harness import check, cluster, slow
 from more_buckets import add, wait_for_state
 from undo import clean_cut, keep_versions, refused, restore
 from upgrades import previous_program
-from users import User
+from users import DENIED, User
 
 MIB = 1 << 20
 
@@ -129,6 +129,19 @@ def test_a_restore_leaves_out_refused_attributes_and_goes_on():
             check(f"/copy/{name}: " in said and "left out 4 attributes" in said, said)
         c.ebb("flush", "--wait")
         check(restore(c, "/d", at, "--to", "/copy")["files"] == 0, "a second restore copies")
+        # Only operators restore, so no attribute is refused for lack of a right.
+        c.extra_env["AWS_ENDPOINT_URL"] = c.s3.options["s3_endpoint"]
+        c.s3.put("e/file", **with_xattrs("trusted.color=blue"))
+        at = clean_cut(c)
+        c.ebb("user", "add", "root", "--admin")
+        for wanted in 1, 0:
+            said = restore(User(c, "root"), "/e", at, "--to", "/by-token")
+            check((said["files"], said["skipped_attributes"]) == (wanted, 0), said)
+            c.ebb("flush", "--wait")
+        c.ebb("user", "add", "ada")
+        c.ebb("volume", "create", "/e", "--owner", "ada")
+        said = User(c, "ada").ebb("restore", "/e", "--at", at, "--to", "/e/copy", ok=False)
+        check(said.returncode == DENIED, f"a user's restore: {said}")
 
 
 @slow
