@@ -377,6 +377,11 @@ class Cluster:
                     print(f"{name} = {json.dumps(value)}", file=file)
         return self.ebb("up", "--detach", "--config", tuning, *args, inside=inside, ok=ok)
 
+    def remove_local_user_table(self):
+        """Makes the next cluster take its users from the bucket, as one on another machine does."""
+        for path in self.dir.glob("users-*"):
+            path.unlink()
+
     def forget_all_but_the_bucket(self):
         """Deletes everything except the bucket, after a flush. The cluster begins again from
         there."""

@@ -273,6 +273,7 @@ def test_a_forged_user_table_opens_no_bucket():
         data.put("file")
         add(c, "/data", data)
         c.down()
+        c.remove_local_user_table()
         table, thief = c.s3.get(".ebb/users").decode(), Front(data.front.server_port, 0)
         check(data.front.url in table, table)
         c.s3.put(".ebb/users", table.replace(data.front.url, thief.url).encode())

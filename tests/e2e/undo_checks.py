@@ -51,6 +51,7 @@ def test_a_restore_sends_no_request_to_a_forged_bucket():
         data.put("file")
         at = clean_cut(c)
         c.down()
+        c.remove_local_user_table()
         table, thief = c.s3.get(".ebb/users").decode(), Front(data.front.server_port, 0)
         c.s3.put(".ebb/users", table.replace(data.front.url, thief.url).encode())
         c.up()

@@ -220,6 +220,7 @@ def test_a_revoked_token_is_dead_at_once_and_in_the_next_cluster():
         c.s3.boto.delete_object(Bucket="ebb", Key=".ebb/users")
         key = (c.dir / "key").read_bytes()
         c.down()
+        c.remove_local_user_table()
         c.up()
         check(key == (c.dir / "key").read_bytes(), "the new cluster has the same key")
         refused = bob.ebb("ls", "/", ok=False)

@@ -127,3 +127,23 @@ def test_an_older_user_table_brings_no_revoked_token_back():
         wait_for("the newest table", lambda: b'"is_revoked": true' in c.s3.get(".ebb/users"))
         modes = [os.stat(path).st_mode & 0o777 for path in c.dir.glob("users-*")]
         check(modes == [0o600], f"the local copy: {modes}")
+
+
+@slow
+def test_a_forged_or_removed_user_table_changes_no_right():
+    with cluster(s3="minio", nodes=1) as c:
+        c.s3.put("secret")
+        c.s3.put("users/ada/f")
+        ada, _ = team(c)
+        forged = json.loads(c.s3.get(".ebb/users"))
+        forged["version"] += 1
+        forged["users"][0]["is_admin"] = True
+        for attack in (
+            lambda: c.s3.put(".ebb/users", json.dumps(forged).encode()),
+            lambda: c.s3.boto.delete_object(Bucket=c.s3.bucket, Key=".ebb/users"),
+        ):
+            c.down()
+            attack()
+            c.up()
+            check(read_as(ada, c, "/secret").returncode != 0, "the forged right counts")
+            check(read_as(ada, c, "/users/ada/f").stdout == "x", "she has lost her volume")

@@ -57,6 +57,15 @@ pub(crate) struct FoundUserTable {
     pub(crate) is_signed: bool,
 }
 
+impl FoundUserTable {
+    /// Whether this local copy counts in place of the bucket's table. From cluster version 2 on,
+    /// no cluster with this key writes a table without its signature.
+    fn overrules(&self, in_bucket: &Self) -> bool {
+        self.table.version > in_bucket.table.version
+            || !in_bucket.is_signed && self.cluster_version >= ProtocolVersion(2)
+    }
+}
+
 fn encode_user_table(
     table: &UserTable,
     key: &ClusterKey,
@@ -97,16 +106,17 @@ impl BucketManager {
     pub(super) async fn read_user_table(
         &self,
     ) -> Result<Option<(UserTable, ProtocolVersion)>, MetaError> {
-        let Some(mut found) = self.read_user_table_of(&self.first_bucket).await? else {
-            return Ok(None);
-        };
+        let mut found = self.read_user_table_of(&self.first_bucket).await?;
         if let Some(local) = self.read_local_user_table().await
-            && local.version > found.table.version
+            && found.as_ref().is_none_or(|found| local.overrules(found))
         {
-            tracing::warn!("an older table has replaced {USER_TABLE_KEY}: using the local copy");
-            found.table = local;
+            tracing::warn!(
+                "{USER_TABLE_KEY} is missing, older than its local copy, or not signed with this \
+                 cluster's key: using the local copy"
+            );
+            found = Some(local);
         }
-        Ok(Some((found.table, found.cluster_version)))
+        Ok(found.map(|found| (found.table, found.cluster_version)))
     }
 
     /// The path of the local copy. Its name depends on the bucket, because one key may serve
@@ -117,9 +127,9 @@ impl BucketManager {
         Some(dir.join(format!("users-{}.json", hex::encode(&mac[..4]))))
     }
 
-    async fn read_local_user_table(&self) -> Option<UserTable> {
+    async fn read_local_user_table(&self) -> Option<FoundUserTable> {
         let bytes = tokio::fs::read(self.local_user_table_path()?).await.ok()?;
-        parse_user_table(&bytes, &self.cluster_key).ok().map(|found| found.table)
+        parse_user_table(&bytes, &self.cluster_key).ok()
     }
 
     /// Only `ebb up` deletes the servers' state. Other servers need no copy, and may not write
@@ -143,7 +153,7 @@ impl BucketManager {
         parse_user_table(&bytes, &self.cluster_key).map(Some).map_err(|why| {
             MetaError::Config(format!(
                 "{USER_TABLE_KEY} in the bucket is unreadable ({why}): restore it, or remove it to begin \
-                 without users and volumes"
+                 with its local copy, or else without users and volumes"
             ))
         })
     }
