@@ -147,3 +147,21 @@ def test_a_forged_or_removed_user_table_changes_no_right():
             c.up()
             check(read_as(ada, c, "/secret").returncode != 0, "the forged right counts")
             check(read_as(ada, c, "/users/ada/f").stdout == "x", "she has lost her volume")
+
+
+@slow
+def test_a_view_shows_a_new_volumes_owner_no_files_of_the_operator():
+    with cluster(start=False, s3="minio", nodes=1) as c:
+        keep_versions(c)
+        c.s3.put("users/ada/secret")
+        c.up()
+        without_users = clean_cut(c)
+        c.ebb("user", "add", "eve")
+        without_volume = clean_cut(c)
+        c.ebb("rm", "/users/ada/secret")
+        ada, _ = team(c)
+        for at in without_users, without_volume:
+            with reader_of(c, at=at) as view:
+                wait_for("the present users", lambda: "ada" in view.ebb("user", "list").stdout)
+                check(view.ebb("cat", "/users/ada/secret").stdout == "x", "the key reads it")
+                check(read_as(ada, view, "/users/ada/secret").returncode != 0, "she reads it")

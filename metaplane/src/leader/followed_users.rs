@@ -26,7 +26,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Returns the table that replaces `own`. `past` is the table of a view's time.
 ///
 /// The cluster keeps its added buckets. So a volume is left out if its path has other files here
-/// than in the writing cluster: those of another bucket, or those of a former owner.
+/// than in the writing cluster: those of another bucket, or those of a former owner. Files
+/// that were in no volume were the operator's.
 fn merge_tables(own: &UserTable, mut present: UserTable, past: Option<&UserTable>) -> UserTable {
     let present_buckets = std::mem::replace(&mut present.buckets, own.buckets.clone());
     let has_same_bucket = |volume: &Volume| {
@@ -37,11 +38,13 @@ fn merge_tables(own: &UserTable, mut present: UserTable, past: Option<&UserTable
         here == there
     };
     let had_other_owner = |volume: &Volume| {
-        past.iter().flat_map(|table| &table.volumes).any(|former| {
-            former.owner != volume.owner
-                && (is_path_within(&former.path, &volume.path)
-                    || is_path_within(&volume.path, &former.path))
-        })
+        let Some(past) = past else { return false };
+        let is_around = |former: &Volume| is_path_within(&volume.path, &former.path);
+        !past.volumes.iter().any(is_around)
+            || past.volumes.iter().any(|former| {
+                former.owner != volume.owner
+                    && (is_around(former) || is_path_within(&former.path, &volume.path))
+            })
     };
     present.volumes.retain(|volume| has_same_bucket(volume) && !had_other_owner(volume));
     present
@@ -115,10 +118,12 @@ impl MetadataShardService {
             return Err("it wasn't signed with this cluster's key".into());
         }
         let past = match self.config.bucket.at_unix_ms {
-            Some(_) => manager.read_user_table_of(&manager.first_bucket).await,
-            None => Ok(None),
+            Some(_) => {
+                let found = manager.read_user_table_of(&manager.first_bucket).await;
+                Some(found.map_err(|e| e.to_string())?.map(|found| found.table).unwrap_or_default())
+            }
+            None => None,
         };
-        let past = past.map_err(|e| e.to_string())?.map(|found| found.table);
         let user_table = Box::new(merge_tables(&own, present.table.clone(), past.as_ref()));
         let replace = Command::SetUserTable { user_table, after: Some(own.version) };
         self.submit_server_command(replace).await.map_err(|e| e.to_string())?;
@@ -174,6 +179,6 @@ mod tests {
         let past = table(&[("kept", 1), ("reused", 1), ("outer", 1), ("top/inner", 1)], &[]);
         let volumes = [("kept", 1), ("reused", 2), ("outer/a", 2), ("top", 2), ("new", 2)];
         let merged = merge_tables(&past, table(&volumes, &[]), Some(&past));
-        assert_eq!(paths(&merged), ["kept", "new"]);
+        assert_eq!(paths(&merged), ["kept"]);
     }
 }
