@@ -167,7 +167,8 @@ async fn run_server_until_shutdown(
     if servers.is_empty() {
         servers.push(advertised_address.clone());
     }
-    let fair_queue = S3RequestFairQueue::new(config.bucket.concurrency);
+    let fair_queue =
+        S3RequestFairQueue::new(config.bucket.concurrency, config.client_connections_max());
     let shared = ProcessResources {
         cluster_id,
         environment,

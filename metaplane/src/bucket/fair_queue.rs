@@ -8,12 +8,15 @@
 //! A task-local [`S3Requester`] tells the queue for which user and connection a task works. It is
 //! set by [`S3Requester::run_as_requester`], and inherited through
 //! [`spawn_inheriting_s3_requester`].
+//!
+//! A client's call takes about 10 KiB while it waits, also for another call's request. So the queue
+//! limits these calls, too: see [`S3RequestFairQueue::admit_call`].
 
 use ebb_bucket::{ErrorKind, Operation, S3Error};
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinHandle;
 
@@ -22,6 +25,10 @@ use tokio::task::JoinHandle;
 const WAITING_REQUESTS_MAX: usize = 32_768;
 /// A connection may always have this many waiting requests, even if the queue is full.
 const RESERVED_QUEUE_SLOTS_PER_CONNECTION: usize = 4;
+/// The calls that may wait for one bucket, for each connection that `clients_max` allows. By
+/// default they then take a third of the memory. The limit is high, because a refused call loses
+/// its place.
+const WAITING_CALLS_PER_CONNECTION: usize = 8;
 
 tokio::task_local! {
     static CURRENT_S3_REQUESTER: S3Requester;
@@ -35,6 +42,28 @@ pub(crate) struct S3Requester {
     /// released when the request first needs S3, so that slow S3 calls don't block the user's other
     /// requests.
     user_concurrency_permit: Mutex<Option<OwnedSemaphorePermit>>,
+    /// Set when the call first waits for S3. `None` in a task that works for a counted call.
+    waiting_call: OnceLock<Option<WaitingCall>>,
+}
+
+/// Counts a call as one that waits for a bucket, until the call ends.
+struct WaitingCall {
+    fair_queue: Arc<S3RequestFairQueue>,
+    user: UserId,
+    connection_id: u64,
+}
+
+impl Drop for WaitingCall {
+    fn drop(&mut self) {
+        let mut state = self.fair_queue.state();
+        state.call_count -= 1;
+        let queue = state.queues_by_user.entry(Some(self.user)).or_default();
+        queue.call_count -= 1;
+        let own = queue.call_counts_by_connection.remove(&self.connection_id).unwrap_or(0);
+        if own > 1 {
+            queue.call_counts_by_connection.insert(self.connection_id, own - 1);
+        }
+    }
 }
 
 impl S3Requester {
@@ -43,7 +72,8 @@ impl S3Requester {
         connection_id: u64,
         user_permit: Option<OwnedSemaphorePermit>,
     ) -> Self {
-        Self { user, connection_id, user_concurrency_permit: Mutex::new(user_permit) }
+        let user_concurrency_permit = Mutex::new(user_permit);
+        Self { user, connection_id, user_concurrency_permit, waiting_call: OnceLock::new() }
     }
 
     /// Runs `work` with this requester as a task-local value. The fair queue then charges all S3
@@ -62,9 +92,11 @@ impl S3Requester {
 pub(crate) fn spawn_inheriting_s3_requester<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    match CURRENT_S3_REQUESTER
-        .try_with(|requester| S3Requester::new(requester.user, requester.connection_id, None))
-    {
+    let inherited = CURRENT_S3_REQUESTER.try_with(|requester| S3Requester {
+        waiting_call: OnceLock::from(None),
+        ..S3Requester::new(requester.user, requester.connection_id, None)
+    });
+    match inherited {
         Ok(requester) => tokio::spawn(requester.run_as_requester(work)),
         Err(_) => tokio::spawn(work),
     }
@@ -92,6 +124,9 @@ struct UserQueue {
     /// connection gets the user's next permit.
     round_robin_connection_ids: VecDeque<u64>,
     waiters_by_connection: HashMap<u64, VecDeque<oneshot::Sender<S3Permit>>>,
+    /// The user's calls that have a [`WaitingCall`].
+    call_count: usize,
+    call_counts_by_connection: HashMap<u64, usize>,
 }
 
 impl UserQueue {
@@ -126,6 +161,8 @@ struct QueueState {
     round_robin_users: VecDeque<UserIdOrNoneIfInternal>,
     /// The queue of each user. The size of the user table bounds the number of entries.
     queues_by_user: HashMap<UserIdOrNoneIfInternal, UserQueue>,
+    /// All calls that have a [`WaitingCall`].
+    call_count: usize,
 }
 
 impl QueueState {
@@ -149,6 +186,7 @@ impl QueueState {
 /// shards of a process use the same queue, as they use the same S3 client.
 pub(crate) struct S3RequestFairQueue {
     permits_max: usize,
+    calls_max: usize,
     state: Mutex<QueueState>,
 }
 
@@ -170,8 +208,12 @@ impl Drop for S3Permit {
 impl S3RequestFairQueue {
     /// Creates the queue. `concurrency` is the S3 client's limit of requests in flight. The queue
     /// hands out three quarters of that limit, so the rest stays free for uploads and deletes.
-    pub(crate) fn new(concurrency: usize) -> Arc<Self> {
-        Arc::new(Self { permits_max: (concurrency / 4 * 3).max(2), state: Mutex::default() })
+    pub(crate) fn new(concurrency: usize, client_connections_max: usize) -> Arc<Self> {
+        Arc::new(Self {
+            permits_max: (concurrency / 4 * 3).max(2),
+            calls_max: client_connections_max * WAITING_CALLS_PER_CONNECTION,
+            state: Mutex::default(),
+        })
     }
 
     /// The number of requests that may be in flight, for all users together.
@@ -183,6 +225,36 @@ impl S3RequestFairQueue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Counts the present task's call as one that waits for this bucket. Must come before each such
+    /// wait. Fails with `Throttled` if its connection has several such calls already, and the limit
+    /// or its user's share is reached. The client then asks again.
+    pub(super) fn admit_call(self: &Arc<Self>, op: Operation, key: &str) -> Result<(), S3Error> {
+        let admit = |requester: &S3Requester| {
+            if requester.waiting_call.get().is_some() {
+                return Ok(());
+            }
+            let (user, connection_id) = (requester.user, requester.connection_id);
+            let mut state = self.state();
+            let QueueState { call_count: all, queues_by_user, .. } = &mut *state;
+            let queue = queues_by_user.entry(Some(user)).or_default();
+            let has_room = *all < self.calls_max
+                && is_user_within_table_fair_share(self.calls_max, *all, queue.call_count);
+            let own = queue.call_counts_by_connection.entry(connection_id).or_default();
+            if !has_room && *own >= RESERVED_QUEUE_SLOTS_PER_CONNECTION {
+                let why = "not sent: too many calls wait for the bucket (see `clients_max`)";
+                return Err(S3Error::new(ErrorKind::Throttled, op, key, why));
+            }
+            *own += 1;
+            queue.call_count += 1;
+            *all += 1;
+            let counted =
+                || Some(WaitingCall { fair_queue: Arc::clone(self), user, connection_id });
+            requester.waiting_call.get_or_init(counted);
+            Ok(())
+        };
+        CURRENT_S3_REQUESTER.try_with(admit).unwrap_or(Ok(()))
+    }
+
     /// Waits for a permit to send one S3 request. Fails with `Throttled` if the request is for a
     /// client whose connection already has several waiting requests, and the queue or the user's
     /// share of it is full.
@@ -191,6 +263,7 @@ impl S3RequestFairQueue {
         op: Operation,
         key: &str,
     ) -> Result<S3Permit, S3Error> {
+        self.admit_call(op, key)?;
         let requester = CURRENT_S3_REQUESTER.try_with(|requester| {
             requester.release_user_concurrency_permit();
             (Some(requester.user), requester.connection_id)
@@ -222,6 +295,7 @@ impl S3RequestFairQueue {
             waiting_request_count: waiting,
             round_robin_users: order,
             queues_by_user,
+            ..
         } = &mut *state;
         let mut chosen = Vec::new();
         while *running < self.permits_max {
@@ -293,7 +367,7 @@ mod tests {
 
     #[test]
     fn one_user_leaves_permits_and_places_in_the_queue_to_others() {
-        let fair_queue = S3RequestFairQueue::new(64);
+        let fair_queue = S3RequestFairQueue::new(64, 65_536);
         let (running, waiting) = send(&fair_queue, 1, 1, 2 * WAITING_REQUESTS_MAX);
         assert_eq!((running.len(), waiting.len()), (36, WAITING_REQUESTS_MAX / 4 * 3));
         let (others, waiting) = send(&fair_queue, 2, 2, 100);
@@ -303,7 +377,7 @@ mod tests {
 
     #[test]
     fn a_new_connection_waits_for_one_request_of_each_other() {
-        let fair_queue = S3RequestFairQueue::new(64);
+        let fair_queue = S3RequestFairQueue::new(64, 65_536);
         let (mut running, _first) = send(&fair_queue, 1, 1, 1_000);
         let (_, _second) = send(&fair_queue, 1, 2, 1_000);
         let mut new = send(&fair_queue, 1, 3, 1).1.remove(0);
@@ -315,7 +389,8 @@ mod tests {
 
     #[test]
     fn a_request_that_waits_releases_its_users_permit_and_loses_no_s3_permit_when_it_gives_up() {
-        let (fair_queue, permits) = (S3RequestFairQueue::new(64), Arc::new(Semaphore::new(1)));
+        let (fair_queue, permits) =
+            (S3RequestFairQueue::new(64, 65_536), Arc::new(Semaphore::new(1)));
         let (running, given_up) = send(&fair_queue, 1, 1, 1_000);
         let user_permit = Arc::clone(&permits).try_acquire_owned().ok();
         let mut late = request(&fair_queue, S3Requester::new(UserId(1), 1, user_permit));

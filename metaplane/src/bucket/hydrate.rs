@@ -70,6 +70,13 @@ impl BucketManager {
         &self,
         inodes: Vec<InodeId>,
     ) -> FsResult<Refusals> {
+        if let Some(first) = inodes.first() {
+            let bucket = self.bucket_of_object(*first);
+            bucket
+                .request_queue
+                .admit_call(Operation::Head, "")
+                .map_err(|e| super::fs_error(&e))?;
+        }
         self.attr_fetches.run(inodes.clone(), Box::pin(self.fetch_and_commit_attrs(inodes))).await
     }
 

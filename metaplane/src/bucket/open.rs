@@ -248,7 +248,8 @@ impl BucketManager {
         client: Bucket,
         entry: Option<AddedBucket>,
     ) -> Arc<OpenBucket> {
-        let queue = S3RequestFairQueue::new(client.config().concurrency);
+        let connections_max = self.config.client_connections_max();
+        let queue = S3RequestFairQueue::new(client.config().concurrency, connections_max);
         Arc::new(OpenBucket::new(client, entry, queue, &self.config))
     }
 

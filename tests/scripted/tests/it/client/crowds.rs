@@ -15,7 +15,7 @@ use ebb_metaplane_protocol::op::{
 };
 use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_metaplane_protocol::*;
-use ebb_rpc::CallerIdentity;
+use ebb_rpc::{CallerIdentity, Connection};
 use ebb_sim::s3::{FaultKind, FaultRule};
 use futures::StreamExt;
 use futures::future::join_all;
@@ -70,6 +70,41 @@ fn requests_that_wait_for_s3_hold_up_no_node_and_no_other_client() {
         };
         timeout(2 * SECOND, others).await.expect("the others are served");
         crowd.iter().for_each(|calls| calls.abort());
+    });
+}
+
+/// Each waiting call takes memory, also if it shares another call's request.
+#[test]
+fn the_calls_that_wait_for_s3_are_limited_by_the_number_of_clients() {
+    ebb_sim::test(|| async {
+        let mut plan = TestCluster::plan();
+        plan.limits.clients_max = 16;
+        let team = Team::of(TestCluster::start_with(plan).await).await;
+        let (_, slow) =
+            tokio::join!(cold_file(&team, "users/ada", "cold"), slow_lookups(&team, 200));
+        let with_key = CallerIdentity::new(team.cluster.key.clone(), CallerRole::Client);
+        let count_waiting_calls = async || {
+            let connection = Connection::connect(&team.cluster.address, &with_key, TIMEOUT).await;
+            let connection = connection.expect("connected");
+            let call = |request| timeout(SECOND, connection.call_metadata_server(request, TIMEOUT));
+            let replies = join_all(slow.iter().map(call)).await;
+            for reply in replies.iter().flatten() {
+                let is_repeated =
+                    matches!(reply, Ok(Response::Query(Err(FsError::S3Unavailable(_)))));
+                assert!(is_repeated, "{reply:?}");
+            }
+            replies.iter().filter(|reply| reply.is_err()).count()
+        };
+        // The second round shows that a call which has ended counts no longer.
+        for _ in 0..2 {
+            let waiting = join_all((0..12).map(|_| count_waiting_calls())).await;
+            let all: usize = waiting.iter().sum();
+            assert!(all > 1_600 && all <= 8 * (16 + 256), "{waiting:?}");
+            let ada = team.fs("ada").await;
+            let read = timeout(SECOND, ada.read_file(b"/users/ada/cold")).await;
+            assert_eq!(read.expect("another user is served").expect("read"), &b"cold"[..]);
+            tokio::time::sleep(30 * SECOND).await;
+        }
     });
 }
 
