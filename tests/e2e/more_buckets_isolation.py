@@ -145,6 +145,9 @@ def test_a_writer_of_an_added_bucket_sets_no_policy_of_operators():
         found = {path.name: os.listxattr(path) for path in (c.mount() / "data").iterdir()}
         wanted = {"signed": ["user.ebb.outside"], "copied": [], "forged": ["user.color"]}
         check(found == wanted, found)
+        lines = (c.dir / "log/meta.log").read_text().splitlines()
+        warnings = [line for line in lines if "lack this cluster's signature" in line]
+        check(warnings and all("WARN" in line for line in warnings), f"the log: {warnings}")
 
 
 @slow

@@ -7,9 +7,11 @@ use super::fair_queue::S3Permit;
 use super::list::subdir_entry_from_prefix;
 use super::open::OpenBucket;
 use super::own_objects::BUCKET_OWNER_OBJECT_KEY;
+use super::policy_signature::drop_unsigned_policies;
 use crate::base::increment_counter;
 use ebb_bucket::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::LookupWithoutS3Result;
@@ -58,11 +60,17 @@ impl BucketManager {
         let found = awake::timeout_excluding_stalls(HEAD_TIMEOUT, bucket.head(key)).await;
         match found.unwrap_or_else(silent) {
             Ok(mut info) => {
-                super::policy_signature::drop_unsigned_policies(
-                    Some(&self.cluster_key),
-                    key,
-                    &mut info.metadata,
-                );
+                if drop_unsigned_policies(Some(&self.cluster_key), key, &mut info.metadata)
+                    && let Some(others) = self.unsigned_policy_log.try_log_and_take_omitted_count()
+                {
+                    tracing::warn!(
+                        bucket = bucket.config().url(),
+                        key = object_key(key),
+                        others,
+                        "user.ebb.replicas and user.ebb.outside are ignored here, because they \
+                         lack this cluster's signature: set them again if you want them"
+                    );
+                }
                 Ok(Some(info))
             }
             Err(e) if e.is_not_found() => Ok(None),

@@ -90,6 +90,8 @@ pub(crate) struct BucketManager {
     pub(crate) raft_term_of_s3_request_recovery: AtomicU64,
     pub(crate) ownership: owner::BucketOwnership,
     inode_evictor: evict::InodeEvictor,
+    /// A bucket's writer can make any number of unsigned policies (R246).
+    unsigned_policy_log: ebb_rpc::LogLimiter,
     /// The version of the user table that this process has last seen in the bucket.
     user_table_version_in_s3: tokio::sync::Mutex<u64>,
 }
@@ -124,6 +126,7 @@ impl BucketManager {
             raft_term_of_s3_request_recovery: Default::default(),
             ownership: Default::default(),
             inode_evictor: Default::default(),
+            unsigned_policy_log: Default::default(),
             user_table_version_in_s3: Default::default(),
         }
     }

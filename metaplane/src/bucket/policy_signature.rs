@@ -49,7 +49,6 @@ pub fn drop_unsigned_policies(
     let signed = [SIGNATURE_CONTEXT, key.as_bytes(), policies.as_bytes()];
     let is_signed = secret.zip(mac).is_some_and(|(secret, mac)| secret.verify(&signed, &mac));
     if !is_signed {
-        tracing::debug!(key, policies, "these policies lack this cluster's signature");
         metadata.insert(XATTRS_METADATA_KEY.to_owned(), xattr::encode_xattrs(&others));
     }
     !is_signed
