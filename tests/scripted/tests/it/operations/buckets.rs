@@ -4,7 +4,12 @@ use super::client::errno;
 use super::rig::{MINUTE, Rig, plan, plan_with_flushes_after, random_bytes, run, wait_for};
 use crate::common::SECOND;
 use ebb_bucket::Operation;
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
+use ebb_metaplane_protocol::buckets::BucketCall;
+use ebb_metaplane_protocol::shards::ShardCall;
+use ebb_metaplane_protocol::{FsError, Request, Response};
+use ebb_rpc::{CallerIdentity, Connection};
 use ebb_sim::cluster::{ClusterPlan, SecondBucket, SecondBucketPlan};
 use ebb_sim::s3::{FaultKind, FaultRule, S3Server};
 use std::time::Duration;
@@ -56,6 +61,34 @@ fn an_unconfirmed_removal_is_undone() {
         rig.flush().await;
         assert_eq!(text_of(&second.store, "open"), "before, after");
         assert_eq!(text_of(&second.store, "new"), "");
+    });
+}
+
+/// The first shard's call for an earlier bucket arrives after the directory has got the next one.
+#[test]
+fn a_late_removal_spares_the_next_bucket_of_its_directory() {
+    run(async |rig| {
+        let second = start_with_second_store(rig, plan()).await;
+        add(rig).await;
+        let table = text_of(&rig.s3, ".ebb/users");
+        let version = table.lines().find_map(|line| line.strip_prefix("  \"version\": "));
+        let version = version.expect("a version").trim_end_matches(',').parse().expect("a number");
+        remove(rig).await;
+        add(rig).await;
+        let (client, path) = (rig.library().await, format!("{}/file", second.directory));
+        client.write_synced(&path, "unflushed").await;
+
+        let identity = CallerIdentity::new(rig.cluster().key(), CallerRole::Meta);
+        let address = &rig.cluster().meta_addresses()[0];
+        let connection = Connection::connect(address, &identity, MINUTE).await.expect("connected");
+        let directory = second.directory.clone();
+        let removal = BucketCall::Remove { directory, gives_up_changes: true };
+        let late = Request::Shard(ShardCall::Bucket(removal, version));
+        let reply = connection.call_metadata_server(&late, MINUTE).await.expect("a reply");
+        assert!(matches!(reply, Response::Shard(Err(FsError::Again { .. }))), "{reply:?}");
+        client.append(&path, ", and more").await;
+        rig.flush().await;
+        assert_eq!(text_of(&second.store, "file"), "unflushed, and more");
     });
 }
 
