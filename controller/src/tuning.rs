@@ -12,9 +12,11 @@ use std::path::{Path, PathBuf};
 /// Minimum storage in bytes for each core of a RAM-backed data node. A small node gets fewer cores,
 /// so that each core has this much.
 const MEMORY_NODE_CORE_CAPACITY_BYTES_MIN: u64 = 64 << 20;
-/// The memory that a data node needs besides its configured buffers, indexes and cache: mostly for
-/// the request bodies of uploads. The second part is the default of its `extra_upload_bytes`.
-const NODE_MEMORY_OVERHEAD_BYTES: u64 = (64 + 54) << 20;
+/// A data node's two budgets for the request bodies of uploads. The second one is the default of
+/// its `extra_upload_bytes`.
+const NODE_UPLOAD_BUDGETS_BYTES: [u64; 2] = [64 << 20, 54 << 20];
+/// A node raises each of these budgets until each core has this much of it.
+const CORE_UPLOAD_BYTES_MIN: u64 = 18 << 20;
 
 /// The settings that `ebb up --config` reads from a TOML file. A key that the file leaves out has
 /// its default.
@@ -157,7 +159,9 @@ impl ClusterTuning {
             0 => default_index_bytes(capacity_bytes, machine_memory_bytes()),
             set => set,
         };
-        buffers + index + self.dram_bytes + NODE_MEMORY_OVERHEAD_BYTES
+        let least = u64::from(self.cores_per_node) * CORE_UPLOAD_BYTES_MIN;
+        let uploads: u64 = NODE_UPLOAD_BUDGETS_BYTES.iter().map(|bytes| least.max(*bytes)).sum();
+        buffers + index + self.dram_bytes + uploads
     }
 
     /// Returns the S3 gateway's listen address, from `self.gateway`; `None` if the gateway is
@@ -232,6 +236,16 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), text).expect("written");
         ClusterTuning::read(file.path()).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn the_memory_of_a_node_counts_both_budgets_of_uploads_for_each_core() {
+        let usual = ClusterTuning { index_bytes: 16 << 20, ..ClusterTuning::default() };
+        for (cores_per_node, upload_mib) in [(1, 64 + 54), (16, 2 * 16 * 18)] {
+            let tuning = ClusterTuning { cores_per_node, ..usual.clone() };
+            let configured_mib = u64::from(cores_per_node) * 128 + 16 + 32;
+            assert_eq!(tuning.node_memory_bytes_max(1 << 30) >> 20, configured_mib + upload_mib);
+        }
     }
 
     #[test]
