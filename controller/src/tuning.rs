@@ -5,6 +5,7 @@ use crate::error::ControllerError as Error;
 use ebb_dataplane_protocol::PgCount;
 use ebb_dataplane_protocol::disk::default_index_bytes;
 use ebb_dataplane_protocol::io::IoSetting;
+use ebb_metaplane_protocol::zones::{ZONE_NAME_RULE, is_valid_zone_name};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -88,6 +89,10 @@ pub struct ClusterTuning {
     /// The host names under which browsers may open the cluster's web page. IP addresses and
     /// `localhost` are always allowed.
     pub page_hosts: Vec<String>,
+    /// The zone of this machine, and so of each server that the controller starts here. Empty:
+    /// `ebb zone set` may give these servers zones.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub zone: String,
 }
 
 impl Default for ClusterTuning {
@@ -119,6 +124,7 @@ impl Default for ClusterTuning {
             metrics: "127.0.0.1".into(),
             page: "127.0.0.1".into(),
             page_hosts: Vec::new(),
+            zone: String::new(),
         }
     }
 }
@@ -218,6 +224,9 @@ impl ClusterTuning {
                 return Err(format!("{key} = {setting:?}: give IP or IP:PORT, or \"\" for none"));
             }
         }
+        if !is_valid_zone_name(&self.zone) {
+            return Err(format!("zone = {:?}: must be {ZONE_NAME_RULE}", self.zone));
+        }
         match self.meta_voters {
             0 | 1 | 3 | 5 | 7 => Ok(()),
             voters => Err(format!(
@@ -264,6 +273,7 @@ mod tests {
             ("dram_bytes = 99999999999999", "dram_bytes"),
             ("metrics = \"9100\"", "IP:PORT"),
             ("exec = \"start-nodes\"", "absolute path"),
+            ("zone = \"a b\"", "letters, digits"),
         ] {
             let error = read(text).expect_err("it is refused");
             assert!(error.contains(said), "{text}: {error}");

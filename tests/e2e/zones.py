@@ -92,3 +92,11 @@ def test_a_directory_with_copies_of_its_own_leaves_the_answer_for_the_others():
                 os.fsync(file.fileno())
         wait_for_zones(c, "may be lost; files that ask for one copy are not protected")
         wait_for_zones(c, "(node-1)")
+
+
+def test_nodes_that_start_later_have_the_zone_of_their_machine():
+    with cluster(nodes=1, zone="here") as c:
+        c.ebb("scale", 2, "--wait")
+        status = c.status()
+        check([node["zone"] for node in status["map"]["nodes"]] == ["here"] * 2, status["map"])
+        check([zone["name"] for zone in status["zones"]] == ["here"], status["zones"])

@@ -175,6 +175,7 @@ fn meta_config_toml(
     );
     meta.node_id = id;
     meta.join = voter.join;
+    meta.zone.clone_from(&config.tuning.zone);
     if voters.len() > 1 {
         let address = |port| config.address_with_port(port);
         meta.members = voters.iter().map(|v| (v.id.to_string(), address(v.port))).collect();
@@ -247,7 +248,7 @@ fn data_node_config_toml(
         scrub_rest_s: ebb_dataplane::config::SCRUB_PAUSE_BETWEEN_PASSES_S,
         encrypt: true,
         name: Some(name.to_owned()),
-        zone: String::new(),
+        zone: config.tuning.zone.clone(),
         // A stopping data node needs no time to pass its placement groups to other nodes: the
         // controller stops a node only after draining it, or together with all other nodes.
         hand_over_s: 0,
