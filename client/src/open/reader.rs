@@ -89,13 +89,24 @@ impl OpenInode {
         self.fs_state.open_count_since_last_read.store(0, Relaxed);
         let mut repeats = 0;
         loop {
-            let truncate_before = self.state().last_truncate_seen_at;
+            let (truncate_before, committed_size, oldest_generation) = {
+                let state = self.state();
+                let attr = state.last_known_attr();
+                let oldest = state.uncommitted_end_offsets.keys().next().copied();
+                (state.last_truncate_seen_at, attr.size, oldest.unwrap_or(attr.write_generation))
+            };
             let bytes = self.read_up_to_known_size(detector, offset, len).await?;
             if self.state().is_truncating {
                 Box::pin(self.wait_for_end_of_truncate()).await;
             }
-            let state = self.state();
-            if state.last_truncate_seen_at == truncate_before {
+            // Another client's truncate may have cut this client's uncommitted writes. That shows
+            // only in a new generation, and the leader tells the size in its reply to a commit.
+            let may_be_cut = offset + bytes.len() as u64 > committed_size
+                && self.state().last_known_attr().write_generation > oldest_generation;
+            if may_be_cut && bytes.contains(&0) {
+                Box::pin(self.commit_size_and_attrs()).await?;
+                self.drop_readahead_blocks();
+            } else if self.state().last_truncate_seen_at == truncate_before {
                 return Ok(bytes);
             }
             if !bytes.contains(&0) {

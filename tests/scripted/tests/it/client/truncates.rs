@@ -156,6 +156,21 @@ fn a_read_beside_a_truncate_of_another_client_has_no_zeros() {
     });
 }
 
+#[test]
+fn a_writer_reads_no_zeros_after_another_client_has_cut_its_uncommitted_writes() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (writer, other) = (cluster.fs("writer").await, cluster.fs("other").await);
+        let (inode, file) = open_new_file(&writer, "log").await;
+        writer.write(file, 0, &[b'x'; 20_000]).await.expect("a write");
+        writer.sync_data(file).await.expect("acknowledged");
+        assert_eq!(other.getattr(inode).await.expect("its size").size, 5, "it is committed");
+        other.setattr(inode, resize(10)).await.expect("a truncate");
+        let bytes = writer.read(file, 0, 1 << 16).await.expect("a read");
+        assert_eq!((bytes.len(), bytes.contains(&0)), (10, false));
+    });
+}
+
 /// A mount would write back and drop all pages of a mapping.
 #[test]
 fn only_the_truncate_of_another_client_drops_cached_bytes() {
