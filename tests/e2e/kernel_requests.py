@@ -297,6 +297,67 @@ def test_a_read_beside_a_truncate_has_no_zeros():
         read_beside_truncates(path, lambda: os.close(os.open(path, os.O_WRONLY | os.O_TRUNC)), 40)
 
 
+def test_a_short_read_that_a_write_overtakes_has_no_zeros():
+    """The kernel has the size from before another mount's truncate. After the reply to a write,
+    it would take no size from the read that was under way, and show the rest of the page."""
+    with cluster(nodes=1) as c, ThreadPoolExecutor() as pool:
+        m, other = c.mount(), c.mount("other")
+        for name, pages in ("one", 1), ("several", 3):
+            (other / name).write_bytes(b"x" * 20 * PAGE)
+            with open(m / name, "r+b", 0) as file:
+                fd = file.fileno()
+                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+                os.truncate(other / name, 8 * PAGE + 10)
+                with paused_process(c.pid("node-1")):
+                    before = calls_begun(m, "read")
+                    read = pool.submit(os.pread, fd, pages * PAGE, 8 * PAGE)
+                    wait_for("the read", lambda before=before: calls_begun(m, "read") > before)
+                    os.pwrite(fd, b"y", 0)
+                got = read.result()
+                check(got == b"x" * 10, f"{name}: {len(got)} bytes, {got.count(0)} zeros")
+
+
+@slow
+def test_reads_beside_the_truncates_of_another_mount_have_no_zeros():
+    """The appender is on the mount of the readers, or on that of the truncates."""
+    with cluster(nodes=1) as c:
+        m, other = c.mount(), c.mount("other")
+        for name, mount in ("here", m), ("there", other):
+            path = other / name
+            with open(mount / name, "ab", 0) as writer, open(m / name, "rb", 0) as reader:
+
+                def read(size, fd=reader.fileno()):  # noqa: B008
+                    check(0 not in os.pread(fd, size, 0), "a read has zeros")
+
+                with repeated(lambda: read(PAGE), lambda: read(16 * PAGE), (m / name).stat):
+                    for number in range(100):
+                        for _ in range(1 + number % 9):
+                            writer.write(b"x" * 1000)
+                            os.fsync(writer.fileno())
+                        # The truncate needn't wait for the append lock of a closed descriptor.
+                        os.close(os.dup(writer.fileno()))
+                        os.truncate(path, 0)
+
+
+def test_an_open_with_o_trunc_tears_no_direct_overwrite():
+    """The write replaces the file's last byte, and goes beyond it."""
+    with cluster(nodes=1) as c, ThreadPoolExecutor() as pool:
+        path = c.mount() / "f"
+        with open(path, "xb", 0) as writer, open(path, "rb", 0) as reader:
+            for number in range(100):
+                writer.truncate(0)
+                os.pwrite(writer.fileno(), b"oo", 0)
+                os.fsync(writer.fileno())
+                write = pool.submit(os.pwrite, writer.fileno(), b"new", 1)
+                # The open meets another step of the write in each round.
+                time.sleep(number % 10 * 0.00002)
+                os.close(os.open(path, os.O_WRONLY | os.O_TRUNC))
+                write.result()
+                os.fsync(writer.fileno())
+                got = os.pread(reader.fileno(), PAGE, 0)
+                check(got in (b"", b"\0new"), f"round {number}: {got}")
+
+
 def test_an_open_stores_a_small_file_in_the_kernel_unless_it_is_open_already():
     """With other opens, a store would overwrite a changed page, or wait for a page's read."""
     old = b"o" * 5000

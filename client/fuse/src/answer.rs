@@ -94,12 +94,12 @@ impl MountState {
         thread: u32,
         reply: Reply,
     ) {
-        let file = match file {
+        let mut file = match file {
             Ok(file) => file,
             Err(e) => return reply.log_and_send_error(request_name, &e),
         };
         if !file.created {
-            self.prepare_kernel_for_size(&file.attr).await;
+            self.prepare_kernel_for_size(&mut file.attr).await;
         }
         let fopen_flags = self.prepare_kernel_cache_for_open(&file, None, flags, thread).await;
         let OpenResult { handle, attr, .. } = file;
@@ -217,9 +217,11 @@ impl MountState {
             reply_flags |= open::DIRECT_IO;
         }
         let kernel_open = KernelOpen::new(flags, reply_flags & open::DIRECT_IO != 0);
-        files.record_open(node, file, kernel_open, size);
+        if files.record_open(node, file, kernel_open, size) {
+            files.record_attr_change(node, cache_state.sent_size);
+        }
         if flags & libc::O_TRUNC != 0 {
-            files.record_resize(node, a.size);
+            self.finish_truncate(node, a.size).await;
         }
         if (kernel_open.may_read || !kernel_open.is_direct)
             && self.kernel_file_versions.record_page_cache_use(a.inode)

@@ -16,10 +16,11 @@
 use crate::kernel::{Device, ReadWriteArgs};
 use crate::kernel_cache::REPLY_DELIVERY_DELAY_MAX;
 use crate::nodes::current_fuse_node_id;
-use crate::open_files::{DirectOverwrite, Growth, ReadAtEnd, UNKNOWN_THREAD};
+use crate::open_files::{DirectOverwrite, ReadAtEnd, UNKNOWN_THREAD};
 use crate::processes::{ThreadActivity, ThreadWatch, finished_read_count};
 use crate::shim::MountState;
 use crate::threads::{PAGE_THREADS, POLLING_THREADS};
+use crate::truncates::{begin_attr_change, wait_for_attr_change};
 use bytes::Bytes;
 use ebb_client::{Attr, FileHandle, InodeId, Result};
 use std::sync::{Arc, Weak};
@@ -28,13 +29,15 @@ use std::time::{Duration, Instant};
 /// How long a growth waits for the file's last byte. After that time the mount only drops the last
 /// page, so that a `stat` doesn't wait for a silent data node.
 const LAST_BYTE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of growths before one reply, if truncates overtake them.
+const GROWTHS_PER_REPLY_MAX: usize = 4;
 /// How long the mount waits for a thread that is ready to run, but gets no processor.
 pub(crate) const STARVED_THREAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the state of a thread is read, in a wait for that thread.
 const THREAD_POLL_INTERVAL: Duration = Duration::from_micros(50);
 /// How long a growth waits for a reader in another PID namespace, whose state the mount can't see.
 /// Each append to a file that such a thread follows may wait this long.
-const UNKNOWN_READER_DELAY: Duration = Duration::from_millis(1);
+pub(crate) const UNKNOWN_READER_DELAY: Duration = Duration::from_millis(1);
 
 /// Delays a read of a file's last page, until the thread `growth` has raised the kernel's size.
 ///
@@ -89,19 +92,30 @@ pub(crate) fn wait_until_thread_has_run(thread: u32, deadline: Instant) {
 
 impl MountState {
     /// Must be called before a reply with the attributes `a`. If the file is open and has grown,
-    /// gives the kernel the new size, and drops the file's pages as the kernel would.
-    pub(crate) async fn prepare_kernel_for_size(self: &Arc<Self>, a: &Attr) {
-        if self.grow_in_kernel(current_fuse_node_id(a), a.size).await {
-            self.kernel_cache.invalidate_pages(a.inode).await;
+    /// gives the kernel the new size, and drops the file's pages as the kernel would. Replaces `a`
+    /// if a truncate overtakes that, because the old size would uncover zeros.
+    pub(crate) async fn prepare_kernel_for_size(self: &Arc<Self>, a: &mut Attr) {
+        let node = current_fuse_node_id(a);
+        for _ in 0..GROWTHS_PER_REPLY_MAX {
+            if self.grow_in_kernel(node, a.size).await {
+                self.kernel_cache.invalidate_pages(a.inode).await;
+            }
+            if self.kernel_cache.open_files.growth_lock(node, a.size).is_none() {
+                return;
+            }
+            match Box::pin(self.fs.getattr(a.inode)).await {
+                Ok(newer) if current_fuse_node_id(&newer) == node => *a = newer,
+                _ => return,
+            }
         }
     }
 
     /// Returns `found` after [`Self::prepare_kernel_for_size`].
     pub(crate) async fn after_growth_in_kernel(
         self: &Arc<Self>,
-        found: Result<Attr>,
+        mut found: Result<Attr>,
     ) -> Result<Attr> {
-        if let Ok(a) = &found {
+        if let Ok(a) = &mut found {
             self.prepare_kernel_for_size(a).await;
         }
         found
@@ -124,12 +138,12 @@ impl MountState {
             // The kernel has dropped these pages before it sent the write, but another open may
             // have read them again. A mapping's writeback of such a page must not undo the write.
             // So later writebacks get the new bytes, and earlier ones end before a second write.
-            let data = data.slice(..(end.min(old_size) - offset) as usize);
+            // That write has all bytes, because an open with O_TRUNC may come before it.
             let write =
                 self.kernel_cache.open_files.add_overwrite(node, DirectOverwrite { offset, data });
             let drop_pages = || {
                 let (s, length) = (Arc::clone(self), write.data.len() as u64);
-                PAGE_THREADS.run(move || s.device().invalidate_page_range(node, offset, length))
+                PAGE_THREADS.run(move || s.drop_pages(node, offset, length))
             };
             drop_pages().await;
             self.fs.write(io.file_handle, offset, &write.data).await?;
@@ -159,6 +173,7 @@ impl MountState {
         let steps = move || {
             let (files, this_thread) =
                 (&s.kernel_cache.open_files, ThreadWatch::of_this_thread().map(Arc::new));
+            begin_attr_change(files, node, 0);
             if let Some(thread) = &this_thread {
                 files.set_read_barrier(node, growth.old_size, thread);
             }
@@ -168,15 +183,58 @@ impl MountState {
             let has_full_last_page =
                 growth.old_size.is_multiple_of(rustix::param::page_size() as u64);
             if growth.follows_shrink || !has_full_last_page {
-                s.wait_for_readers_of_dropped_page(node, &growth);
+                s.wait_for_readers_of_dropped_page(node, growth.is_first);
             }
             if files.try_finish_growth(node, &growth)
                 && let Some(byte) = last_byte
             {
                 s.device().try_store_in_page_cache(node, size - 1, &byte);
+                drop(this_thread);
+                // The store may have waited for its page until after a truncate.
+                if files.was_resized_since(node, &growth) {
+                    s.drop_pages(node, size - 1, 1);
+                }
             }
         };
         PAGE_THREADS.run(steps).await.is_some()
+    }
+
+    /// Must be called before the reply to a program's write, which raises the kernel's size to the
+    /// write's end. After another client's truncate, an append's bytes are before that offset, and
+    /// no growth has led there. `real_end` is the offset at which they end.
+    pub(crate) async fn prepare_kernel_for_write(
+        self: &Arc<Self>,
+        node: u64,
+        io: &ReadWriteArgs,
+        real_end: u64,
+    ) {
+        let (files, end) = (&self.kernel_cache.open_files, io.end_offset());
+        if !io.is_direct() || !files.may_use_pages(node) {
+            // The write may have a locked page, so it must not wait for one of the page threads.
+            return wait_for_attr_change(files, node, end).await;
+        }
+        if end <= files.size_max(node) && files.try_record_attr_change(node, end).is_some() {
+            return;
+        }
+        let s = Arc::clone(self);
+        let prepare = move || {
+            let files = &s.kernel_cache.open_files;
+            for _ in 0..GROWTHS_PER_REPLY_MAX {
+                let size_max = begin_attr_change(files, node, end);
+                if end <= size_max {
+                    return;
+                }
+                s.device().invalidate_page_range(node, size_max.min(real_end), 0);
+                s.wait_for_readers_of_dropped_page(node, false);
+            }
+        };
+        PAGE_THREADS.run(prepare).await;
+    }
+
+    /// Drops the pages of a byte range, and blocks meanwhile.
+    fn drop_pages(&self, node: u64, offset: u64, length: u64) {
+        begin_attr_change(&self.kernel_cache.open_files, node, 0);
+        self.device().invalidate_page_range(node, offset, length);
     }
 
     /// Records that `thread` is about to get a file's size, for a read through `handle`.
@@ -195,10 +253,10 @@ impl MountState {
     /// Such a read goes beyond the kernel's size, so it has asked the mount for the attributes,
     /// unless the kernel had them. A read doesn't sleep between the page and the size. So a thread
     /// is past that point if it has finished a read, sleeps now, or has used processor time.
-    fn wait_for_readers_of_dropped_page(&self, node: u64, growth: &Growth) {
+    fn wait_for_readers_of_dropped_page(&self, node: u64, is_first_growth: bool) {
         let files = &self.kernel_cache.open_files;
         let Some(mut threads) = files.take_reading_threads(node) else { return };
-        if growth.is_first && self.kernel_cache.may_have_cached_attrs(InodeId::from_st_ino(node)) {
+        if is_first_growth && self.kernel_cache.may_have_cached_attrs(InodeId::from_st_ino(node)) {
             std::thread::sleep(REPLY_DELIVERY_DELAY_MAX);
         } else if threads.remove(&UNKNOWN_THREAD).is_some() {
             std::thread::sleep(UNKNOWN_READER_DELAY);
@@ -212,7 +270,7 @@ impl MountState {
         files.keep_reading_threads(node, threads);
     }
 
-    fn device(&self) -> &Device {
+    pub(crate) fn device(&self) -> &Device {
         &self.kernel_cache.connection.device
     }
 }

@@ -8,10 +8,11 @@ use crate::kernel::{Operation, ReadWriteArgs, ReplyBody, Request};
 use crate::models::may_start_preload;
 use crate::shim::MountState;
 use crate::stats::RequestKind;
-use crate::truncates::is_readahead_beyond_end;
+use crate::truncates::KernelRead;
 use ebb_client::{ClientError, FileKind, FileOwner, InodeId, OpenFlags, Result, SetAttr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 impl MountState {
     /// Dispatches one kernel request to the call of the file system that answers it.
@@ -211,8 +212,9 @@ impl MountState {
                 // unlike WRITE, has no flag with which the kernel asks for it.
                 self.start_request(RequestKind::Fallocate, reply, async move |s, reply| {
                     let result = s.fallocate(inode, file, end, owner.uid != 0).await;
-                    if result.is_err() {
-                        s.kernel_cache.open_files.lower_size(node, former_size);
+                    match result {
+                        Ok(()) => _ = s.kernel_cache.open_files.record_attr_change(node, end),
+                        Err(_) => s.kernel_cache.open_files.lower_size(node, former_size),
                     }
                     reply.send_empty_result("fallocate", result);
                 });
@@ -334,7 +336,8 @@ impl MountState {
                 result = s.after_growth_in_kernel(result).await;
             }
             match (&result, former_size) {
-                (Ok(attr), _) => s.kernel_cache.open_files.record_resize(node, attr.size),
+                (Ok(attr), Some(_)) => s.finish_truncate(node, attr.size).await,
+                (Ok(attr), None) => s.kernel_cache.open_files.record_resize(node, attr.size),
                 (Err(_), Some(size)) => s.kernel_cache.open_files.lower_size(node, size),
                 (Err(_), None) => {}
             }
@@ -449,7 +452,7 @@ impl MountState {
         let call = self.request_meter.begin_request(RequestKind::Read);
         self.kernel_file_versions
             .confirm_page_drop_by_read(InodeId::from_st_ino(node), io.file_handle);
-        let range = io.offset..io.offset.saturating_add(io.size_bytes.into());
+        let range = io.offset..io.end_offset();
         let barrier = self.kernel_cache.open_files.read_barrier(node, range);
         // Fast path: a FUSE thread answers a small hit of the local cache without a future.
         if barrier.is_none()
@@ -457,26 +460,27 @@ impl MountState {
             && tokio::task::try_id().is_none()
             && let Some(bytes) =
                 self.fs.try_read_local_cache(io.file_handle, io.offset, io.size_bytes.into())
+            && (bytes.len() == io.size_bytes as usize
+                || io.offset + bytes.len() as u64 >= self.kernel_cache.open_files.size_max(node))
         {
             reply.try_send_ok(&bytes);
             return self.request_meter.end_request(call);
         }
+        let arrived_at = Instant::now();
         self.continue_request_async(call, reply, async move |s, reply| {
             if let Some(growth) = barrier {
                 wait_at_read_barrier(growth).await;
             }
-            let read = s.read_file(node, io, thread).await;
-            if let Ok(bytes) = &read
-                && bytes.len() < io.size_bytes as usize
-            {
-                s.truncates.wait_for_new_size(node).await;
-                if is_readahead_beyond_end(&io, bytes.len())
-                    && s.kernel_cache.open_files.try_refuse_readahead(node)
-                {
-                    return reply.send_errno(libc::EIO);
+            let files = &s.kernel_cache.open_files;
+            let _repeated = files.begin_repeated_read(node, io.offset..io.end_offset());
+            let size_max = files.size_max(node);
+            let read = KernelRead { node, io, thread, arrived_at, size_max };
+            match s.read_file(node, io, thread).await {
+                Ok(bytes) if bytes.len() < io.size_bytes as usize => {
+                    s.reply_to_short_read(read, bytes, reply).await;
                 }
+                result => reply.send_result("read", result),
             }
-            reply.send_result("read", read);
         });
     }
 }

@@ -18,6 +18,7 @@ use crate::connection::Connection;
 use crate::nodes::{FuseNodeTable, current_fuse_node_id, fuse_node_ids_used_so_far};
 use crate::open_files::KernelOpenFiles;
 use crate::threads::PAGE_THREADS;
+use crate::truncates::begin_attr_change;
 use ebb_client::{Attr, CacheInvalidationCause, FileKind, FileSystem, InodeId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -236,7 +237,7 @@ impl KernelCache {
             drop(replies.write().unwrap_or_else(PoisonError::into_inner));
             let connection = to_kernel.upgrade()?;
             // After an invalidation, the kernel takes no size from a short read that was under way,
-            // and shows zeros instead (R262). It rarely has cached attributes of an open file.
+            // so that read must fail (R262). It rarely has cached attributes of an open file.
             let must_invalidate = |inode: &&InodeId| {
                 !files.may_use_pages(inode.to_st_ino())
                     || lock(&attrs).expires_at(**inode, Instant::now()).is_some()
@@ -245,7 +246,7 @@ impl KernelCache {
             let attrs_expire_at = inodes
                 .iter()
                 .filter(must_invalidate)
-                .filter(|inode| !invalidate_kernel_attrs(&connection, &node_table, **inode))
+                .filter(|inode| !invalidate_kernel_attrs(&connection, &node_table, &files, **inode))
                 .filter_map(|inode| lock(&attrs).expires_at(*inode, Instant::now()))
                 .max();
             let is_remote_change = why == CacheInvalidationCause::Others;
@@ -345,24 +346,23 @@ impl KernelCache {
 
     /// Makes the kernel drop an inode's attributes.
     pub(crate) fn invalidate_attrs(&self, inode: InodeId) {
-        invalidate_kernel_attrs(&self.connection, &self.fuse_node_table, inode);
+        invalidate_kernel_attrs(&self.connection, &self.fuse_node_table, &self.open_files, inode);
     }
 
     /// Makes the kernel drop a file's pages.
     pub(crate) async fn invalidate_pages(&self, inode: InodeId) {
+        let (connection, files) = (Arc::clone(&self.connection), Arc::clone(&self.open_files));
+        // This runs in a blocking thread, because the kernel may wait for reads and writes that
+        // this process must serve first.
         let nodes =
             fuse_node_ids_used_so_far(inode, self.fs.s3_replacement_count_of_open_file(inode));
-        for node in nodes {
-            let (connection, files) = (Arc::clone(&self.connection), Arc::clone(&self.open_files));
-            // The kernel may wait for reads and writes that this process must serve first. So a
-            // drop needs a thread, and one file gets only one.
-            let _one_at_a_time = files.page_drop_lock(node).lock_owned().await;
-            let forget = move || {
+        let forget = move || {
+            for node in nodes {
                 begin_attr_change(&files, node, 0);
                 connection.device.invalidate_inode_cache(node, true);
-            };
-            PAGE_THREADS.run(forget).await;
-        }
+            }
+        };
+        PAGE_THREADS.run(forget).await;
     }
 }
 
@@ -417,9 +417,15 @@ impl AttrTtlWithInvalidationsBlocked<'_> {
 /// Makes the kernel drop an inode's cached attributes, but not its pages. The kernel takes no page
 /// lock for that. So this call never blocks on a read that this process has yet to answer.
 /// Returns whether the kernel has all of the inode's nodes.
-fn invalidate_kernel_attrs(connection: &Connection, nodes: &FuseNodeTable, inode: InodeId) -> bool {
+fn invalidate_kernel_attrs(
+    connection: &Connection,
+    nodes: &FuseNodeTable,
+    files: &KernelOpenFiles,
+    inode: InodeId,
+) -> bool {
     let mut has_all = true;
     for node in nodes.node_ids_of(inode) {
+        files.record_attr_change(node, 0);
         has_all &= connection.device.invalidate_inode_cache(node, false);
     }
     has_all

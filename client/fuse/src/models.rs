@@ -282,7 +282,7 @@ impl MountState {
             // This runs in a blocking thread, because reading the process's memory maps may wait
             // for the page fault that caused this read.
             tokio::task::spawn_blocking(move || {
-                is_mmapped_by_thread(thread, inode)
+                (is_mmapped_by_thread(thread, inode) == Some(true))
                     .then(|| s.start_page_cache_preload(node, io.file_handle))
             });
         }
@@ -517,11 +517,12 @@ fn has_ml_model_header(head: &[u8]) -> bool {
 }
 
 /// Whether a thread's process has mapped a file with this inode number (proc_pid_maps(5)).
-fn is_mmapped_by_thread(thread: u32, inode: InodeId) -> bool {
+/// `None`: the mount can't see that.
+pub(crate) fn is_mmapped_by_thread(thread: u32, inode: InodeId) -> Option<bool> {
     let (maps, number) =
         (std::fs::read(format!("/proc/{thread}/maps")), inode.to_st_ino().to_string());
     let names_it = |line: &[u8]| line.split(|b| *b == b' ').nth(4) == Some(number.as_bytes());
-    maps.is_ok_and(|maps| maps.split(|b| *b == b'\n').any(names_it))
+    maps.ok().map(|maps| maps.split(|b| *b == b'\n').any(names_it))
 }
 
 /// The name of a split model's next file, given a name such as `model-00001-of-00004.safetensors`.

@@ -16,9 +16,11 @@ use std::time::{Duration, Instant};
 /// Maximum number of threads that are remembered as readers of one file's end. A further thread
 /// counts as [`UNKNOWN_THREAD`].
 const READING_THREADS_PER_FILE_MAX: usize = 256;
-/// The shortest time between two refused readaheads of a file. A kernel with large folios may ask
-/// again for several pages, and a program would get the error of that request.
-const READAHEAD_REFUSAL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// Maximum number of a file's refused reads that are remembered.
+const REFUSED_READS_PER_FILE_MAX: usize = 64;
+/// Assumed upper bound on the time in which a reply takes effect in the kernel, or a read reaches
+/// the mount.
+pub(crate) const KERNEL_DELAY_MAX: Duration = Duration::from_millis(100);
 /// The thread id that the kernel sends for a caller in another PID namespace.
 pub(crate) const UNKNOWN_THREAD: u32 = 0;
 
@@ -86,7 +88,23 @@ struct KernelOpenFile {
     has_grown: bool,
     /// Whether the file has become shorter since its last [`Growth`].
     has_shrunk: bool,
-    readahead_refused_at: Option<Instant>,
+    /// The largest size in bytes that the kernel may have. No page has false zeros below it.
+    size_max: u64,
+    /// Whether an earlier server process may have given the kernel a larger size.
+    is_size_inherited: bool,
+    /// When the mount last made the kernel change or drop the file's attributes.
+    attrs_changed_at: Option<Instant>,
+    /// The ranges of the reads that were refused since then. The kernel had locked their pages, so
+    /// a further read of these has begun after the refusal.
+    refused_ranges: Vec<Range<u64>>,
+    /// When the mount answered a write, unless the next one has shown that the reply has arrived.
+    write_answered_at: Option<Instant>,
+    /// When the mount last sent attributes, and the largest size in bytes among the recent ones.
+    sent_attrs: Option<(Instant, u64)>,
+    /// Each [`ShortRead`] has a clone.
+    short_reads: Arc<()>,
+    /// Whether a read(2) has asked for the file's size.
+    was_read_at_end: bool,
     reading_threads: ReadingThreads,
     overwrites: Vec<Weak<DirectOverwrite>>,
     /// While reads of the file's last page wait for a [`Growth`]: the old size, and the thread that
@@ -100,6 +118,22 @@ impl KernelOpenFile {
     fn set_size(&mut self, size: u64) {
         self.has_shrunk |= size < self.size;
         self.size = size;
+    }
+
+    fn has_short_reads(&self) -> bool {
+        Arc::strong_count(&self.short_reads) > 1
+    }
+
+    fn was_refused(&self, range: &Range<u64>) -> bool {
+        self.refused_ranges.iter().any(|other| other.start < range.end && range.start < other.end)
+    }
+
+    /// Returns the former [`Self::size_max`].
+    fn record_attr_change(&mut self, size: u64) -> u64 {
+        let former = self.size_max;
+        (self.size_max, self.attrs_changed_at) = (former.max(size), Some(Instant::now()));
+        self.refused_ranges.clear();
+        former
     }
 
     fn may_use_pages(&self) -> bool {
@@ -121,6 +155,17 @@ pub(crate) struct Growth {
     resize_count: u64,
 }
 
+/// A read that has ended below the kernel's size. While this value exists, changes of the kernel's
+/// attributes wait ([`crate::truncates`]).
+pub(crate) struct ShortRead {
+    /// When these attributes were last changed before that.
+    pub(crate) attrs_changed_at: Option<Instant>,
+    /// Whether they are unchanged since the kernel began the read, so that it will take the size.
+    pub(crate) is_trusted: bool,
+    pub(crate) was_read_at_end: bool,
+    _counted: Arc<()>,
+}
+
 /// The files that the kernel has open, by FUSE node id.
 #[derive(Default)]
 pub(crate) struct KernelOpenFiles(Mutex<HashMap<u64, KernelOpenFile>>);
@@ -135,10 +180,19 @@ impl KernelOpenFiles {
     }
 
     /// Records an open, before its reply. `size` is the kernel's size of the file, and counts only
-    /// for the file's first open.
-    pub(crate) fn record_open(&self, node: u64, handle: FileHandle, open: KernelOpen, size: u64) {
-        let new = || KernelOpenFile { size, ..KernelOpenFile::default() };
-        self.lock().entry(node).or_insert_with(new).opens.insert(handle, open);
+    /// for the file's first open. Returns whether this is that one.
+    pub(crate) fn record_open(
+        &self,
+        node: u64,
+        handle: FileHandle,
+        open: KernelOpen,
+        size: u64,
+    ) -> bool {
+        let new = || KernelOpenFile { size, size_max: size, ..KernelOpenFile::default() };
+        let mut files = self.lock();
+        let opens = &mut files.entry(node).or_insert_with(new).opens;
+        opens.insert(handle, open);
+        opens.len() == 1
     }
 
     /// Corrects what is recorded of an open ([`KernelOpen::inherited`]).
@@ -190,20 +244,123 @@ impl KernelOpenFiles {
         self.with_file(node, |file| file.set_size(file.size.min(size)));
     }
 
-    /// Records that a readahead of the file is refused ([`crate::truncates`]). `false`: it must be
-    /// answered.
-    pub(crate) fn try_refuse_readahead(&self, node: u64) -> bool {
-        let refuse = |file: &mut KernelOpenFile| {
-            let last = file.readahead_refused_at.replace(Instant::now());
-            last.is_none_or(|at| at.elapsed() >= READAHEAD_REFUSAL_INTERVAL_MIN)
+    /// The largest size in bytes that the kernel may have.
+    pub(crate) fn size_max(&self, node: u64) -> u64 {
+        self.with_file(node, |file| file.size_max).unwrap_or(0)
+    }
+
+    /// Records that the kernel's size is at most `size` bytes.
+    pub(crate) fn lower_size_max(&self, node: u64, size: u64) {
+        self.with_file(node, |file| {
+            (file.size_max, file.is_size_inherited) = (file.size_max.min(size), false)
+        });
+    }
+
+    /// Records that an earlier server process has given the kernel its size.
+    pub(crate) fn mark_size_as_inherited(&self, node: u64) {
+        self.with_file(node, |file| file.is_size_inherited = true);
+    }
+
+    /// Records that such a size is at least `size` bytes. `false`: the size isn't inherited.
+    pub(crate) fn try_raise_inherited_size_max(&self, node: u64, size: u64) -> bool {
+        let raise = |file: &mut KernelOpenFile| {
+            file.is_size_inherited.then(|| file.size_max = file.size_max.max(size))
         };
-        self.with_file(node, refuse).unwrap_or(false)
+        self.with_file(node, raise).flatten().is_some()
+    }
+
+    /// When the mount last made the kernel change or drop the file's attributes.
+    pub(crate) fn attrs_changed_at(&self, node: u64) -> Option<Instant> {
+        self.with_file(node, |file| file.attrs_changed_at)?
+    }
+
+    /// Records a reply or notification that changes or drops the kernel's attributes, and may raise
+    /// its size to `size` bytes. Returns the former [`Self::size_max`].
+    pub(crate) fn record_attr_change(&self, node: u64, size: u64) -> u64 {
+        self.with_file(node, |file| file.record_attr_change(size)).unwrap_or(size)
+    }
+
+    /// Like [`Self::record_attr_change`]. `None`: the change must wait for a [`ShortRead`].
+    pub(crate) fn try_record_attr_change(&self, node: u64, size: u64) -> Option<u64> {
+        let record = |file: &mut KernelOpenFile| {
+            (!file.has_short_reads()).then(|| file.record_attr_change(size))
+        };
+        self.with_file(node, record).unwrap_or(Some(size))
+    }
+
+    /// Records that a program's write has arrived. The kernel sends one at a time.
+    pub(crate) fn record_write_request(&self, node: u64) {
+        self.with_file(node, |file| file.write_answered_at = None);
+    }
+
+    /// Records the reply to a program's write, which ends at the offset `end` for the kernel.
+    pub(crate) fn record_write_reply(&self, node: u64, end: u64) {
+        self.with_file(node, |file| {
+            file.record_attr_change(end);
+            file.write_answered_at = Some(Instant::now());
+        });
+    }
+
+    /// Records that the read of `range` is refused. `false`: not yet, because an earlier reply may
+    /// still leave the kernel with a size above `end`.
+    pub(crate) fn try_refuse_read(&self, node: u64, range: Range<u64>, end: u64) -> bool {
+        let refuse = |file: &mut KernelOpenFile| {
+            let sent_at = file.sent_attrs.filter(|(_, size)| *size > end).map(|(at, _)| at);
+            let last = sent_at.max(file.write_answered_at);
+            let is_settled = last.is_none_or(|at| at.elapsed() >= KERNEL_DELAY_MAX);
+            if is_settled {
+                file.refused_ranges.truncate(REFUSED_READS_PER_FILE_MAX - 1);
+                file.refused_ranges.insert(0, range);
+            }
+            is_settled
+        };
+        self.with_file(node, refuse).unwrap_or(true)
+    }
+
+    /// If a read of `range` repeats a refused one, returns a value that counts as a [`ShortRead`].
+    /// So a slow answer needn't be refused again.
+    pub(crate) fn begin_repeated_read(&self, node: u64, range: Range<u64>) -> Option<Arc<()>> {
+        self.with_file(node, |file| {
+            let is_repeated = file.has_short_reads() && file.was_refused(&range);
+            is_repeated.then(|| Arc::clone(&file.short_reads))
+        })?
+    }
+
+    /// Records that a read of `range` has found the file's end at the offset `end`. That ends a
+    /// [`Growth`]. `None`: the kernel's size isn't larger.
+    pub(crate) fn begin_short_read(
+        &self,
+        node: u64,
+        range: Range<u64>,
+        end: u64,
+        arrived_at: Instant,
+    ) -> Option<ShortRead> {
+        self.with_file(node, |file| {
+            let is_trusted = file.was_refused(&range)
+                || file.attrs_changed_at.is_none_or(|at| at + KERNEL_DELAY_MAX <= arrived_at);
+            (end < file.size_max).then(|| {
+                file.set_size(file.size.min(end));
+                file.resize_count += 1;
+                ShortRead {
+                    attrs_changed_at: file.attrs_changed_at,
+                    is_trusted,
+                    was_read_at_end: file.was_read_at_end,
+                    _counted: Arc::clone(&file.short_reads),
+                }
+            })
+        })?
     }
 
     /// Records the size in a reply. The kernel ignores a reply that a write has overtaken, so a
     /// smaller size counts only if the file has no writer.
     pub(crate) fn record_sent_size(&self, node: u64, size: u64) {
         self.with_file(node, |file| {
+            // A reply with the short read's size does that read's work.
+            if size > file.size || !file.has_short_reads() {
+                file.record_attr_change(size);
+                let recent = file.sent_attrs.filter(|(at, _)| at.elapsed() < KERNEL_DELAY_MAX);
+                file.sent_attrs = Some((Instant::now(), recent.map_or(0, |sent| sent.1).max(size)));
+            }
             if size > file.size && !file.may_use_pages()
                 || size < file.size && !file.opens.values().any(|open| open.may_write)
             {
@@ -234,6 +391,7 @@ impl KernelOpenFiles {
     ) {
         self.with_file(node, |file| {
             if file.opens.get(&handle).is_none_or(|open| !open.is_direct) {
+                file.was_read_at_end = true;
                 let is_full = file.reading_threads.len() >= READING_THREADS_PER_FILE_MAX;
                 let thread = if is_full { UNKNOWN_THREAD } else { thread };
                 file.reading_threads.insert(thread, read);
@@ -296,10 +454,16 @@ impl KernelOpenFiles {
                 file.resize_count == growth.resize_count && file.size < growth.new_size;
             if is_current {
                 (file.size, file.has_shrunk) = (growth.new_size, false);
+                file.record_attr_change(growth.new_size);
             }
             is_current
         };
         self.with_file(node, finish).unwrap_or(false)
+    }
+
+    /// Whether a truncate or the like has followed the start of the growth.
+    pub(crate) fn was_resized_since(&self, node: u64, growth: &Growth) -> bool {
+        self.with_file(node, |file| file.resize_count != growth.resize_count).unwrap_or(false)
     }
 
     /// Makes reads of the page at the file's `old_size` wait for `thread`, until that value is

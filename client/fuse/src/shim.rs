@@ -111,6 +111,7 @@ impl MountState {
             open,
             attr.size,
         );
+        self.kernel_cache.open_files.mark_size_as_inherited(current_fuse_node_id(attr));
     }
 
     pub(crate) fn lock_dir_streams(&self) -> std::sync::MutexGuard<'_, DirStreamsByHandle> {

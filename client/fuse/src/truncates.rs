@@ -5,29 +5,151 @@
 //! reply. So a short read waits for that. The thread has the size before it waits for any page.
 //!
 //! After another client's truncate, the kernel takes the new size from the short read. But it
-//! doesn't if the mount has dropped pages meanwhile. So the mount fails such a readahead. No
-//! program gets that error: the kernel asks again for one page, and has the answer at once.
+//! doesn't if its attributes of the file were changed or dropped since it began the read. The reply
+//! to a write or a stat does that, and so does each drop of pages. So for a read that ends below
+//! the kernel's size, the mount holds such changes back. If one may have come already, it fails the
+//! read with EINTR. That is nearly always a readahead, whose error no program gets: the kernel asks
+//! again, and this time it takes the size.
 
-use crate::coherence::{STARVED_THREAD_TIMEOUT, wait_until_thread_has_run};
+use crate::coherence::{
+    STARVED_THREAD_TIMEOUT, UNKNOWN_READER_DELAY, wait_at_read_barrier, wait_until_thread_has_run,
+};
+use crate::connection::Reply;
 use crate::kernel::ReadWriteArgs;
 use crate::kernel_cache::REPLY_DELIVERY_DELAY_MAX;
-use crate::open_files::UNKNOWN_THREAD;
-use crate::threads::POLLING_THREADS;
+use crate::models::is_mmapped_by_thread;
+use crate::open_files::{KERNEL_DELAY_MAX, KernelOpenFiles, ShortRead, UNKNOWN_THREAD};
+use crate::shim::MountState;
+use crate::threads::{PAGE_THREADS, POLLING_THREADS};
+use bytes::Bytes;
+use ebb_client::InodeId;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, SetOnce};
+use tokio::time::{sleep, sleep_until, timeout};
 
 /// How long a read waits for the reply to a truncate. That reply may wait for a model's preload,
 /// which may wait for the read's page.
 const TRUNCATE_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a change of the kernel's attributes waits for short reads.
+const SHORT_READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which such a change, or a refused read, checks whether it must still wait.
+const SHORT_READ_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Whether `io` is a readahead with a whole page beyond the `read_bytes` that the file has there.
-/// Then the kernel's size is from before a truncate.
-pub(crate) fn is_readahead_beyond_end(io: &ReadWriteArgs, read_bytes: usize) -> bool {
-    let (page, wanted) = (rustix::param::page_size(), io.size_bytes as usize);
-    let is_direct = io.bypasses_page_cache || io.open_flags & libc::O_DIRECT != 0;
-    !is_direct && wanted > page && read_bytes.next_multiple_of(page) < wanted
+/// A read of the kernel, as it has arrived.
+#[derive(Clone, Copy)]
+pub(crate) struct KernelRead {
+    pub(crate) node: u64,
+    pub(crate) io: ReadWriteArgs,
+    pub(crate) thread: u32,
+    pub(crate) arrived_at: Instant,
+    /// The largest size in bytes that the kernel may have had when the client began the read.
+    pub(crate) size_max: u64,
+}
+
+/// Blocks while the file has a [`ShortRead`], and then calls
+/// [`KernelOpenFiles::record_attr_change`].
+pub(crate) fn begin_attr_change(files: &KernelOpenFiles, node: u64, size: u64) -> u64 {
+    let deadline = Instant::now() + SHORT_READ_TIMEOUT;
+    while Instant::now() < deadline {
+        if let Some(former_size_max) = files.try_record_attr_change(node, size) {
+            return former_size_max;
+        }
+        std::thread::sleep(SHORT_READ_POLL_INTERVAL);
+    }
+    files.record_attr_change(node, size)
+}
+
+/// Like [`begin_attr_change`], without a thread.
+pub(crate) async fn wait_for_attr_change(files: &KernelOpenFiles, node: u64, size: u64) {
+    let deadline = Instant::now() + SHORT_READ_TIMEOUT;
+    while files.try_record_attr_change(node, size).is_none() && Instant::now() < deadline {
+        sleep(SHORT_READ_POLL_INTERVAL).await;
+    }
+}
+
+impl MountState {
+    /// Records this mount's truncate to `size` bytes, before its reply. A growth may be about to
+    /// store its byte, which would raise the kernel's size again, so the reply waits for that.
+    pub(crate) async fn finish_truncate(&self, node: u64, size: u64) {
+        let files = &self.kernel_cache.open_files;
+        files.record_resize(node, size);
+        if let Some(growth) = files.read_barrier(node, 0..u64::MAX) {
+            wait_at_read_barrier(growth).await;
+        }
+        files.record_attr_change(node, size);
+        files.lower_size_max(node, size);
+    }
+
+    /// Answers a read for which the file has fewer `bytes` than the kernel wants.
+    pub(crate) async fn reply_to_short_read(
+        self: Arc<Self>,
+        read: KernelRead,
+        bytes: Bytes,
+        reply: Reply,
+    ) {
+        let KernelRead { node, io, .. } = read;
+        self.truncates.wait_for_new_size(node).await;
+        let (files, end) = (&self.kernel_cache.open_files, io.offset + bytes.len() as u64);
+        let range = || io.offset..io.end_offset();
+        let is_direct = io.bypasses_page_cache || io.open_flags & libc::O_DIRECT != 0;
+        // The kernel asks for no page beyond its size.
+        let last_page = io.end_offset().saturating_sub(rustix::param::page_size() as u64);
+        let is_short = !is_direct
+            && (end < read.size_max
+                || end <= last_page && files.try_raise_inherited_size_max(node, last_page + 1));
+        let begin = || files.begin_short_read(node, range(), end, read.arrived_at);
+        let Some(short) = is_short.then(begin).flatten() else {
+            return reply.send_result("read", Ok(bytes));
+        };
+        if !short.is_trusted && self.may_refuse(read, &bytes, &short).await {
+            let until = Instant::now() + SHORT_READ_TIMEOUT;
+            while !files.try_refuse_read(node, range(), end) && Instant::now() < until {
+                sleep(SHORT_READ_POLL_INTERVAL).await;
+            }
+            reply.send_errno(libc::EINTR);
+            return self.spawn_background_task(async move |s| {
+                let (_short, until) = (short, Instant::now() + KERNEL_DELAY_MAX);
+                while end < s.kernel_cache.open_files.size_max(node) && Instant::now() < until {
+                    sleep(SHORT_READ_POLL_INTERVAL).await;
+                }
+            });
+        }
+        reply.send_result("read", Ok(bytes));
+        self.spawn_background_task(async move |s| {
+            // The reader takes the page first, and the size next. No growth may come in between.
+            let wait = move || {
+                wait_until_thread_has_run(read.thread, Instant::now() + STARVED_THREAD_TIMEOUT);
+                std::thread::sleep(UNKNOWN_READER_DELAY);
+            };
+            POLLING_THREADS.run(wait).await;
+            let files = &s.kernel_cache.open_files;
+            if short.is_trusted && files.attrs_changed_at(node) == short.attrs_changed_at {
+                return files.lower_size_max(node, end);
+            }
+            // The kernel may have kept its size. The next read of these pages tries again.
+            drop(short);
+            PAGE_THREADS.run(move || s.device().invalidate_page_range(node, end, 0)).await;
+        });
+    }
+
+    /// Whether the read may fail. A page fault that fails gives SIGBUS, which is right only beyond
+    /// the file's end. A request for several pages is a readahead.
+    async fn may_refuse(&self, read: KernelRead, bytes: &Bytes, short: &ShortRead) -> bool {
+        if bytes.is_empty() || read.io.size_bytes as usize > rustix::param::page_size() {
+            return true;
+        }
+        // A look at the mappings may wait for the page fault that has caused this read.
+        let inode = InodeId::from_st_ino(read.node);
+        let is_mapped = POLLING_THREADS.run(move || is_mmapped_by_thread(read.thread, inode));
+        match timeout(STARVED_THREAD_TIMEOUT, is_mapped).await {
+            Ok(Some(Some(is_mapped))) => !is_mapped,
+            // The mount can't see the thread, as in a pod.
+            Ok(Some(None)) => short.was_read_at_end,
+            Ok(None) | Err(_) => false,
+        }
+    }
 }
 
 /// A truncate, or an open with O_TRUNC.
@@ -44,13 +166,12 @@ impl Truncate {
     }
 
     async fn wait_for_kernel(&self) {
-        let reply = tokio::time::timeout(TRUNCATE_REPLY_TIMEOUT, self.replied_at.wait());
+        let reply = timeout(TRUNCATE_REPLY_TIMEOUT, self.replied_at.wait());
         let Ok(&replied_at) = reply.await else { return };
         let thread = self.thread;
         let wait = || async move {
             if thread == UNKNOWN_THREAD {
-                return tokio::time::sleep_until((replied_at + REPLY_DELIVERY_DELAY_MAX).into())
-                    .await;
+                return sleep_until((replied_at + REPLY_DELIVERY_DELAY_MAX).into()).await;
             }
             let deadline = replied_at + STARVED_THREAD_TIMEOUT;
             POLLING_THREADS.run(move || wait_until_thread_has_run(thread, deadline)).await;

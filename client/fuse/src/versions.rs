@@ -62,6 +62,8 @@ pub(crate) struct KernelCacheValidity {
     /// The kernel's size of the file in bytes, if that is smaller than the real size. Else the real
     /// size.
     pub(crate) size: u64,
+    /// The kernel's size of the file in bytes, also if that is larger.
+    pub(crate) sent_size: u64,
 }
 
 #[derive(Default)]
@@ -133,8 +135,9 @@ impl KernelFileVersionTable {
                 opens.extend(file);
                 opens.drain(..opens.len().saturating_sub(RECORDED_OPENS_PER_FILE_MAX));
             }
-            let size = e.size.unwrap_or(a.size).min(a.size);
-            KernelCacheValidity { keep_cache, are_attrs_outdated, size }
+            let sent_size = e.size.unwrap_or(a.size);
+            let size = sent_size.min(a.size);
+            KernelCacheValidity { keep_cache, are_attrs_outdated, size, sent_size }
         })
     }
 

@@ -17,8 +17,12 @@ impl ReadWriteArgs {
         is_append_mode(self.open_flags) && !self.is_mmap_writeback
     }
 
-    fn is_direct(&self) -> bool {
+    pub(crate) fn is_direct(&self) -> bool {
         self.bypasses_page_cache && !self.is_mmap_writeback
+    }
+
+    pub(crate) fn end_offset(&self) -> u64 {
+        self.offset.saturating_add(self.size_bytes.into())
     }
 }
 
@@ -32,6 +36,9 @@ impl MountState {
     pub(crate) fn write(self: &Arc<Self>, node: u64, io: ReadWriteArgs, data: &[u8], reply: Reply) {
         let call = self.request_meter.begin_request(RequestKind::Write);
         let files = &self.kernel_cache.open_files;
+        if !io.is_mmap_writeback {
+            files.record_write_request(node);
+        }
         let pages = io.is_mmap_writeback.then(|| files.apply_overwrites(node, io.offset, data));
         let data = pages.as_deref().unwrap_or(data);
         let former_size = if io.is_direct() {
@@ -67,6 +74,8 @@ impl MountState {
         // clearing of set-ID bits, and no page is out of date. This thread replies, without a task.
         if let Some(at) = copied_at
             && self.size_in_outdated_pages(node, &io, at).is_none()
+            && (io.is_mmap_writeback
+                || files.try_record_attr_change(node, io.end_offset()).is_some())
         {
             self.reply_to_write(node, &io, Ok(at), reply);
             return self.request_meter.end_request(call);
@@ -93,6 +102,9 @@ impl MountState {
                 }
                 if io.needs_sync_before_reply() {
                     s.fs.fsync(io.file_handle).await?;
+                }
+                if !io.is_mmap_writeback {
+                    s.prepare_kernel_for_write(node, &io, at + u64::from(io.size_bytes)).await;
                 }
                 Ok(at)
             };
@@ -125,6 +137,9 @@ impl MountState {
         reply: Reply,
     ) {
         let was_elsewhere = at.as_ref().is_ok_and(|at| *at != io.offset);
+        if at.is_ok() && !io.is_mmap_writeback {
+            self.kernel_cache.open_files.record_write_reply(node, io.end_offset());
+        }
         reply.send_result("write", at.map(|_| ReplyBody::from_byte_count(io.size_bytes)));
         if was_elsewhere {
             // The append has landed at another offset than the kernel assumed, so the kernel's size
