@@ -326,6 +326,13 @@ impl CommandContext<'_> {
         if n.has_loaded_s3_attrs || !attrs.is_from_head_request || !same {
             return Ok(());
         }
+        if n.attr_version != n.attr_version_in_s3
+            && self.reader().other_of_abandoned_pair(id)?.is_some()
+        {
+            // A queued change has set all other attributes (R254).
+            (n.mtime, n.has_loaded_s3_attrs) = (attrs.mtime, true);
+            return self.save_inode(n);
+        }
         // A listing shows symbolic links and special files as regular files, so the HEAD may
         // correct the inode's kind.
         let kind_fits = n.kind == attrs.kind

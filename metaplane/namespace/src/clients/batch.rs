@@ -303,6 +303,7 @@ impl CommandContext<'_> {
             DelegatedChangeKind::Set { .. } => self.replacement_of_abandoned_file(id)?,
             _ => None,
         };
+        let abandoned = replacement.map(|_| id);
         let (id, lineage) = replacement.unwrap_or((id, lineage));
         let is_same = |n: &LoadedInode| {
             let is_covered = match &n.dir {
@@ -365,8 +366,11 @@ impl CommandContext<'_> {
             (DelegatedChangeKind::Set { stat, .. }, Some(mut n))
                 if n.has_loaded_s3_attrs || replacement.is_some() =>
             {
-                n.has_loaded_s3_attrs = true;
-                return self.apply_batched_setattr(n, stat, inline_data);
+                let stat = match abandoned {
+                    Some(abandoned) => self.attrs_for_replacement(abandoned, &mut n, stat)?,
+                    None => *stat,
+                };
+                return self.apply_batched_setattr(n, &stat, inline_data);
             }
             (DelegatedChangeKind::Remove { name, at, .. }, Some(n))
                 if n.name == *name

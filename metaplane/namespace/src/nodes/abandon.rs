@@ -31,10 +31,11 @@ use ebb_dataplane_protocol::{
     SessionId,
 };
 use ebb_metaplane_protocol::attr::Permissions;
+use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
 use ebb_metaplane_protocol::flush::{
     AttrsFromS3Object, ListedS3Object, NotificationToPrimary, OptionalObjectAttrs,
 };
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
 /// Describes a file that `ebb node abandon` would give up, because the lost node may have the only
 /// copy of some of its bytes.
@@ -263,9 +264,9 @@ impl CommandContext<'_> {
             n.command_sequences.last_write_or_lock_sequence = sequences.last_write_or_lock_sequence;
         })?;
         if self.reader().cluster_version() >= ProtocolVersion(2) {
-            self.kv.put(&pair_key(id), &be_bytes(new.0));
+            self.pair_abandoned_file(id, new, mtime);
             self.kv.put(&pair_key(new), &be_bytes(id.0));
-            // A queued change makes the provisional attributes final, so they must be complete.
+            // A queued change makes all provisional attributes final but the mtime.
             let mut n = self.reader().inode(new)?;
             if !n.has_loaded_s3_attrs {
                 self.put_xattrs(&mut n, &xattrs);
@@ -288,6 +289,30 @@ impl CommandContext<'_> {
         // The name stays. A dirty directory would put a key `dir/` into the bucket, which nobody
         // has asked for (R127).
         self.touch_dir_without_dirtying(parent, 0)
+    }
+
+    /// Records the `replacement` of the `abandoned` file, and the `mtime` that a client last showed
+    /// for the latter.
+    fn pair_abandoned_file(&mut self, abandoned: InodeId, replacement: InodeId, mtime: UnixNanos) {
+        let value = [be_bytes(replacement.0), be_bytes(mtime.0 as u64)].concat();
+        self.kv.put(&pair_key(abandoned), &value);
+    }
+
+    /// Returns what a queued change of the `abandoned` file sets at its replacement `n`. Unless the
+    /// change has set the mtime, `stat` has that of a lost write, which doesn't belong to `n`.
+    pub(crate) fn attrs_for_replacement(
+        &mut self,
+        abandoned: InodeId,
+        n: &mut Inode,
+        stat: &DelegatedInodeAttrs,
+    ) -> FsResult<DelegatedInodeAttrs> {
+        let pair = self.kv.get(&pair_key(abandoned)).unwrap_or_default();
+        if u64_at(&pair, 8)? == stat.mtime.0 as u64 {
+            return Ok(DelegatedInodeAttrs { mtime: n.mtime, ..*stat });
+        }
+        self.pair_abandoned_file(abandoned, n.id, stat.mtime);
+        n.has_loaded_s3_attrs = true;
+        Ok(*stat)
     }
 
     /// Deletes the pair of an abandoned file and its `replacement`, when the latter is deleted.

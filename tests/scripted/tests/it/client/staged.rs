@@ -279,6 +279,7 @@ async fn lose_a_node_under_queued_chmods(does_session_end: bool) {
     let stored = put_on_lost_node(0).await;
     fs.set_xattr(stored, b"user.a", b"1", SetXattrCondition::Any).await.expect("set");
     flush(&fs).await;
+    let stored_mtime = fs.getattr(stored).await.expect("there").mtime;
     let write = OpenFlags { write: true, ..OpenFlags::default() };
     let file = fs.open(stored, write).await.expect("opened");
     fs.write(file.handle, 0, b"lost").await.expect("buffered");
@@ -309,7 +310,8 @@ async fn lose_a_node_under_queued_chmods(does_session_end: bool) {
     for path in ["d/0", "d/1"] {
         assert_eq!(reader.resolve(path.as_bytes()).await.expect("there").mode, 0o600, "{path}");
     }
-    let stored = reader.resolve(b"d/0").await.expect("there").inode;
+    let Attr { inode: stored, mtime, .. } = reader.resolve(b"d/0").await.expect("there");
+    assert_eq!(mtime, stored_mtime, "the old bytes have the mtime of the lost write");
     assert_eq!(reader.xattr(stored, b"user.a").await.expect("it stays"), b"1");
     for n in [0, 2] {
         let read = reader.read_file(format!("d/{n}").as_bytes()).await.expect("read");
