@@ -7,6 +7,7 @@
 //!
 //! - The new inode has the file's last object that S3 confirmed. For a small file that was never
 //!   flushed, it has the initial bytes that the metadata plane still keeps (inline data).
+//! - A new file that was closed empty stays empty, and isn't reported as a loss.
 //! - If there is neither, or the file is a job's temporary file, the file is *lost*. Every open
 //!   fails, except one that truncates the file to zero. The file can still be removed.
 //!
@@ -27,8 +28,8 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
-    HandleId, InodeId, LayoutVersion, Lineage, MapVersion, NodeId, PgEpoch, PgId, ProtocolVersion,
-    SessionId,
+    HandleId, InlineData, InodeId, LayoutVersion, Lineage, MapVersion, NodeId, PgEpoch, PgId,
+    ProtocolVersion, SessionId,
 };
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
@@ -84,7 +85,7 @@ fn can_revert_to_inline_data(n: &Inode) -> bool {
 
 impl StateReader<'_> {
     /// Describes what a file would lose if its dirty data were abandoned. `None`: the inode doesn't
-    /// exist, or keeps its only bytes, which are staged, and which its client writes again (R253).
+    /// exist, is empty, or has only staged bytes, which its client writes again (R253).
     pub fn preview_file_data_loss(
         &self,
         inode: InodeId,
@@ -97,13 +98,27 @@ impl StateReader<'_> {
                 .then(|| n.layout.object_or_inline_valid_bytes())
         };
         let file = self.find_inode(inode)?;
-        let file = file.filter(|n| !(keeps_small_file && has_only_staged_bytes(n)));
+        let loses_nothing = |n: &Inode| has_only_staged_bytes(n) || self.is_empty_and_closed(n);
+        let file = file.filter(|n| !(keeps_small_file && loses_nothing(n)));
         Ok(file.map(|n| FileDataLossPreview {
             inode,
             has_dir_entry: n.nlink > 0,
             current_size_bytes: n.size,
             recoverable_size_bytes: object_to_revert_to(&n).map(|b| b.length).or(inline_bytes(&n)),
         }))
+    }
+
+    /// Whether the new file `n` is known to have no byte on a node: its writers have closed it, and
+    /// none was fenced, so they have reported all their writes.
+    fn is_empty_and_closed(&self, n: &Inode) -> bool {
+        self.cluster_version() >= ProtocolVersion(2)
+            && n.size == 0
+            && n.layout.backing_object.is_none()
+            && n.nlink > 0
+            && !(n.is_data_lost
+                || n.is_in_job_dir()
+                || n.highest_fenced_generation > n.layout.last_flushed_generation)
+            && !self.is_open(n.id)
     }
 
     /// Returns the inode that has replaced the abandoned file `id`, or the reverse.
@@ -186,6 +201,7 @@ impl CommandContext<'_> {
             n.layout.version = LayoutVersion(n.layout.version.0 + 1);
             return self.save_inode(n);
         }
+        let is_empty = keeps_small_file && self.reader().is_empty_and_closed(&n);
         self.close_all_handles(id)?;
         if !named {
             // Closing the last handle may have deleted the inode.
@@ -201,6 +217,10 @@ impl CommandContext<'_> {
         let object_to_restore = object_to_revert_to(&n).cloned();
         let keeps_inline_data = keeps_small_file && can_revert_to_inline_data(&n);
         let inline_layout = keeps_inline_data.then(|| self.reader().layout_of(&n).ok()).flatten();
+        let inline_data = match is_empty {
+            true => Some(InlineData::default()),
+            false => inline_layout.map(|layout| layout.inline_data),
+        };
         let write_offset_limit = n.end_offset_on_data_nodes();
         let (linked, has_foreign_metadata) = (n.has_hard_links(), n.has_foreign_s3_metadata());
         let elsewhere = self.detach_other_shard_s3_object(id)?;
@@ -245,9 +265,9 @@ impl CommandContext<'_> {
                 let new = self.new_inode_id(parent, FileKind::File)?;
                 let mut n = Inode::new(new, FileKind::File, parent, &name, owner, self.now);
                 (n.size, n.atime, n.mtime) = (size, atime, mtime);
-                n.is_data_lost = inline_layout.is_none();
-                if let Some(layout) = inline_layout {
-                    self.set_inline_data(&mut n, &layout.inline_data);
+                n.is_data_lost = inline_data.is_none();
+                if let Some(inline_data) = inline_data {
+                    self.set_inline_data(&mut n, &inline_data);
                     n.mark_dirty(self.now);
                 }
                 self.put_xattrs(&mut n, &xattrs);

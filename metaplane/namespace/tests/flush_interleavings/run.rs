@@ -590,14 +590,18 @@ impl Run {
                 let told = w
                     .read()
                     .preview_file_data_loss(*id, ebb_namespace::SmallFileBytes::Keep)
-                    .expect("readable")
-                    .expect("there");
+                    .expect("readable");
+                let Some(told) = told else {
+                    assert_eq!((w.attr(*id).size, &base), (0, &None), "it isn't reported");
+                    given_up.insert(*id, (None, Some(Vec::new())));
+                    continue;
+                };
                 let inline_bytes = Some(inline_data.0.len() as u64).filter(|bytes| *bytes > 0);
                 assert_eq!(
                     told.recoverable_size_bytes,
                     base.as_ref().map(|b| b.length).or(inline_bytes)
                 );
-                given_up.insert(*id, (base, inline_data.0));
+                given_up.insert(*id, (base, inline_bytes.map(|_| inline_data.0)));
             }
             had.extend(inodes.iter().map(|id| (*id, w.xattrs(*id))));
             w.done(Command::AbandonInodes { node, command_sequence_at_lease_end: cut_off, inodes });
@@ -641,7 +645,7 @@ impl Run {
                     assert_eq!(w.attr(new).size, o.body.len() as u64);
                     w.expected.insert(new, o.body);
                 }
-                None if !inline_data.is_empty() => drop(w.expected.insert(new, inline_data)),
+                None if let Some(bytes) = inline_data => drop(w.expected.insert(new, bytes)),
                 None => {
                     let s = self.sessions[0];
                     for mode in [READ, WRITE] {

@@ -68,6 +68,24 @@ async fn two(cluster: &TestCluster) -> (ClusterMap, NodeId, NodeId) {
     (map, lost, other)
 }
 
+/// A file that is still open may have writes whose size the leader doesn't know.
+#[test]
+fn an_empty_closed_file_is_not_lost_with_its_node() {
+    ebb_sim::test(|| async {
+        let mut cluster = TestCluster::start(2).await;
+        let ((map, lost, other), fs) = (two(&cluster).await, cluster.fs("client").await);
+        let closed = create_on(&fs, &map, lost, "closed").await;
+        fs.release(closed.handle).await.expect("a release");
+        create_on(&fs, &map, lost, "open").await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let _node = cluster.lose_node(lost).await;
+        cluster.replace_node(lost, other).await;
+        let report = until("a report", || async { abandon(&cluster, lost, true).await.ok() }).await;
+        assert_eq!(Vec::from_iter(report.files.iter().map(|file| &file.path)), ["/open"]);
+        assert_eq!(fs.read_file(b"closed").await.expect("it can be read").len(), 0);
+    });
+}
+
 #[test]
 fn clean_files_are_served_by_a_replacement_and_dirty_ones_wait_until_they_are_given_up() {
     ebb_sim::test(|| async {
