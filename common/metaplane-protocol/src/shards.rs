@@ -22,7 +22,7 @@ use crate::rights::SessionTokenInfo;
 use crate::user_table::{UserTable, VolumeUsageInShard};
 use crate::{FsError, FsResult, Request, Response};
 use ebb_dataplane_protocol::auth::SessionListVersion;
-use ebb_dataplane_protocol::codec::Needs;
+use ebb_dataplane_protocol::codec::{Needs, Since};
 use ebb_dataplane_protocol::{
     ClusterMapUpdate, HandleId, Incarnation, InodeId, MapVersion, NodeId, PgId, SessionId,
 };
@@ -485,6 +485,9 @@ pub struct ClusterWideState {
     pub is_memory_node_space_low: bool,
     /// The wanted number of data nodes, and the last wanted number that was above zero.
     pub desired_and_last_nonzero_node_counts: (u32, u32),
+    /// Whether a write might have to wait for a node that is silent or fills up (R254).
+    #[rkyv(with = Since<2>)]
+    pub may_writes_wait: bool,
 }
 
 /// Statistics of a metadata shard: its data and its pending work.

@@ -98,7 +98,9 @@ impl Flusher {
         let liveness = &self.node_manager.liveness;
         let has_groups =
             |node| self.cluster_map().is_ok_and(|map| map.pgs_of_node(node).next().is_some());
-        liveness.has_space_pressure() || liveness.silent_nodes().into_iter().any(has_groups)
+        liveness.has_space_pressure()
+            || liveness.are_writes_reported_to_wait()
+            || liveness.silent_nodes().into_iter().any(has_groups)
     }
 
     fn is_any_core_memory_backed(&self, cores: &[(CoreRef, CoreStats)]) -> bool {

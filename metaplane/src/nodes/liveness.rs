@@ -92,6 +92,8 @@ struct LivenessTable {
     /// Whether some data node that keeps its data in RAM is half full. The other metadata shards
     /// get this flag from shard 0, which alone receives the nodes' heartbeats.
     is_memory_node_space_low: bool,
+    /// Whether shard 0 has reported that writes might have to wait for a node.
+    may_writes_wait: bool,
 }
 
 /// The leader's in-memory record of the heartbeats and leases of all data nodes.
@@ -109,6 +111,7 @@ impl Default for DataNodeLiveness {
             leases,
             has_space_pressure,
             is_memory_node_space_low,
+            may_writes_wait: false,
         }))
     }
 }
@@ -329,10 +332,17 @@ impl DataNodeLiveness {
         &self,
         has_space_pressure: bool,
         is_memory_node_space_low: bool,
+        may_writes_wait: bool,
     ) {
         let mut table = self.table();
         (table.has_space_pressure, table.is_memory_node_space_low) =
             (has_space_pressure, is_memory_node_space_low);
+        table.may_writes_wait = may_writes_wait;
+    }
+
+    /// Whether the first metadata shard has reported that writes might have to wait for a node.
+    pub(crate) fn are_writes_reported_to_wait(&self) -> bool {
+        self.table().may_writes_wait
     }
 
     /// Whether the first metadata shard has reported that a data node which keeps its data in RAM

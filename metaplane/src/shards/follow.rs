@@ -97,6 +97,7 @@ impl MetadataShardService {
             owns_bucket: self.bucket_manager.is_bucket_owner(),
             has_space_pressure: self.nodes.liveness.has_space_pressure(),
             is_memory_node_space_low: self.flusher.is_memory_node_space_low(),
+            may_writes_wait: self.flusher.may_writes_wait(),
             desired_and_last_nonzero_node_counts: (
                 counts.desired_node_count,
                 counts.last_nonzero_desired_node_count,
@@ -205,6 +206,7 @@ impl MetadataShardService {
             desired_and_last_nonzero_node_counts,
             has_space_pressure,
             is_memory_node_space_low,
+            may_writes_wait,
             owns_bucket,
             ..
         } = match self.poll_cluster_state_from_first_shard(version).await? {
@@ -233,9 +235,11 @@ impl MetadataShardService {
             self.loop_wakeups.notifications_to_nodes_pending.notify_one();
             self.loop_wakeups.flush_due.notify_one();
         }
-        self.nodes
-            .liveness
-            .record_first_shard_space_report(has_space_pressure, is_memory_node_space_low);
+        self.nodes.liveness.record_first_shard_space_report(
+            has_space_pressure,
+            is_memory_node_space_low,
+            may_writes_wait,
+        );
         if has_space_pressure {
             self.loop_wakeups.flush_due.notify_one();
         }

@@ -366,7 +366,7 @@ fn a_walk_goes_on_after_a_directory_that_was_removed() {
 }
 
 /// Polls a call until it has waited `waits` times, and drops it. `None`: it had not ended by then.
-async fn cancelled_after<T>(waits: usize, call: impl Future<Output = T>) -> Option<T> {
+pub(super) async fn cancelled_after<T>(waits: usize, call: impl Future<Output = T>) -> Option<T> {
     let (mut call, mut left) = (std::pin::pin!(call), waits);
     std::future::poll_fn(|cx| match left.checked_sub(1) {
         None => std::task::Poll::Ready(None),

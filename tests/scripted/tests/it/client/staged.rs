@@ -2,6 +2,7 @@
 
 use super::cluster::{TestCluster, queueing, until};
 use super::inline_data::{bytes, check, flush, put};
+use super::library::cancelled_after;
 use super::lost_node::{abandon, group, node_of};
 use super::queued::{OWNER, at_once, close, delegate, make, names};
 use super::relay::Relay;
@@ -12,6 +13,8 @@ use ebb_client::{
 };
 use ebb_dataplane_protocol::{CoreId, CoreRef};
 use ebb_metaplane_protocol::xattr::SetXattrCondition;
+use ebb_sim::cluster::ClusterPlan;
+use futures::FutureExt;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -176,6 +179,48 @@ fn a_queue_waits_for_a_lost_node_and_loses_nothing_when_that_is_given_up() {
 #[test]
 fn a_late_queue_loses_nothing_when_its_node_is_given_up() {
     ebb_sim::test(|| lose_a_node_under_a_queue(true));
+}
+
+/// The put waits for the node by itself, so the queue stays free.
+#[test]
+fn no_shard_lets_a_client_queue_a_file_for_a_silent_node() {
+    ebb_sim::test(|| async {
+        let plan = ClusterPlan { shards: SHARDS, ..TestCluster::plan() };
+        let mut cluster = TestCluster::start_with(plan).await;
+        let mut clients = Vec::new();
+        for shard in [0, 1] {
+            let fs = cluster.queueing_fs("writer").await;
+            clients.push((held_dir(&fs, &name_in(shard, "d")).await, fs));
+        }
+        let lost = cluster.status().await.map.nodes[0].id;
+        let _node = cluster.lose_node(lost).await;
+        sleep(Duration::from_secs(10)).await;
+        for (dir, fs) in &clients {
+            delegate(fs, dir).await;
+            let queued = tokio::task::unconstrained(put(fs, dir, 0, SIZE)).now_or_never();
+            assert!(queued.is_none(), "the file has joined the queue");
+            delegate(fs, dir).await;
+        }
+    });
+}
+
+#[test]
+fn a_cancelled_put_leaves_no_file_open() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let fs = cluster.fs("writer").await;
+        let (root, mut cancelled_while_open) = (fs.getattr(InodeId::ROOT).await.expect("it"), 0);
+        for n in 0.. {
+            let put = std::pin::pin!(put(&fs, &root, n, SIZE));
+            if cancelled_after(n, put).await.is_some() {
+                break;
+            }
+            cancelled_while_open += fs.open_files().len();
+        }
+        assert!(cancelled_while_open > 0, "no put was cancelled after its open");
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(fs.open_files().len(), 0);
+    });
 }
 
 #[test]
