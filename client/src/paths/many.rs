@@ -121,7 +121,12 @@ impl FileSystem {
         batch: &[WantedFile<'_>],
         single_reads: &Semaphore,
     ) -> Vec<(usize, Result<Bytes>)> {
-        let turn = self.state.read_turns.wait_for_turn(batch.len()).await;
+        let top_dir = |wanted: &WantedFile<'_>| match &wanted.names[..] {
+            [name, _, ..] if dir == InodeId::ROOT => (dir, name.clone()),
+            _ => (dir, EntryName::new()),
+        };
+        let dirs = batch.iter().map(top_dir).collect();
+        let turn = self.state.read_turns.wait_for_turn(batch.len(), dirs).await;
         let (mut leased, mut paths_max) = (Vec::new(), batch.len());
         while leased.len() < batch.len() {
             let next = &batch[leased.len()..batch.len().min(leased.len() + paths_max)];

@@ -194,7 +194,7 @@ mod long {
     }
 
     #[test]
-    fn reads_of_many_cold_files_outlast_the_timeout() {
+    fn reads_of_many_cold_files_outlast_the_timeout_and_the_oldest_go_first() {
         run(async |rig| {
             let calls = Vec::from_iter((0..5).map(|n| put_objects(rig, &format!("d/{n}"), 256)));
             rig.start(narrow_plan()).await;
@@ -206,20 +206,6 @@ mod long {
             let began = now();
             let ends = join_all(calls.iter().map(|keys| expect_many(&m, keys))).await;
             assert!(ends[4] > began + 2 * MINUTE, "S3 was not slow");
-        });
-    }
-
-    /// S3 is fast enough here that no three seconds pass without a finished file.
-    #[test]
-    fn a_read_of_many_files_waits_for_older_ones_that_make_progress() {
-        run(async |rig| {
-            let calls = Vec::from_iter((0..5).map(|n| put_objects(rig, &format!("d/{n}"), 256)));
-            rig.start(narrow_plan()).await;
-            let m = rig.library().await;
-            for n in 0..calls.len() {
-                import_dir(&m, &format!("d/{n}")).await;
-            }
-            let ends = join_all(calls.iter().map(|keys| expect_many(&m, keys))).await;
             let first_end = *ends.iter().min().expect("calls");
             assert!(rig.seen(Get, "d/4/")[0].time >= first_end, "the last call did not wait");
         });
@@ -240,6 +226,24 @@ mod long {
             let began = now();
             let ends = join_all(keys.chunks(40).enumerate().map(read)).await;
             assert!(ends.is_sorted() && ends[5] > began + 100 * SECOND, "{ends:?}");
+        });
+    }
+
+    #[test]
+    fn a_read_in_another_top_level_directory_passes_stalled_reads() {
+        run(async |rig| {
+            let (silent, other) = (put_objects(rig, "d", 16), put_objects(rig, "other", 2));
+            rig.start(narrow_plan()).await;
+            let m = rig.library().await;
+            import_dir(&m, "d").await;
+            expect_many(&rig.library().await, &other).await;
+            rig.choose_faults(|r| only_if(r.operation == Get, FaultKind::Hold));
+            let later = async {
+                sleep(SECOND).await;
+                timeout(5 * SECOND, expect_many(&m, &other)).await.expect("it passes");
+                rig.serve_all();
+            };
+            tokio::join!(join_all((0..64).map(|_| get_many(&m, &silent))), later);
         });
     }
 
