@@ -10,9 +10,23 @@ pub(crate) async fn lock_with_deadline<T>(
     lock: &tokio::sync::Mutex<T>,
     deadline: Instant,
 ) -> Result<tokio::sync::MutexGuard<'_, T>> {
-    ebb_rpc::awake::timeout_at_excluding_stalls(deadline, lock.lock()).await.map_err(|_| {
-        ClientError::Metadata(
-            "timeout: earlier calls on the same file still wait for a server".into(),
-        )
-    })
+    lock_with_moving_deadline(lock, || deadline).await
+}
+
+/// Like [`lock_with_deadline`], for a `deadline` that may be postponed during the wait.
+pub(crate) async fn lock_with_moving_deadline<T>(
+    lock: &tokio::sync::Mutex<T>,
+    deadline: impl Fn() -> Instant,
+) -> Result<tokio::sync::MutexGuard<'_, T>> {
+    let mut locked = std::pin::pin!(lock.lock());
+    loop {
+        match ebb_rpc::awake::timeout_at_excluding_stalls(deadline(), &mut locked).await {
+            Ok(guard) => return Ok(guard),
+            Err(_) if deadline().time_remaining().is_zero() => {
+                let why = "timeout: earlier calls on the same file still wait for a server";
+                return Err(ClientError::Metadata(why.into()));
+            }
+            Err(_) => {}
+        }
+    }
 }

@@ -1,7 +1,6 @@
 //! Open files: create, open, read, write, flush, fsync, release.
 
 use crate::Result;
-use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::journal::call::{
@@ -177,7 +176,10 @@ impl FileSystem {
         let append_mutex = append.then(|| self.state.append_mutex(inode));
         let append_mutex = match &append_mutex {
             Some(append_mutex) => Some(
-                lock_with_deadline(append_mutex, self.state.cluster.new_call_deadline()).await?,
+                self.state
+                    .cluster
+                    .lock_in_call(append_mutex, self.state.cluster.new_call_deadline())
+                    .await?,
             ),
             None => None,
         };
@@ -547,7 +549,7 @@ impl FileSystem {
             // plane. So there is no new size or attribute to send.
             return Ok(());
         }
-        let _guard = lock_with_deadline(&inode.commit_lock, deadline).await?;
+        let _guard = self.state.cluster.lock_in_call(&inode.commit_lock, deadline).await?;
         let registration = loop {
             inode.commit_size_and_attrs_locked(deadline).await?;
             // A chmod, chown or utimes on a file that is being written is held back, and sent along

@@ -129,7 +129,7 @@ impl FileSystem {
             })
         };
         let deadline = self.state.cluster.new_call_deadline();
-        let one = crate::base::deadline::lock_with_deadline(&inode.commit_lock, deadline).await?;
+        let one = self.state.cluster.lock_in_call(&inode.commit_lock, deadline).await?;
         {
             let (mut state, now) = (inode.state(), crate::base::now());
             state.deferred_setattr.atime.get_or_insert(TimeChange::At(now));

@@ -4,6 +4,7 @@
 use crate::Result;
 use crate::base::budget::BufferMemory;
 use crate::base::config::ClientConfig;
+use crate::base::deadline::lock_with_moving_deadline;
 use crate::base::error::{ClientError, unexpected_reply_error};
 use crate::base::stats::{ClientStatsCounters, LocalCacheStats};
 use crate::connection::map::ClusterMapCache;
@@ -306,6 +307,16 @@ impl ClusterClientState {
         let just_before = deadline.saturating_sub(timeout + Duration::from_nanos(1));
         let postponed = self.metadata_progress.deadline(just_before, timeout);
         if postponed > just_before + timeout { deadline.max(postponed) } else { deadline }
+    }
+
+    /// Locks a mutex for the call whose first deadline was `deadline`. The holder's call may be
+    /// postponed, so this one is, too.
+    pub(crate) async fn lock_in_call<'a, T>(
+        &self,
+        lock: &'a tokio::sync::Mutex<T>,
+        deadline: Instant,
+    ) -> Result<tokio::sync::MutexGuard<'a, T>> {
+        lock_with_moving_deadline(lock, || self.postponed(deadline)).await
     }
 
     /// Records that a leader has finished a step of the call whose first deadline was `deadline`.

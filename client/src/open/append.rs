@@ -7,7 +7,6 @@
 //! the file open for writing, too, the lock is released after each write.
 
 use crate::Result;
-use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::FileSystemState;
@@ -126,7 +125,7 @@ impl OpenInode {
     pub(crate) async fn acquire_append_lock(self: &Arc<Self>) -> Result<()> {
         let deadline = self.fs_state.cluster.new_call_deadline();
         let append_mutex = self.fs_state.append_mutex(self.id);
-        let _guard = lock_with_deadline(&append_mutex, deadline).await?;
+        let _guard = self.fs_state.cluster.lock_in_call(&append_mutex, deadline).await?;
         let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
         if self.state().has_current_append_lock(epoch) {
             return Ok(());
@@ -152,7 +151,7 @@ impl OpenInode {
     pub(crate) async fn release_append_lock(self: &Arc<Self>) -> Result<()> {
         let deadline = self.fs_state.cluster.new_call_deadline();
         let append_mutex = self.fs_state.append_mutex(self.id);
-        let _guard = lock_with_deadline(&append_mutex, deadline).await?;
+        let _guard = self.fs_state.cluster.lock_in_call(&append_mutex, deadline).await?;
         let Some(append_lock) = self.state().append_lock.take() else { return Ok(()) };
         self.drain_write_buffer().await;
         let committed = self.commit_size_and_attrs().await;

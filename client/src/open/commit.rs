@@ -2,7 +2,6 @@
 //! times of a written file to the metadata plane (PROTOCOL §4).
 
 use crate::Result;
-use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
 use crate::connection::change::MutationSendOptions;
 use crate::journal::saved::MutationOrigin;
@@ -126,7 +125,7 @@ impl OpenInode {
     pub(crate) async fn commit_size_and_attrs(self: &Arc<Self>) -> Result<()> {
         let wanted = self.state().local_change_count;
         let deadline = self.fs_state.cluster.new_call_deadline();
-        let _guard = lock_with_deadline(&self.commit_lock, deadline).await?;
+        let _guard = self.fs_state.cluster.lock_in_call(&self.commit_lock, deadline).await?;
         let covered = {
             let state = self.state();
             // Skip the rest if the metadata plane already has all changes. But never skip a new
@@ -275,7 +274,9 @@ impl OpenInode {
     pub(crate) async fn wait_for_attr_commit_in_flight(&self) -> Result<()> {
         if self.state().has_uncommitted_changes() {
             drop(
-                lock_with_deadline(&self.commit_lock, self.fs_state.cluster.new_call_deadline())
+                self.fs_state
+                    .cluster
+                    .lock_in_call(&self.commit_lock, self.fs_state.cluster.new_call_deadline())
                     .await?,
             );
         }
@@ -306,7 +307,7 @@ impl OpenInode {
         let writes = BlockedWrites(self);
         self.drain_write_buffer().await;
         let deadline = self.fs_state.cluster.new_call_deadline();
-        let commits = lock_with_deadline(&self.commit_lock, deadline).await?;
+        let commits = self.fs_state.cluster.lock_in_call(&self.commit_lock, deadline).await?;
         Ok(RunningTruncate {
             _expected_etag: self.expect_etag_from_truncate(size),
             _commits: commits,

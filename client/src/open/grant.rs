@@ -2,7 +2,6 @@
 //! the file on the data nodes.
 
 use crate::Result;
-use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::grant::{CachedAccessGrant, TransferredFile};
@@ -42,7 +41,8 @@ impl TransferredFile for OpenInode {
     }
 
     async fn current_read_grant(&self, deadline: Instant) -> Result<Arc<CachedAccessGrant>> {
-        let _guard = lock_with_deadline(&self.access_grant_renewal_lock, deadline).await?;
+        let _guard =
+            self.fs_state.cluster.lock_in_call(&self.access_grant_renewal_lock, deadline).await?;
         let regrant = |handle| Op::Regrant { handle, write: false, write_end: 0 };
         let (opened, epoch) = self.send_op_on_open_file_to_leader(false, deadline, regrant).await?;
         self.apply_open_reply(&opened, epoch)
@@ -75,7 +75,8 @@ impl OpenInode {
         refused: Option<&Arc<CachedAccessGrant>>,
         deadline: Instant,
     ) -> Result<Arc<CachedAccessGrant>> {
-        let _guard = lock_with_deadline(&self.access_grant_renewal_lock, deadline).await?;
+        let _guard =
+            self.fs_state.cluster.lock_in_call(&self.access_grant_renewal_lock, deadline).await?;
         if let Some(grant) = self.usable_cached_grant(write_end, refused)? {
             return Ok(grant);
         }

@@ -9,7 +9,6 @@
 //!   cache was reset, or the mount's server process has died.
 
 use crate::Result;
-use crate::base::deadline::lock_with_deadline;
 use crate::known::leased::{OpenFileLease, PLACEHOLDER_LEASE_AFTER_CRASH};
 use crate::open::file::OpenFile;
 use crate::open::inode::OpenInode;
@@ -133,7 +132,12 @@ impl OpenInode {
         let _guard = if is_local {
             None
         } else {
-            Some(lock_with_deadline(&self.access_grant_renewal_lock, deadline).await?)
+            Some(
+                self.fs_state
+                    .cluster
+                    .lock_in_call(&self.access_grant_renewal_lock, deadline)
+                    .await?,
+            )
         };
         let needs_handle = || {
             self.state()

@@ -174,6 +174,30 @@ fn a_repeated_lookup_outlasts_the_timeout_while_older_ones_finish() {
     });
 }
 
+/// The second open waits for a lock that the first one holds.
+#[test]
+fn a_call_outlasts_the_timeout_behind_a_postponed_call_on_the_same_file() {
+    run(async |rig| {
+        let keys = put_objects(rig, "d", 2);
+        rig.start(narrow_plan()).await;
+        let m = rig.library().await;
+        let dir = m.stat("d").await.inode;
+        let began = now();
+        rig.choose_faults(move |r| {
+            let seconds = if r.key.starts_with("d/1") { 65 } else { 35 };
+            let is_down = r.operation == Head && now() < began + SECOND * seconds;
+            only_if(is_down, FaultKind::InternalError)
+        });
+        let (entries, _) = m.fs.readdir_with_partial_attrs(dir, b"", 2).await.expect("listed");
+        let append = async || {
+            sleep(SECOND).await;
+            Box::pin(m.fs.open_to_append(entries[1].attr.inode)).await.expect("opened");
+        };
+        tokio::join!(m.stat(&keys[0]), append(), append());
+        assert!(now() > began + 65 * SECOND, "S3 has not failed");
+    });
+}
+
 mod long {
     use super::*;
 
