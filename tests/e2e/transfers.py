@@ -85,11 +85,12 @@ def test_warm_fetches_on_all_nodes_at_once_and_shows_its_progress():
         front.set_synthetic_objects(sizes | {"other/secret": 10, "other/plain": 10})
         c.up()
         settled(c, 3)
-        held, go = [], threading.Event()
+        held, go = set(), threading.Event()
 
         def hold(r):
             if r.op == "GET" and r.key == "set/large":
-                held.append(r)
+                # A GET that is held for 2 s is hedged, and counts once.
+                held.add(r.headers["range"])
                 go.wait(HANG_SECONDS)
             return r.op == "GET" and r.key == "other/secret" and refuse(403, "AccessDenied")
 
