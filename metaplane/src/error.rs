@@ -132,6 +132,12 @@ pub enum MetaError {
         /// one that owned the bucket last.
         wanted: String,
     },
+    /// Another cluster has taken the bucket, and its owner object was deleted since.
+    #[error(
+        "another cluster took the bucket: remove this server's directory to start from the bucket \
+         (files that were not in S3 are lost with it)"
+    )]
+    BucketLost,
     /// The voter didn't start, or failed.
     #[error(transparent)]
     Voter(#[from] VoterError),

@@ -529,13 +529,17 @@ async fn is_sole_voter_awake(service: &MetadataShardService) -> Result<bool, Met
 }
 
 /// Confirms that the cluster still owns its bucket, and fails if another one has taken it. If the
-/// bucket fails, this is left to the leader's loop, as after an election (R266).
+/// bucket fails, this is left to the leader's loop, as after an election (R266). So it is if the
+/// cluster knows of its loss: users must still be able to copy their dirty files out.
 async fn restart_sole_voter(
     service: &Arc<MetadataShardService>,
     stop: CancellationToken,
 ) -> Result<(), MetaError> {
     let prober = Arc::clone(service);
     let probe = tokio::spawn(async move { prober.probe_s3_until_usable(stop).await });
+    if service.bucket_manager.load_bucket_loss() {
+        return Ok(());
+    }
     let bucket = &service.bucket_manager.first_bucket;
     let acquire = async {
         let _ = probe.await;

@@ -439,6 +439,8 @@ pub enum Command {
     /// comes with the time since which it is dirty. Skips a file that was flushed meanwhile, or is
     /// being uploaded.
     DropStuckData(#[rkyv(with = Needs<2>)] Vec<(InodeId, crate::UnixNanos)>),
+    /// Records whether another cluster has taken the first bucket (R266).
+    SetBucketLost(#[rkyv(with = Needs<2>)] bool),
 }
 
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).

@@ -271,9 +271,11 @@ fn log_entries() -> Vec<Vec<u8>> {
         Command::EndSessions(vec![SessionId(4)]),
     ];
     let reply = CommandReply::Keys(vec!["a".into()]);
+    let lost = LogEntry { leader_time: UnixNanos(1), commands: vec![Command::SetBucketLost(true)] };
     vec![
         codec::encode(&LogEntry { leader_time: UnixNanos(1), commands }, ProtocolVersion::NEWEST),
         codec::encode(&reply, ProtocolVersion::NEWEST),
+        codec::encode(&lost, ProtocolVersion::NEWEST),
     ]
 }
 

@@ -488,6 +488,9 @@ pub struct ClusterWideState {
     /// Whether a write might have to wait for a node that is silent or fills up (R254).
     #[rkyv(with = Since<2>)]
     pub may_writes_wait: bool,
+    /// Whether another cluster has taken the first bucket (R266).
+    #[rkyv(with = Since<2>)]
+    pub is_bucket_lost: bool,
 }
 
 /// Statistics of a metadata shard: its data and its pending work.

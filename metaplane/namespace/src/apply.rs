@@ -291,6 +291,10 @@ impl CommandContext<'_> {
                 self.kv.set_counter(StateCounter::UpgradeHeld, u64::from(*is_held));
                 CommandReply::Done
             }
+            Command::SetBucketLost(is_lost) => {
+                self.kv.set_counter(StateCounter::BucketLost, u64::from(*is_lost));
+                CommandReply::Done
+            }
             Command::AssignZone(assignment) => {
                 command_reply_from_result(self.cluster_map_editor().assign_zone(assignment))
             }

@@ -68,12 +68,12 @@ pub(crate) struct BucketOwnership {
     cached_owner_object: Mutex<Option<CachedBucketOwnerObject>>,
     /// Whether another cluster has taken the bucket. The flag stays set even if `.ebb/owner` is
     /// then deleted from S3: the other cluster may still run, so this cluster must not write that
-    /// object again.
+    /// object again. The Raft log has the flag, too (R266).
     is_lost: AtomicBool,
 }
 
 impl BucketOwnership {
-    /// Whether this leader has seen another cluster take the bucket.
+    /// Whether this leader, or an earlier one, has seen another cluster take the bucket.
     pub(crate) fn is_lost(&self) -> bool {
         self.is_lost.load(Ordering::Relaxed)
     }
@@ -186,6 +186,26 @@ impl BucketManager {
         self.voter.read_local_state(|_, r| r.is_upgrade_held() == Ok(true)).unwrap_or(false)
     }
 
+    /// Takes over a loss of the bucket from the log, before this leader serves. Returns whether the
+    /// log has one.
+    pub(crate) fn load_bucket_loss(&self) -> bool {
+        let is_logged = self.read_state(|r| r.is_bucket_lost()) == Ok(true);
+        self.ownership.is_lost.fetch_or(is_logged, Ordering::Relaxed);
+        is_logged
+    }
+
+    /// Records whether another cluster has the bucket. Later leaders may not be able to find that
+    /// out, because the new owner may have changed the bucket's keys.
+    pub(crate) async fn record_bucket_loss(&self, is_lost: bool) {
+        self.ownership.is_lost.store(is_lost, Ordering::Relaxed);
+        if self.voter.cluster_version() >= ProtocolVersion(2)
+            && self.read_state(|r| r.is_bucket_lost()) != Ok(is_lost)
+            && let Err(error) = self.submit_server_command(Command::SetBucketLost(is_lost)).await
+        {
+            tracing::warn!(%error, "cannot log whether the bucket is lost");
+        }
+    }
+
     /// Returns the protocol version for a new cluster. `last_version` is that of the bucket's last
     /// cluster. Keeping it lets an operator return to the release that ran there.
     fn choose_initial_cluster_version(
@@ -216,6 +236,7 @@ impl BucketManager {
             }
         }
         let etag = match &found {
+            None if self.ownership.is_lost() => return Ok(Err(MetaError::BucketLost)),
             None => None,
             Some((owner, etag)) => {
                 // A cluster that has added this bucket is another one, even with the same key.
@@ -238,6 +259,9 @@ impl BucketManager {
                     return Ok(Err(MetaError::LostGroup { bucket, dir: self.config.dir.clone() }));
                 }
                 next.n = owner.n.wrapping_add(1);
+                // Incarnations begin again at 1 if the object is deleted. So after a loss, only
+                // the Raft group tells this cluster from a later one with the same key.
+                let same = same && (!self.ownership.is_lost() || owner.group == next.group);
                 match ours {
                     // `.ebb/owner` has the same cluster id and incarnation (count of ownership
                     // changes) as the state machine. So no other cluster has taken the bucket since
@@ -302,21 +326,31 @@ impl BucketManager {
     /// Rewrites `.ebb/owner` after a change of the Raft leader, so that this new leader may write
     /// to the bucket. Retries until that succeeds. Returns `false` if this voter stops leading
     /// first, or if another cluster has taken the bucket.
+    ///
+    /// A loss ends if the object names this cluster again. It may have been a wrong setting of one
+    /// server, and that must not strand the dirty data.
     async fn acquire_bucket_after_failover(
         &self,
         stop: &StopSignal,
         retry_interval: Duration,
     ) -> bool {
-        while !self.ownership.is_lost() {
+        loop {
             // Waits until the S3 server has been probed: how the owner object is written depends on
             // the conditional requests that the server supports.
             let pause = match self.first_bucket.capabilities.get() {
                 None => S3_CAPABILITY_PROBE_POLL_INTERVAL,
                 Some(_) => match self.acquire_bucket_and_format_shard(false).await {
-                    Ok(()) => return true,
-                    Err(MetaError::Owned { .. } | MetaError::OtherCluster { .. }) => {
-                        self.ownership.is_lost.store(true, Ordering::Relaxed);
+                    Ok(()) => {
+                        self.record_bucket_loss(false).await;
+                        return true;
+                    }
+                    Err(
+                        MetaError::Owned { .. }
+                        | MetaError::OtherCluster { .. }
+                        | MetaError::BucketLost,
+                    ) => {
                         self.raft_term_of_bucket_ownership.store(0, Ordering::Release);
+                        self.record_bucket_loss(true).await;
                         tracing::error!("{BUCKET_LOST_MESSAGE}");
                         return false;
                     }
@@ -330,7 +364,6 @@ impl BucketManager {
                 return false;
             }
         }
-        false
     }
 
     /// The leader's loop that maintains `.ebb/owner`, the S3 object that names the bucket's owning
@@ -340,7 +373,8 @@ impl BucketManager {
         if self.config.bucket.read_only {
             return;
         }
-        let mut has_owner_object = self.is_owner_object_cached_in_raft_term().await;
+        let mut has_owner_object =
+            !self.ownership.is_lost() && self.is_owner_object_cached_in_raft_term().await;
         loop {
             if !has_owner_object
                 && !self.acquire_bucket_after_failover(&stop, OWNERSHIP_CHECK_INTERVAL).await
@@ -374,6 +408,7 @@ impl BucketManager {
                             "another cluster took the bucket: this one stores nothing any more"
                         );
                     }
+                    self.record_bucket_loss(true).await;
                 }
                 Err(error) => tracing::debug!(%error, "checking the bucket's owner failed"),
             }

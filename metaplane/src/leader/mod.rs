@@ -128,6 +128,7 @@ pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: Cancellati
             if is_confirmed && service.have_old_leader_leases_expired(lead.elected_at) {
                 lead.stop = shutdown.child_token();
                 lead.is_serving = true;
+                service.bucket_manager.load_bucket_loss();
                 if !was_down && began.elapsed() >= CLUSTER_STARTUP_PERIOD {
                     is_cluster_starting.store(false, Ordering::Relaxed);
                 }

@@ -95,6 +95,7 @@ impl MetadataShardService {
             cluster_incarnation,
             map,
             owns_bucket: self.bucket_manager.is_bucket_owner(),
+            is_bucket_lost: self.bucket_manager.ownership.is_lost(),
             has_space_pressure: self.nodes.liveness.has_space_pressure(),
             is_memory_node_space_low: self.flusher.is_memory_node_space_low(),
             may_writes_wait: self.flusher.may_writes_wait(),
@@ -208,6 +209,7 @@ impl MetadataShardService {
             is_memory_node_space_low,
             may_writes_wait,
             owns_bucket,
+            is_bucket_lost,
             ..
         } = match self.poll_cluster_state_from_first_shard(version).await? {
             followed if followed.cluster_incarnation == incarnation => followed,
@@ -248,6 +250,7 @@ impl MetadataShardService {
             self.loop_wakeups.command_applied.notify_one();
             self.loop_wakeups.flush_due.notify_one();
         }
+        self.bucket_manager.record_bucket_loss(is_bucket_lost).await;
         Ok(())
     }
 

@@ -110,6 +110,8 @@ pub(crate) enum StateCounter {
     ClusterVersion = 51,
     /// 1 while an operator keeps the cluster version from rising by itself.
     UpgradeHeld = 52,
+    /// 1 after another cluster has taken the first bucket.
+    BucketLost = 53,
 }
 
 /// The counters that sum up records or bytes, and that `ebb fsck` can therefore recount.

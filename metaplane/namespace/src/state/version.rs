@@ -22,6 +22,11 @@ impl StateReader<'_> {
     pub fn is_upgrade_held(&self) -> FsResult<bool> {
         Ok(self.counter(StateCounter::UpgradeHeld)? != 0)
     }
+
+    /// Whether another cluster has taken the first bucket. Cluster version 1 doesn't record that.
+    pub fn is_bucket_lost(&self) -> FsResult<bool> {
+        Ok(self.counter(StateCounter::BucketLost)? != 0)
+    }
 }
 
 impl dyn Kv + '_ {

@@ -4,6 +4,7 @@ use super::common::*;
 use crate::common::SECOND;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane::MetaError;
+use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_metaplane_protocol::*;
 use ebb_sim::os::Machine;
 use ebb_sim::s3::FaultKind;
@@ -189,4 +190,54 @@ fn a_sole_voter_that_serves_without_its_bucket_changes_nothing_in_it_after_a_the
             assert_eq!((owner(), world.keys()), (None, vec!["stored".to_owned()]));
         });
     }
+}
+
+#[test]
+fn each_shard_refuses_new_files_after_a_theft_also_after_a_restart() {
+    ebb_sim::test(|| async {
+        let world = World::new().await;
+        let mut config = world.config(7, "meta");
+        config.shards = 2;
+        let mut meta = world.start_with(config.clone()).await;
+        let (c, mut dirs) = (meta.session().await, Vec::new());
+        for shard in 0..2 {
+            let mut names = (0..).map(|number| format!("d{number}"));
+            let name = names.find(|name| shard_of_root_dir_entry(name.as_bytes(), 2) == shard);
+            dirs.push(c.mkdir(ROOT, &name.expect("a name")).await.expect("made").inode);
+        }
+        let own_object = world.s3.get(".ebb/owner").expect("an owner").body;
+        let mut of_thief = world.config(8, "thief");
+        of_thief.steal_bucket = true;
+        let thief = world.start_with(of_thief).await;
+        sleep(15 * SECOND).await;
+        let (machine, s3) = (Machine::find("meta").expect("a machine"), world.s3.machine());
+        let steps =
+            ["running", "without S3", "with S3", "no owner object", "a twin", "its own object"];
+        for (step, client) in steps.into_iter().zip(2..) {
+            machine.set_unreachable(s3, step == "without S3");
+            if step == "no owner object" {
+                thief.kill();
+                world.bucket.delete(".ebb/owner", None).await.expect("deleted");
+            } else if step == "a twin" {
+                let of_twin = String::from_utf8_lossy(&own_object);
+                world
+                    .put(".ebb/owner", of_twin.replace(r#""group":""#, r#""group":"0"#).as_bytes());
+            } else if step == "its own object" {
+                world.put(".ebb/owner", &own_object);
+            }
+            if step != "running" {
+                meta.kill();
+                meta = world.start_with(config.clone()).await;
+                sleep(10 * SECOND).await;
+            }
+            let c = Client::open(meta.client.clone(), client).await;
+            for dir in &dirs {
+                match c.mkdir(*dir, "new").await {
+                    Ok(_) if step == "its own object" => {}
+                    Err(FsError::NotPermitted(_)) if step != "its own object" => {}
+                    other => panic!("{step}: {dir:?}: {other:?}"),
+                }
+            }
+        }
+    });
 }
