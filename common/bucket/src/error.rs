@@ -99,6 +99,8 @@ pub struct S3Error {
     /// The request's key, relative to the bucket's prefix; empty for a call on the whole bucket.
     pub key: String,
     pub message: String,
+    /// The login has failed, so no request was sent to the store.
+    pub is_login_failure: bool,
 }
 
 fn describe_key_or_bucket(key: &str) -> String {
@@ -113,7 +115,8 @@ impl S3Error {
         message: impl Into<String>,
     ) -> Self {
         let cut = |text: &str| text[..text.floor_char_boundary(ERROR_TEXT_BYTES_MAX)].to_owned();
-        Self { kind, op, key: cut(object_key(&key.into())), message: cut(&message.into()) }
+        let (key, message) = (cut(object_key(&key.into())), cut(&message.into()));
+        Self { kind, op, key, message, is_login_failure: false }
     }
 
     /// Returns whether the mutation may have taken effect despite the error. To find out, the
@@ -126,7 +129,8 @@ impl S3Error {
     /// Whether the request may not have reached the store. A proxy says that with a 5xx status.
     pub(crate) fn is_unanswered(&self) -> bool {
         use ErrorKind::{Ambiguous, Connect, Server, Timeout};
-        matches!(self.kind, Connect | Timeout | Server | Ambiguous)
+        // The service that gives tokens may be behind the same broken route as the store.
+        self.is_login_failure || matches!(self.kind, Connect | Timeout | Server | Ambiguous)
     }
 
     pub fn is_not_found(&self) -> bool {

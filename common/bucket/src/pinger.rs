@@ -119,3 +119,33 @@ impl BucketPinger {
         std::mem::take(&mut state.is_requested) || is_silent || state.cut_off_since.is_some()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_process_whose_login_fails_is_cut_off() {
+        let dir = std::env::temp_dir().join(format!("ebb-pinger-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).expect("made");
+        let azure = "AZURE_TENANT_ID=t\nAZURE_CLIENT_ID=c\nAZURE_CLIENT_SECRET=s\n\
+                     AZURE_AUTHORITY_HOST=http://127.0.0.1:1\n";
+        let mut found = Vec::new();
+        for (url, file) in [("az://account/b", azure), ("gs://b", "{}"), ("s3://b", "[default]")] {
+            std::fs::write(dir.join("login"), file).expect("written");
+            let config = BucketConfig {
+                credentials_name: Some("login".into()),
+                credentials_dir: Some(dir.clone()),
+                region: url.starts_with("s3").then(|| "us-east-1".into()),
+                read_attempts: 1,
+                ..BucketConfig::from_url(url).expect("a URL").with_endpoint("http://127.0.0.1:1")
+            };
+            let bucket = Bucket::connect(config).await;
+            let kind = bucket.head(PING_KEY).await.map(drop).map_err(|error| error.kind);
+            let is_ping_due = !bucket.breaker().unanswered_for().is_zero();
+            found.push((kind, is_ping_due, BucketPinger::new(&bucket).ping().await));
+        }
+        std::fs::remove_dir_all(dir).expect("removed");
+        assert_eq!(found, [(Err(crate::ErrorKind::Credentials), true, BucketReach::CutOff); 3]);
+    }
+}

@@ -377,10 +377,10 @@ impl RestClient {
         }
         let head = head.body(()).map_err(|e| request.error(ErrorKind::Invalid, e.to_string()))?;
         let (mut head, ()) = head.into_parts();
-        self.login
-            .sign(&mut head)
-            .await
-            .map_err(|why| request.error(ErrorKind::Credentials, why))?;
+        self.login.sign(&mut head).await.map_err(|why| S3Error {
+            is_login_failure: true,
+            ..request.error(ErrorKind::Credentials, why)
+        })?;
         let sent = self.connectors.call(http::Request::from_parts(head, body)).await;
         let mut reply =
             sent.map_err(|e| classify::classify_connector_error(op, request.key, &e))?;

@@ -83,7 +83,8 @@ where
         }
         _ => {}
     }
-    S3Error::new(kind, op, key, message)
+    let is_login_failure = kind == ErrorKind::Credentials && error.raw_response().is_none();
+    S3Error { is_login_failure, ..S3Error::new(kind, op, key, message) }
 }
 
 /// Converts the error for one key in the reply to a DeleteObjects. Such an error has no HTTP status
