@@ -54,7 +54,7 @@ impl NodesByBucketReach {
 #[derive(Debug, Default)]
 pub(crate) struct BucketReachTracker {
     pub(crate) nodes: NodesByBucketReach,
-    /// Since when each node has been cut off while another one reached the bucket.
+    /// Since when each node has been cut off while a backup of its groups reached the bucket.
     cut_off_since: BTreeMap<NodeId, Instant>,
     last_move_at: Option<Instant>,
     /// Whether all nodes must ping the bucket, because groups may have to move.
@@ -68,6 +68,7 @@ impl BucketReachTracker {
         &mut self,
         reports: &BTreeMap<NodeId, BucketReach>,
         is_in_cluster: impl Fn(NodeId) -> bool,
+        groups: &[PgEntry],
         now: Instant,
     ) -> Vec<NodeId> {
         let with = |reach| reports.iter().filter(move |(_, r)| **r == reach).map(|(node, _)| *node);
@@ -79,8 +80,12 @@ impl BucketReachTracker {
             || nodes.avoided.iter().any(|node| reports.contains_key(node));
 
         let since = |node: &NodeId| (*node, self.cut_off_since.get(node).copied().unwrap_or(now));
-        let alone = nodes.cut_off.difference(&nodes.avoided).filter(|_| !nodes.served.is_empty());
-        self.cut_off_since = alone.map(since).collect();
+        let can_hand_over = |node: &&NodeId| {
+            let own = groups.iter().filter(|g| g.primary().is_some_and(|p| p.node == **node));
+            own.flat_map(|g| &g.members).any(|member| nodes.served.contains(&member.node))
+        };
+        let movable = nodes.cut_off.difference(&nodes.avoided).filter(can_hand_over);
+        self.cut_off_since = movable.map(since).collect();
         let is_overdue =
             self.cut_off_since.values().any(|at| now >= *at + CUT_OFF_TIME_BEFORE_MOVE);
         // A return waits for a node that may have to leave, so that it doesn't use up the move.
@@ -107,7 +112,8 @@ mod tests {
         nodes.iter().map(|node| CoreRef { node: NodeId(*node), core: CoreId(0) }).collect()
     }
 
-    /// Gives the tracker the same reports of the nodes 1 to 3 for each of these seconds.
+    /// Gives the tracker the same reports of the nodes 1 to 3 for each of these seconds. Each node
+    /// is the primary of one group.
     fn feed(
         tracker: &mut BucketReachTracker,
         start: Instant,
@@ -115,14 +121,18 @@ mod tests {
         reports: [BucketReach; 3],
     ) {
         let reports = (1..).map(NodeId).zip(reports).collect();
+        let groups = [group(&[1, 2, 3]), group(&[2, 3, 1]), group(&[3, 1, 2])];
         for second in seconds {
-            tracker.update(&reports, |_| true, start + Duration::from_secs(second));
+            tracker.update(&reports, |_| true, &groups, start + Duration::from_secs(second));
         }
     }
 
+    fn group(members: &[u32]) -> PgEntry {
+        PgEntry { members: cores(members), ..PgEntry::default() }
+    }
+
     fn primary(tracker: &BucketReachTracker, members: &[u32], target: &[u32]) -> u32 {
-        let entry = PgEntry { members: cores(members), ..PgEntry::default() };
-        tracker.nodes.with_usable_primary(&entry, &cores(target))[0].node.0
+        tracker.nodes.with_usable_primary(&group(members), &cores(target))[0].node.0
     }
 
     #[test]
@@ -135,6 +145,20 @@ mod tests {
         assert_eq!(primary(&tracker, &[1, 2, 3], &[1, 2, 3]), 3);
         assert_eq!(primary(&tracker, &[1, 2], &[1, 2]), 1);
         assert_eq!(primary(&tracker, &[1], &[1, 3]), 1, "node 3 has no copy yet");
+    }
+
+    #[test]
+    fn a_node_that_can_hand_no_group_over_does_not_use_up_the_move() {
+        // Node 1 is a spare, only a backup, or a primary without a backup.
+        for members in [&[2, 3][..], &[2, 1], &[1]] {
+            let (mut tracker, start) = (BucketReachTracker::default(), Instant::now());
+            let reports = (1..).map(NodeId).zip([CutOff, Served, Served]).collect();
+            for now in [start, start + Duration::from_secs(20)] {
+                tracker.update(&reports, |_| true, &[group(members)], now);
+            }
+            feed(&mut tracker, start, 21..40, [Unknown, CutOff, Served]);
+            assert_eq!(primary(&tracker, &[2, 3], &[2, 3]), 3, "{members:?}");
+        }
     }
 
     #[test]

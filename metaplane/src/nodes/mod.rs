@@ -95,7 +95,7 @@ impl DataNodeManager {
         let lease = Duration::from_millis(self.config.timings.lease_ms);
         let reports = self.liveness.bucket_reach_by_node(lease);
         let is_in_cluster = |node| map.node(node).is_some();
-        for node in self.bucket_reach().update(&reports, is_in_cluster, Instant::now()) {
+        for node in self.bucket_reach().update(&reports, is_in_cluster, &map.pgs, Instant::now()) {
             tracing::warn!(%node, "a node is cut off from S3: in-sync backups take its groups");
         }
     }
