@@ -97,6 +97,10 @@ pub struct MetaConfig {
     /// newest that all metadata servers support.
     #[serde(default)]
     pub initial_cluster_version: Option<ProtocolVersion>,
+    /// Whether a new cluster starts as after `ebb upgrade hold`. It also does so if the bucket's
+    /// last cluster had a hold.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub initial_upgrade_hold: bool,
     /// The number of members of each placement group. Each member is on a different data node, and
     /// has a copy of the group's dirty data.
     #[serde(default = "replica_count_default")]
@@ -281,6 +285,7 @@ impl MetaConfig {
             pg_count: None,
             zone: String::new(),
             initial_cluster_version: None,
+            initial_upgrade_hold: false,
             replicas: replica_count_default(),
             min_in_sync: replica_count_default(),
             nodes: 0,

@@ -211,6 +211,35 @@ def test_a_read_only_cluster_keeps_its_version_and_its_hold_over_ebb_down():
 
 
 @slow
+def test_a_read_only_cluster_keeps_its_version_and_its_hold_if_systemd_starts_it():
+    oldest, newest = harness.protocol_versions()
+    with cluster(start=False, s3="any", nodes=1, read_only=True) as c:
+
+        def start_as_systemd_does():
+            with open(c.dir / "log/controller.log", "a") as log:
+                command = [harness.EBB, "serve", "controller", c.dir]
+                controller = subprocess.Popen(command, env=c.env(), stdout=log, stderr=log)
+            wait_for("the cluster", lambda: c.ebb("ls", "/", ok=False).returncode == 0)
+            state = [upgrade_status(c)[key] for key in ("cluster_version", "is_held")]
+            c.ebb("upgrade", "hold")
+            c.down()
+            controller.wait(harness.HANG_SECONDS)
+            return state
+
+        # A first start that fails leaves a configuration, but no metadata.
+        c.s3.front.rule = lambda _: refuse(403, "AccessDenied")
+        check(c.up(ok=False).returncode != 0, "the start has worked")
+        c.s3.front.rule = None
+        c.up()
+        check(upgrade_status(c)["cluster_version"] == newest, "after a failed start")
+        c.down()
+        # The `ebb down` of 0.1.0 leaves no such file.
+        (c.dir / "run/upgrade.json").unlink()
+        found = [start_as_systemd_does(), start_as_systemd_does()]
+        check(found == [[oldest, False], [oldest, True]], f"without and with a hold: {found}")
+
+
+@slow
 def test_a_roll_that_has_failed_under_a_seccomp_filter_goes_on_without_the_filter():
     with cluster(nodes=1, io="io_uring") as c:
         c.program = other = copy_of_ebb(c, "ebb")

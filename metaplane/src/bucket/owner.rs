@@ -685,7 +685,7 @@ impl BucketManager {
                 let owner_version = owner.as_ref().map(|held| held.content.cluster_version);
                 let is_held = owner.as_ref().is_some_and(|held| held.content.is_upgrade_held);
                 drop(owner);
-                if is_held {
+                if is_held || self.config.initial_upgrade_hold {
                     let hold = Command::HoldUpgrade(true);
                     self.submit_server_command(hold).await.map_err(|e| raft(e.to_string()))?;
                 }

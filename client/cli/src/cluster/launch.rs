@@ -184,8 +184,11 @@ fn meta_config_toml(
     meta.ready_file = Some(ready);
     meta.s3_start_timeout_s = S3_START_TIMEOUT_S;
     meta.steal_bucket = config.steal_bucket;
-    let saved = super::read_only::SavedUpgradeState::load(cluster_dir).filter(|_| config.read_only);
-    meta.initial_cluster_version = saved.map(|saved| saved.cluster_version);
+    if config.read_only {
+        let saved = super::read_only::SavedUpgradeState::load(cluster_dir);
+        meta.initial_cluster_version = Some(saved.cluster_version);
+        meta.initial_upgrade_hold = saved.is_held;
+    }
     meta.pg_count = Some(config.tuning.pg_count);
     meta.shards = config.tuning.meta_shards;
     meta.voters = config.tuning.meta_voters;

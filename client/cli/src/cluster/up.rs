@@ -117,8 +117,8 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
     ensure_aws_env_not_for_gateway(args, &cluster_dir)?;
     check_cluster_version(&cluster_dir)?;
     let (config, is_new) = load_or_create_config(args, &cluster_dir)?;
-    if config.read_only {
-        super::read_only::before_up(&cluster_dir, is_new)?;
+    if config.read_only && is_new {
+        super::read_only::SavedUpgradeState::OF_NEW_CLUSTER.save(&cluster_dir)?;
     }
     let spinner = output::spinner("starting", cli.json);
     let progress = |what: &str| spinner.set_message(what);
@@ -152,10 +152,8 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
         let meta = MetaClient::new(cluster_dir.load_endpoints()?.meta, identity);
         send_admin_call(&meta, AdminCall::SetDesiredNodes { nodes }).await?;
     }
-    // An interrupted `ebb up` has started the cluster, but has left the saved state.
-    let has_saved_state = || super::read_only::SavedUpgradeState::load(&cluster_dir).is_some();
-    if config.read_only && (started || has_saved_state()) {
-        super::read_only::after_up(cli, &cluster_dir, &config).await?;
+    if config.read_only && started {
+        super::read_only::warn_if_bucket_is_empty(&config).await?;
     }
     if let Some(dir) = &args.mount {
         crate::mount::commands::mount_detached(cli, dir).await?;
