@@ -109,6 +109,33 @@ def test_a_read_only_cluster_without_added_buckets_takes_no_forged_table():
 
 
 @slow
+def test_a_read_only_cluster_takes_no_forged_table_after_a_restart():
+    with cluster(s3="minio", nodes=1) as c:
+        c.s3.put("secret")
+        c.s3.put("users/ada/f")
+        ada, _ = team(c)
+        c.down()
+        true = c.s3.get(".ebb/users")
+        forged = json.loads(true)
+        forged["version"] += 1
+        forged["users"][0]["is_admin"] = True
+        with reader_of(c, read_only=True) as reader:
+            for options in ["--keep"], []:
+                wait_for("her file", lambda: read_as(ada, reader, "/users/ada/f").stdout == "x")
+                c.s3.put(
+                    ".ebb/users", json.dumps(json.loads(true) | {"cluster_version": 1}).encode()
+                )
+                c.s3.front.forget()
+                wait_for("reads", lambda: len(c.s3.front.seen("HEAD", under=".ebb/users")) > 1)
+                reader.down(*options)
+                c.s3.put(".ebb/users", json.dumps(forged).encode())
+                reader.up()
+                said = read_as(ada, reader, "/secret")
+                check(said.returncode != 0, f"the forged right counts after `down` {options}")
+                c.s3.put(".ebb/users", true)
+
+
+@slow
 def test_an_older_user_table_brings_no_revoked_token_back():
     with cluster(s3="minio", nodes=1) as c:
         data = c.s3.another_bucket("data")

@@ -10,7 +10,8 @@
 //! user's bucket with himself (R244). From cluster version 2 on, each table is signed.
 //!
 //! A signature doesn't show that a table is the newest one. So the leader also keeps a *local copy*
-//! beside the cluster key, which outlives `ebb down`.
+//! beside the cluster key, which outlives `ebb down`. That copy also shows whether the table must
+//! have a signature. Without it, a forged table looks like one of release 0.1.0, or of another key.
 
 use super::BucketManager;
 use super::open::OpenBucket;
@@ -107,7 +108,9 @@ impl BucketManager {
         &self,
     ) -> Result<Option<(UserTable, ProtocolVersion)>, MetaError> {
         let mut found = self.read_user_table_of(&self.first_bucket).await?;
-        if let Some(local) = self.read_local_user_table().await
+        // A view begins with the table of its time.
+        if self.config.bucket.at_unix_ms.is_none()
+            && let Some(local) = self.read_local_user_table().await
             && found.as_ref().is_none_or(|found| local.overrules(found))
         {
             tracing::warn!(
@@ -119,12 +122,38 @@ impl BucketManager {
         Ok(found.map(|found| (found.table, found.cluster_version)))
     }
 
+    /// Fails if the local copy shows that a table which a read-only cluster has read is forged or
+    /// old. Otherwise a signed table becomes the local copy (R260).
+    pub(crate) async fn check_and_copy_followed_table(
+        &self,
+        found: &FoundUserTable,
+    ) -> Result<(), String> {
+        let local = self.read_local_user_table().await;
+        if local.as_ref().is_some_and(|local| local.overrules(found)) {
+            let why = match found.is_signed {
+                true => "an older table has replaced it",
+                false => "it wasn't signed with this cluster's key",
+            };
+            let path = self.local_user_table_path().unwrap_or_default();
+            return Err(format!("{why}; if that is intended, remove {}", path.display()));
+        }
+        if found.is_signed && self.shard.is_first_shard() {
+            // The signature doesn't cover the cluster version, so a forger could lower it.
+            let version =
+                found.cluster_version.max(local.map_or(first_version(), |l| l.cluster_version));
+            let body = encode_user_table(&found.table, &self.cluster_key, version);
+            self.write_local_user_table(body.map_err(|e| e.to_string())?).await;
+        }
+        Ok(())
+    }
+
     /// The path of the local copy. Its name depends on the bucket, because one key may serve
-    /// several clusters. `None`: the cluster is read-only, or its key is in no file.
+    /// several clusters. `None`: the key is in no file.
     fn local_user_table_path(&self) -> Option<PathBuf> {
-        let dir = self.config.key_file.parent().filter(|_| !self.config.bucket.read_only)?;
+        let dir = self.config.key_file.parent()?;
         let mac = self.cluster_key.sign(&[LOCAL_COPY_CONTEXT, self.config.bucket.url().as_bytes()]);
-        Some(dir.join(format!("users-{}.json", hex::encode(&mac[..4]))))
+        let suffix = if self.config.bucket.read_only { "-read-only" } else { "" };
+        Some(dir.join(format!("users-{}{suffix}.json", hex::encode(&mac[..4]))))
     }
 
     async fn read_local_user_table(&self) -> Option<FoundUserTable> {

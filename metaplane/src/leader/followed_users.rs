@@ -97,13 +97,22 @@ impl MetadataShardService {
         let manager = &self.bucket_manager;
         if last_read.as_ref().is_none_or(|(known, _)| *known != etag) {
             let found = manager.read_user_table_of(bucket).await.map_err(|e| e.to_string())?;
-            *last_read = found.map(|found| (etag, found));
+            let found = found.ok_or("it was removed")?;
+            manager.check_and_copy_followed_table(&found).await?;
+            *last_read = Some((etag, found));
         }
         let (_, present) = last_read.as_ref().ok_or("it was removed")?;
         *has_seen_signature |= present.is_signed;
         let own = self.user_table().map_err(|e| e.to_string())?;
         if present.table.version == own.version {
-            return Ok(());
+            // The cluster may have started with a forged table that has the true one's version.
+            let is_same = own.users == present.table.users
+                && own.volumes.iter().all(|volume| present.table.volumes.contains(volume));
+            return if is_same {
+                Ok(())
+            } else {
+                Err("it has changed, but not its version".into())
+            };
         }
         if present.table.version < own.version {
             return Err("an older table has replaced it".into());
