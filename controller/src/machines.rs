@@ -8,6 +8,8 @@
 //!   hits a node with data (I8). If one start makes two nodes, the second doesn't join.
 //! - If a start fails, or its node doesn't register in time, its machine is stopped. Another start
 //!   follows after a backoff, which doubles with each failure.
+//! - A start that prints a known machine's address may have reused a lost machine's address, or may
+//!   have made nothing. So its name is stopped together with that machine, and no sooner (I8).
 //! - A stop is repeated until it succeeds, with the same backoff. While several stops keep failing,
 //!   no machine is started.
 //! - Each start has a new name, so that a late effect of an old start isn't attributed to a new
@@ -28,6 +30,8 @@ const CONCURRENT_MACHINE_COMMANDS_MAX: usize = 16;
 /// If the attempts to stop this many machines are failing, the controller starts no new machine
 /// until one of the stops succeeds.
 const FAILED_MACHINE_STOPS_MAX: usize = 3;
+/// A machine keeps this many of the latest names whose starts have printed its address.
+const OTHER_NAMES_PER_MACHINE_MAX: usize = 16;
 /// Maximum time in ms from asking the provisioning program to start a machine until the machine's
 /// data node has registered. After that, the machine is stopped.
 const NODE_REGISTRATION_TIMEOUT_MS: u64 = 600_000;
@@ -96,6 +100,9 @@ struct Machine {
     address: Option<String>,
     /// The id of the machine's data node. `None` until its first node has joined the cluster.
     node: Option<u32>,
+    /// The names of later starts that have printed the same address. Each gets a stop, too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    other_names: Vec<String>,
     /// The machine is to be stopped.
     leaves: bool,
     /// Whether the provisioning program is running right now to start or stop this machine.
@@ -195,6 +202,12 @@ impl RemoteMachineFleet {
         }
         let processes = self.node_processes_for_planner(status);
         let mut actions = plan_scaling_actions(status, &processes);
+        let needs_start = actions.contains(&ScalingAction::StartNode(StorageMedium::Device))
+            || self.machines.iter().any(|m| m.node.is_none());
+        if !needs_start && now_ms >= self.failures.retry_at_ms {
+            // A start that seemed to fail may have brought a node to a lost machine's address.
+            self.failures = FailureBackoff::default();
+        }
         // The disk of a replaced node may only be unmounted, and have the only copy of some data.
         // So its machine stays until that node has left the map (I8).
         for machine in self.machines.iter().filter(|m| !m.replaced_node_ids(status).is_empty()) {
@@ -323,24 +336,27 @@ impl RemoteMachineFleet {
             return;
         };
         let address = result.as_ref().ok();
-        let other = self
-            .machines_not_stopping()
-            .find(|m| m.address.as_ref() == address && address.is_some());
-        let other = other.map(|m| m.name.clone());
+        let has_address = |m: &Machine| !m.leaves && m.address.as_ref() == address;
+        let other = self.machines.iter().position(has_address).filter(|_| address.is_some());
         let machine = &mut self.machines[at];
         machine.has_running_call = false;
         let name = &call.machine_name;
         match (call.action, result, other) {
             (MachineAction::Stop, Err(why), _) => machine.failures.record_failure(why, now_ms),
-            (MachineAction::Stop, Ok(_), _) => {
-                self.machines.remove(at);
-            }
+            (MachineAction::Stop, Ok(_), _) => match machine.other_names.pop() {
+                Some(next) => (machine.name, machine.failures) = (next, FailureBackoff::default()),
+                None => drop(self.machines.remove(at)),
+            },
             (MachineAction::Start, Ok(_), Some(other)) => {
                 // The provisioning program reported a successful start, but printed the address of
-                // a machine that we already have. Forget the new machine without stopping it: the
-                // stop might hit the existing machine, and lose its data.
+                // a machine that we already have. A stop might hit that machine, and lose its data.
+                let other = &mut self.machines[other];
+                if other.other_names.len() == OTHER_NAMES_PER_MACHINE_MAX {
+                    other.other_names.remove(0);
+                }
+                other.other_names.push(name.clone());
+                let why = format!("{name}: it printed the address of {}", other.name);
                 self.machines.remove(at);
-                let why = format!("{name}: it printed the address of {other}");
                 self.failures.record_failure(why, now_ms);
             }
             (MachineAction::Start, Ok(address), None) if address.contains(':') => {
@@ -362,7 +378,11 @@ impl RemoteMachineFleet {
 
     /// The names of all machines.
     pub fn names(&self) -> Vec<String> {
-        self.machines.iter().map(|m| m.name.clone()).collect()
+        self.machines
+            .iter()
+            .flat_map(|m| [&m.name].into_iter().chain(&m.other_names))
+            .cloned()
+            .collect()
     }
 
     /// Returns warnings for the operator: machines that can't be started or stopped, and unknown

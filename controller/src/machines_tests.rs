@@ -235,6 +235,27 @@ fn a_lost_machine_is_replaced_and_given_back_unless_it_has_data() {
 }
 
 #[test]
+fn a_new_machine_with_the_address_of_a_lost_one_gets_its_stop() {
+    let mut world = World::new(2);
+    world.run(10);
+    let lost = world.nodes["machine-2"][0];
+    let waiting = world.toy.status.map.pgs_of_node(lost).map(|(pg, _)| pg).collect();
+    world.toy.status.cut_off = vec![UnreachableNode { node: lost, since_ms: 0, waiting }];
+    world.port -= 1;
+    world.run(150);
+    assert_eq!((world.started.len(), world.nodes.len()), (3, 3), "no stop while groups wait");
+    let warnings = world.warnings();
+    world.restart();
+    // An operator abandons the lost node's data.
+    world.toy.status.cut_off[0].waiting.clear();
+    world.run(30);
+    world.toy.status.desired_nodes = 0;
+    world.run(60);
+    assert_eq!(world.nodes, BTreeMap::new(), "these machines still run");
+    assert_eq!((warnings.as_str(), world.machines.names().len()), ("", 0));
+}
+
+#[test]
 fn a_machine_that_returns_with_an_empty_disk_stays_and_its_new_node_joins() {
     for is_lease_over in [false, true] {
         let mut world = World::new(2);
