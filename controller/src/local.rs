@@ -61,6 +61,8 @@ pub trait ServerLauncher: Send + Sync {
 const NODE_IDS_PER_PROCESS_MAX: usize = 16;
 /// How long a server has to exit after SIGTERM, before it gets SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(10);
+/// At most this many former gateways finish their uploads. Any user can keep each one busy.
+const RELEASED_GATEWAYS_MAX: usize = 2;
 
 /// All processes of a local cluster.
 pub struct LocalCluster<L> {
@@ -398,6 +400,7 @@ impl<L: ServerLauncher> LocalCluster<L> {
         }
         let ended = self.released_gateways.extract_if(.., |gateway| !gateway.poll_is_running());
         ended.for_each(|mut gateway| gateway.forget(layout));
+        SupervisedProcess::kill_oldest_released(&mut self.released_gateways, RELEASED_GATEWAYS_MAX);
     }
 
     /// Stops a server, and starts it again from this controller's executable, with its data.

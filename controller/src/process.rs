@@ -242,6 +242,18 @@ impl SupervisedProcess {
         files.into_iter().flatten().flatten().filter_map(adopt).collect()
     }
 
+    /// Kills the oldest of the `released` processes, so that at most `max` of them go on.
+    pub fn kill_oldest_released(released: &mut [Self], max: usize) {
+        let surplus = released.len().saturating_sub(max);
+        if surplus > 0 {
+            released.sort_by_cached_key(|process| process.pid.and_then(process_start_time_ticks));
+        }
+        for pid in released[..surplus].iter().filter_map(|process| process.pid) {
+            tracing::warn!(%pid, "too many replaced servers still run: the oldest is killed");
+            let _ = kill(pid, Signal::SIGKILL);
+        }
+    }
+
     /// Sends SIGTERM, and SIGKILL after `grace`. A server that says that it has closed its ports is
     /// left running, for [`Self::release_if_ports_closed`].
     pub async fn stop(&mut self, layout: &ClusterDir, grace: Duration) {

@@ -4,6 +4,7 @@ The short form upgrades to a copy of the same program. The long form upgrades fr
 release, which `scripts/previous-release` builds.
 """
 
+import contextlib
 import json
 import os
 import shutil
@@ -118,6 +119,28 @@ def test_a_multipart_upload_outlives_the_replacement_of_its_gateway():
         c.down()
         wait_for("the gateways to end", lambda: not any(map(harness.is_running, gateways)))
         check(not list(c.dir.glob("run/released/*")), "the controller has left a gateway alone")
+
+
+def test_at_most_two_replaced_gateways_go_on():
+    with cluster(nodes=1) as c:
+        s3, uploads, replaced = gateway.client(c), [], []
+        ready = c.dir / "run/gateway.ready"
+        for _ in range(4):
+            uploads.append(s3.create_multipart_upload(Bucket="ebb", Key="f")["UploadId"])
+            replaced.append(c.pid("gateway"))
+            os.kill(replaced[-1], signal.SIGTERM)
+            wait_for(
+                "a successor", lambda: c.pid("gateway") not in (None, *replaced) and ready.exists()
+            )
+
+        def have_oldest_ended_despite_requests():
+            for upload in uploads:
+                with contextlib.suppress(s3.exceptions.ClientError):
+                    s3.upload_part(Bucket="ebb", Key="f", UploadId=upload, PartNumber=1, Body=b"x")
+            return not any(map(harness.is_running, replaced[:2]))
+
+        wait_for("the oldest to end", have_oldest_ended_despite_requests, pause=1)
+        check(all(map(harness.is_running, replaced[2:])), "one of the two youngest has ended")
 
 
 @slow
