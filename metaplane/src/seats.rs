@@ -1,12 +1,15 @@
 //! Plans which metadata servers vote and lead in which metadata shards. The planner does no I/O: it
-//! takes the current state and returns one change.
+//! takes the current state and returns the next changes.
 //!
 //! A cluster may have more servers than a shard has voters. Then each server votes in only some of
 //! the shards (it has a *seat* there), so more servers can apply more commands in total.
 //!
 //! Seats move to a new server one change at a time, without downtime. If the leader fails after any
 //! change, the next leader continues from the current state.
+//!
+//! A shard's voters are spread over the zones first, and the seats over the servers second (R257).
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The ids of the servers that vote in each metadata shard, indexed by the shard's number.
@@ -39,49 +42,77 @@ fn count_shards_with_voter(voters_by_shard: &VotersByShard, id: u64) -> usize {
     voters_by_shard.iter().filter(|s| s.contains(&id)).count()
 }
 
-/// Returns the next step towards an even spread of Raft voters over `servers`, or `None` if there
-/// is nothing to do. `voters` is the desired number of voters per metadata shard.
+/// Returns the next steps towards an even spread of Raft voters over `servers` and their `zones`,
+/// in their order. `voters` is the desired number of voters per metadata shard. Zones count only if
+/// each server has one.
 ///
 /// Voters that aren't in `servers` are removed. A shard loses a voter only when it has more than it
-/// needs.
-pub(crate) fn next_voter_change(
+/// needs. Any other server keeps a seat, because the cluster knows a server only by its seats.
+pub(crate) fn next_voter_changes(
     voters_by_shard: &VotersByShard,
     servers: &BTreeSet<u64>,
+    zones: &BTreeMap<u64, String>,
     voters: usize,
-) -> Option<ShardVoterChange> {
+) -> Vec<ShardVoterChange> {
+    use ShardVoterChange::{Add, Remove};
     let each = voters_per_shard(voters, servers.len());
-    let idle = |shard: usize| {
-        let free = servers.difference(&voters_by_shard[shard]);
-        free.min_by_key(|id| (count_shards_with_voter(voters_by_shard, **id), **id)).copied()
+    let loads = servers.iter().map(|id| (*id, count_shards_with_voter(voters_by_shard, *id)));
+    let loads = BTreeMap::from_iter(loads);
+    let has_zones = servers.iter().all(|id| zones.contains_key(id));
+    // The number of the voters `here`, apart from `without`, that are in the zone of `id`.
+    let in_zone_of = |id: u64, here: &BTreeSet<u64>, without: u64| {
+        let others = here.intersection(servers).filter(|other| **other != without);
+        others.filter(|other| has_zones && zones.get(*other) == zones.get(&id)).count()
     };
     for (shard, here) in voters_by_shard.iter().enumerate() {
         let stay = here.intersection(servers).count();
+        let rank = |id: u64| (in_zone_of(id, here, id), loads[&id], id);
         if stay < each
-            && let Some(id) = idle(shard)
+            && let Some(&id) = servers.difference(here).min_by_key(|id| rank(**id))
         {
-            return Some(ShardVoterChange::Add { shard, id });
+            return vec![Add { shard, id }];
         }
         if let Some(&id) = here.difference(servers).next() {
-            return Some(ShardVoterChange::Remove { shard, id });
+            return vec![Remove { shard, id }];
         }
-        if stay > each {
-            let most =
-                here.iter().max_by_key(|id| (count_shards_with_voter(voters_by_shard, **id), **id));
-            return most.map(|&id| ShardVoterChange::Remove { shard, id });
+        if stay > each
+            && let Some(&id) = here.iter().max_by_key(|id| (loads[*id] > 1, rank(**id)))
+        {
+            return vec![Remove { shard, id }];
         }
     }
-    // Every shard has the right number of voters. If the busiest server votes in at least two more
-    // shards than the idlest, adds the idlest to one of those shards. A later step removes the
-    // surplus voter.
-    let most = servers.iter().max_by_key(|id| count_shards_with_voter(voters_by_shard, **id))?;
-    let least = servers.iter().min_by_key(|id| count_shards_with_voter(voters_by_shard, **id))?;
-    if count_shards_with_voter(voters_by_shard, *most)
-        < count_shards_with_voter(voters_by_shard, *least) + 2
-    {
-        return None;
+    // Every shard has the right number of voters. Lists each way to give a seat of `old` to `new`
+    // that makes no zone more crowded. Its gain is in pairs of voters that share a zone, and then
+    // in the difference of the loads.
+    let mut replacements = Vec::new();
+    for (shard, here) in voters_by_shard.iter().enumerate() {
+        for (&old, &new) in
+            here.iter().flat_map(|old| servers.difference(here).map(move |new| (old, new)))
+        {
+            let pairs = in_zone_of(old, here, old).checked_sub(in_zone_of(new, here, old));
+            let load = loads[&old].saturating_sub(loads[&new]);
+            replacements.extend(pairs.map(|pairs| ((pairs, load), shard, old, new)));
+        }
     }
-    let shard = voters_by_shard.iter().position(|s| s.contains(most) && !s.contains(least))?;
-    Some(ShardVoterChange::Add { shard, id: *least })
+    replacements.sort_by_key(|(gain, ..)| Reverse(*gain));
+    for &(_, shard, old, new) in replacements.iter().take_while(|(gain, ..)| *gain >= (0, 2)) {
+        let (add, remove) = (Add { shard, id: new }, Remove { shard, id: old });
+        if loads[&old] > 1 {
+            return vec![add, remove];
+        }
+        // This is the last seat of `old`, so it first gets one in another shard.
+        let mut seats = replacements.iter().filter(|(.., taker)| *taker == old);
+        if let Some(&(_, other, giver, _)) = seats.find(|(_, _, id, _)| *id == new || loads[id] > 1)
+        {
+            return vec![
+                Add { shard: other, id: old },
+                add,
+                remove,
+                Remove { shard: other, id: giver },
+            ];
+        }
+    }
+    Vec::new()
 }
 
 /// Returns the next leadership transfer that evens out how many metadata shards each server leads,
@@ -146,7 +177,8 @@ mod tests {
     fn settle(seats: &mut VotersByShard, servers: &BTreeSet<u64>, voters: usize) {
         let each = voters_per_shard(voters, servers.len());
         let mut steps = 0;
-        while let Some(step) = next_voter_change(seats, servers, voters) {
+        while let Some(&step) = next_voter_changes(seats, servers, &BTreeMap::new(), voters).first()
+        {
             let before: Vec<usize> = seats.iter().map(BTreeSet::len).collect();
             apply(seats, step);
             for (shard, had) in before.into_iter().enumerate() {
@@ -173,7 +205,8 @@ mod tests {
         ) {
             let mut servers: BTreeSet<u64> = (1..=count).collect();
             let mut seats = initial_voters(&servers, shards, voters);
-            prop_assert_eq!(next_voter_change(&seats, &servers, voters), None, "founded as it should be");
+            let steps = next_voter_changes(&seats, &servers, &BTreeMap::new(), voters);
+            prop_assert!(steps.is_empty(), "founded as it should be");
             for (comes, id) in changes {
                 if comes {
                     servers.insert(id);
@@ -181,6 +214,31 @@ mod tests {
                     servers.remove(&id);
                 }
                 settle(&mut seats, &servers, voters);
+            }
+        }
+
+        #[test]
+        fn each_shard_gets_its_voters_from_different_zones(
+            names in (1_usize..5).prop_flat_map(|n| Just(["a", "b", "c"].repeat(n)).prop_shuffle()),
+            more_shards in 0_usize..8,
+            interruptions in prop::collection::vec(1_usize..4, 0..6),
+        ) {
+            let zones: BTreeMap<u64, String> =
+                (1..).zip(names.into_iter().map(String::from)).collect();
+            let servers: BTreeSet<u64> = zones.keys().copied().collect();
+            let mut seats = initial_voters(&servers, (servers.len() / 3 + more_shards) as u8, 3);
+            for round in 0..200 {
+                let steps = next_voter_changes(&seats, &servers, &zones, 3);
+                for step in steps.into_iter().take(interruptions.get(round).copied().unwrap_or(4)) {
+                    apply(&mut seats, step);
+                    prop_assert!(seats.iter().all(|s| s.len() >= 3), "{seats:?}");
+                    prop_assert!(servers.iter().all(|id| count_shards_with_voter(&seats, *id) > 0));
+                }
+            }
+            prop_assert!(next_voter_changes(&seats, &servers, &zones, 3).is_empty(), "it ends");
+            for here in &seats {
+                let names: BTreeSet<&String> = here.iter().map(|id| &zones[id]).collect();
+                prop_assert_eq!((here.len(), names.len()), (3, 3), "{:?}", seats);
             }
         }
 

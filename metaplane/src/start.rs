@@ -261,6 +261,7 @@ impl ProcessResources {
             rpc_counters: Arc::clone(&self.rpc_counters),
             rights_cache: Default::default(),
             user_limiter: Default::default(),
+            voter_change_lock: Default::default(),
             user_table_change_lock: Default::default(),
             bucket_addition_lock: Default::default(),
             command_permits: tokio::sync::Semaphore::new(

@@ -58,13 +58,9 @@ impl MetadataShardService {
         mut voters_by_shard: Vec<Vec<VoterStatus>>,
         servers: &[ServerProgram],
     ) -> FsResult<Vec<ZoneStatus>> {
-        let configured = voters_by_shard.iter().flatten().filter(|voter| !voter.zone.is_empty());
-        let configured = BTreeSet::from_iter(configured.map(|voter| voter.id));
-        let assigned = self.assigned_voter_zones()?;
+        let zones = self.voter_zones(&voters_by_shard)?;
         for voter in voters_by_shard.iter_mut().flatten() {
-            if !configured.contains(&voter.id) {
-                voter.zone = assigned.get(&voter.id).cloned().unwrap_or_default();
-            }
+            voter.zone = zones.get(&voter.id).cloned().unwrap_or_default();
         }
         let running = BTreeSet::from_iter(servers.iter().filter(|s| s.is_up).map(|s| s.server));
         Ok(assess_zones(map, &voters_by_shard, |server| running.contains(&server)))

@@ -79,6 +79,9 @@ pub(crate) struct MetadataShardService {
     pub(crate) controller_warnings: Mutex<Vec<String>>,
     pub(crate) rights_cache: access::SharedRightsCache,
     pub(crate) user_limiter: users::PerUserLimiter,
+    /// Shared by operators' changes of the voters, and exclusive for the leader's own changes.
+    /// Otherwise the leader could give a seat to a server that is being removed.
+    pub(crate) voter_change_lock: tokio::sync::RwLock<()>,
     /// Locked during a change of the user table.
     pub(crate) user_table_change_lock: tokio::sync::Mutex<()>,
     /// Locked while a bucket is added, so that each addition is tested against the earlier ones.

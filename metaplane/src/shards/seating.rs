@@ -1,6 +1,7 @@
 //! Changes which servers vote and lead in which metadata shard, as [`crate::seats`] plans. The
-//! first shard's leader moves voters when an operator asks, and balances the leaderships by itself.
-//! All shards serve meanwhile: a new voter catches up before an old one leaves.
+//! first shard's leader moves voters when an operator asks, or if zones demand it. It balances the
+//! leaderships by itself. All shards serve meanwhile: a new voter catches up before an old one
+//! leaves.
 
 use crate::base::{StopSignal, fs_error};
 use crate::seats::{self, ShardVoterChange, VotersByShard};
@@ -42,6 +43,7 @@ impl MetadataShardService {
     /// one at a time, until all servers vote in about the same number of shards. If the call is
     /// interrupted, repeating it continues the work.
     pub(super) async fn rebalance_voters(&self, call: &AdminCall) -> FsResult<()> {
+        let _excludes_zone_moves = self.voter_change_lock.read().await;
         loop {
             let all = self.voters_by_shard().await?;
             let known = all.iter().flatten().map(|v| (v.id, v.address.clone()));
@@ -77,8 +79,9 @@ impl MetadataShardService {
             let sits = |v: &&VoterStatus| votes(v) || leaving == Some(v.id);
             let seats: VotersByShard =
                 all.iter().map(|of| of.iter().filter(sits).map(|v| v.id).collect()).collect();
-            let Some(step) = seats::next_voter_change(&seats, &servers, self.config.voters.into())
-            else {
+            let (zones, voters) = (self.voter_zones(&all)?, self.config.voters.into());
+            let steps = seats::next_voter_changes(&seats, &servers, &zones, voters);
+            if steps.is_empty() {
                 return match call {
                     AdminCall::AddVoter { id, .. } if !seats.iter().any(|s| s.contains(id)) => {
                         Err(FsError::Invalid(format!(
@@ -88,10 +91,50 @@ impl MetadataShardService {
                     }
                     _ => Ok(()),
                 };
-            };
-            tracing::info!(?step, "changing the voters of a metadata shard");
-            self.apply_shard_voter_change(step, &addresses).await?;
+            }
+            for step in steps {
+                self.apply_shard_voter_change(step, &addresses).await?;
+            }
         }
+    }
+
+    /// Returns the zones of the metadata servers that have one (R257).
+    pub(crate) fn voter_zones(&self, all: &[Vec<VoterStatus>]) -> FsResult<BTreeMap<u64, String>> {
+        let assigned = self.voter.read_local_state(|_, r| r.assigned_voter_zones());
+        let mut zones = assigned.map_err(fs_error)??;
+        let configured = all.iter().flatten().filter(|voter| !voter.zone.is_empty());
+        zones.extend(configured.map(|voter| (voter.id, voter.zone.clone())));
+        Ok(zones)
+    }
+
+    /// Moves seats if that spreads a shard's voters over more zones. A new cluster needs this,
+    /// because its servers don't know each other's zones when they form the shards. Waits while a
+    /// server is down or has no zone, and while an operator changes the voters.
+    async fn spread_voters_over_zones(&self) -> FsResult<()> {
+        let voters = usize::from(self.config.voters);
+        let Some(_lock) = self.voter_change_lock.try_write().ok().filter(|_| voters > 0) else {
+            return Ok(());
+        };
+        let all = self.voters_by_shard().await?;
+        let votes = |v: &&VoterStatus| v.role != VoterRole::Learner;
+        let seats: VotersByShard =
+            all.iter().map(|of| of.iter().filter(votes).map(|v| v.id).collect()).collect();
+        let (servers, zones) = (seats.iter().flatten().copied().collect(), self.voter_zones(&all)?);
+        let is_ready = |v: &VoterStatus| {
+            zones.contains_key(&v.id)
+                && (v.role == VoterRole::Leader || can_take_over_leadership(v))
+        };
+        // A wrong setting of this one server must not change how many voters may fail. An
+        // interrupted move may have left one more voter in each shard.
+        let fewest = seats.iter().map(BTreeSet::len).min().unwrap_or(0);
+        let is_setting_in_force = fewest == voters || voters % 2 == 1 && fewest == voters + 1;
+        if is_setting_in_force && all.iter().flatten().filter(votes).all(is_ready) {
+            let addresses = all.iter().flatten().map(|v| (v.id, v.address.clone())).collect();
+            for step in seats::next_voter_changes(&seats, &servers, &zones, voters) {
+                self.apply_shard_voter_change(step, &addresses).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn apply_shard_voter_change(
@@ -99,6 +142,7 @@ impl MetadataShardService {
         step: ShardVoterChange,
         addresses: &BTreeMap<u64, String>,
     ) -> FsResult<()> {
+        tracing::info!(?step, "changing the voters of a metadata shard");
         let (shard, call) = match step {
             ShardVoterChange::Add { shard, id } => {
                 (shard, ShardCall::AddVoter(id, addresses.get(&id).cloned().unwrap_or_default()))
@@ -121,6 +165,9 @@ impl MetadataShardService {
         while self.shard.has_other_shards()
             && !stop.is_stopped_after_sleep(LEADER_BALANCE_INTERVAL).await
         {
+            if let Err(e) = Box::pin(self.spread_voters_over_zones()).await {
+                tracing::debug!(error = %e, "spreading the voters over the zones failed");
+            }
             if let Err(e) = self.balance_leaders().await {
                 tracing::debug!(error = %e, "balancing the leaderships failed");
             }
