@@ -11,6 +11,7 @@ import re
 import subprocess
 import threading
 import time
+import tomllib
 
 import cloud
 import harness
@@ -545,3 +546,55 @@ def test_backups_upload_the_files_of_a_node_that_is_cut_off_from_s3():
         wait_for("the flush", lambda: c.status()["dirty_inodes"] == 0, 200, pause=1)
         check(all(group[0] != n1 for group in c.groups()), "the node is still a primary")
         check(any(f"node {n1} ({net.address('n1')})" in w for w in c.warnings()), c.warnings())
+
+
+@slow
+@in_namespaces
+def test_the_leadership_leaves_a_real_server_that_alone_is_cut_off_from_s3():
+    """The cluster in `c.dir` only supplies its key and its S3 server, on the machine `s3`."""
+    names = ["m1", "m2", "m3"]
+    with network("s3", *names) as net, cluster(start=False, nodes=1) as c:
+        c.up(inside=net.inside("s3"), address=net.address("s3"))
+        own = tomllib.loads((c.dir / "run/meta.toml").read_text())
+        bucket, servers = own["bucket"], [f"{net.address(name)}:7400" for name in names]
+        key = ", ".join(f'{name} = "{value}"' for name, value in bucket["credentials"].items())
+        processes = []
+        for name, address in zip(names, servers):
+            config = c.dir / f"run/{name}.toml"
+            config.write_text(
+                f'dir = "{c.dir.parent / name}"\nlisten = "{address}"\n'
+                f'servers = {json.dumps(servers)}\nkey_file = "{c.dir / "key"}"\n'
+                f'[bucket]\nbucket = "{bucket["bucket"]}"\nprefix = "far"\n'
+                f'endpoint = "{bucket["endpoint"]}"\ncredentials = {{ {key} }}\n'
+            )
+            with open(c.dir / f"log/{name}.log", "a") as log:
+                command = [*net.inside(name), harness.EBB, "serve", "meta", "--config", config]
+                processes.append(subprocess.Popen(command, stdout=log, stderr=log, env=c.env()))
+
+        def ebb(*args, ok=True):
+            return c.ebb("--cluster", ",".join(servers), "--key-file", c.dir / "key", *args, ok=ok)
+
+        def status():
+            return json.loads(ebb("status", "--json", ok=False).stdout)
+
+        def leader():
+            return next(v["address"] for v in status()["voters"] if v["role"].lower() == "leader")
+
+        try:
+            wait_for("the servers", lambda: ebb("mkdir", "/before", ok=False).returncode == 0)
+            ebb("flush", "--wait")
+            first = leader()
+            net.cut(names[servers.index(first)], "s3")
+            began = time.monotonic()
+            ebb("mkdir", "/before/after")
+            wait_for("the flush", lambda: status()["dirty_inodes"] == 0, 200, pause=1)
+            took = time.monotonic() - began
+            check(leader() != first, "the leader is the same")
+            check(c.ebb("ls", "/far/before").stdout.startswith("after"), "the bucket lacks it")
+            host = first.split(":")[0]
+            wait_for("a warning", lambda: any(host in w for w in status()["warnings"]), pause=1)
+            return f"the change was in the bucket after {took:.0f} s"
+        finally:
+            for process in processes:
+                process.kill()
+                process.wait()
