@@ -102,7 +102,7 @@ impl Flusher {
 
     /// Implements `ebb revert --drop-data` for this metadata shard. Reports the files at or below
     /// `top` that have stuck data. With `is_confirmed`, drops that data, and reports only the files
-    /// that have lost it. The report is `done` unless a file's upload is running or in doubt.
+    /// that have lost it. The report is `done` unless a file's upload is running.
     pub(crate) async fn drop_stuck_data_if_confirmed(
         &self,
         top: InodeId,

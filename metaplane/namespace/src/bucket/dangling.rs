@@ -438,7 +438,7 @@ impl CommandContext<'_> {
         self.save_s3_key_state(s3_key, &state)?;
         let Some(S3ObjectMutation::Store { inode, .. }) = mutation else { return Ok(()) };
         if self.reader().inode_backed_by_s3_key(s3_key)? != Some(inode) {
-            return Ok(());
+            return self.adopt_upload_of_abandoned_file(inode, s3_key, &found.etag, found.size);
         }
         let Some(mut n) = self.reader().find_inode(inode)? else { return Ok(()) };
         let Some(b) = n.layout.backing_object.clone().filter(|b| b.key == s3_key) else {

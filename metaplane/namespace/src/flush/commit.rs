@@ -55,7 +55,7 @@ impl CommandContext<'_> {
                     // So the file stays dirty, and is uploaded again (R33).
                     flush if may_be_overwritten => self.requeue_flush(flush),
                     Some((f, n)) => self.commit_uploaded_object(n, f, etag, *length),
-                    None => Ok(()),
+                    None => self.adopt_upload_of_abandoned_file(inode, s3_key, etag, *length),
                 }
             }
             S3MutationResult::Missing | S3MutationResult::Deleted => {

@@ -98,11 +98,24 @@ impl CommandContext<'_> {
     }
 
     /// Gives each file its last object back, or marks it as lost, as after the loss of a node.
+    /// Skips a file whose upload is running. An upload that is in doubt stays with its key.
     pub(crate) fn drop_stuck_data(&mut self, files: &[(InodeId, UnixNanos)]) -> FsResult<()> {
         for &(inode, dirtied_at) in files {
-            let Some(n) = self.reader().find_inode(inode)? else { continue };
-            if has_data_to_drop(&n, dirtied_at) {
-                self.abandon_unflushed_data(inode, SmallFileBytes::Drop)?;
+            let Some(mut n) = self.reader().find_inode(inode)? else { continue };
+            if !has_data_to_drop(&n, dirtied_at) {
+                continue;
+            }
+            let mut key_in_doubt = None;
+            if let FlushPhase::Flushing(f) = &n.flush_phase
+                && !self.reader().is_s3_request_in_flight(&f.s3_key, f.request_nonce)?
+            {
+                key_in_doubt = Some(f.s3_key.clone());
+                n.flush_phase = FlushPhase::Dirty;
+                self.save_inode(n)?;
+            }
+            self.abandon_unflushed_data(inode, SmallFileBytes::Drop)?;
+            if let Some(s3_key) = key_in_doubt {
+                self.reevaluate_s3_object_delete(&s3_key)?;
             }
         }
         Ok(())

@@ -34,7 +34,8 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
 use ebb_metaplane_protocol::flush::{
-    AttrsFromS3Object, ListedS3Object, NotificationToPrimary, OptionalObjectAttrs,
+    AttrsFromS3Object, ForeignS3Object, ListedS3Object, NotificationToPrimary, OptionalObjectAttrs,
+    OutsideChangeToS3Object,
 };
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
@@ -61,6 +62,21 @@ pub enum SmallFileBytes {
     Keep,
     /// They are dropped, too.
     Drop,
+}
+
+/// The attributes of `n`, as of a file that is known only from a listing. A later HEAD loads those
+/// that were uploaded with the object.
+fn provisional_attrs(n: &Inode) -> AttrsFromS3Object {
+    AttrsFromS3Object {
+        kind: FileKind::File,
+        mode: n.mode(),
+        uid: n.uid,
+        gid: n.gid,
+        mtime: n.mtime,
+        optional_attrs: OptionalObjectAttrs::None,
+        is_from_head_request: false,
+        has_foreign_metadata: false,
+    }
 }
 
 /// Returns the error (EIO) for opening a file whose only copy of data was lost, for example with a
@@ -213,7 +229,7 @@ impl CommandContext<'_> {
         let (parent, name) = (n.parent, n.name.clone());
         let owner = Permissions { mode: n.mode(), uid: n.uid, gid: n.gid };
         let (size, atime, mtime) = (n.size, n.atime, n.mtime);
-        let xattrs = self.reader().xattrs(&n)?;
+        let (attrs, xattrs) = (provisional_attrs(&n), self.reader().xattrs(&n)?);
         let object_to_restore = object_to_revert_to(&n).cloned();
         let keeps_inline_data = keeps_small_file && can_revert_to_inline_data(&n);
         let inline_layout = keeps_inline_data.then(|| self.reader().layout_of(&n).ok()).flatten();
@@ -239,19 +255,6 @@ impl CommandContext<'_> {
         })?;
         let new = match object_to_restore {
             Some(b) => {
-                let attrs = AttrsFromS3Object {
-                    kind: FileKind::File,
-                    mode: owner.mode,
-                    uid: owner.uid,
-                    gid: owner.gid,
-                    mtime,
-                    optional_attrs: OptionalObjectAttrs::None,
-                    // Mark these attributes as provisional, as for a file that is known only from
-                    // an S3 listing. A later HEAD request then loads the attributes that were
-                    // uploaded with the object.
-                    is_from_head_request: false,
-                    has_foreign_metadata: false,
-                };
                 let object = ListedS3Object { key: b.key.clone(), etag: b.etag, size: b.length };
                 let new = self.create_inode_from_s3(parent, &name, Some(&object), &attrs)?;
                 let n = self.reader().inode(new)?;
@@ -333,6 +336,30 @@ impl CommandContext<'_> {
         self.pair_abandoned_file(abandoned, n.id, stat.mtime);
         n.has_loaded_s3_attrs = true;
         Ok(*stat)
+    }
+
+    /// An upload of the `abandoned` file has made an object at `s3_key` after all. If the file went
+    /// back to the object that was there, it gets the new one, as from another writer.
+    pub(crate) fn adopt_upload_of_abandoned_file(
+        &mut self,
+        abandoned: InodeId,
+        s3_key: &str,
+        etag: &str,
+        size: u64,
+    ) -> FsResult<()> {
+        let Some(inode) = self.reader().other_of_abandoned_pair(abandoned)? else { return Ok(()) };
+        let Some(n) = self.reader().find_inode(inode)? else { return Ok(()) };
+        let Some(old) = n.layout.backing_object.as_ref().filter(|b| b.key == s3_key) else {
+            return Ok(());
+        };
+        let attrs = provisional_attrs(&n);
+        let change = OutsideChangeToS3Object {
+            inode,
+            object_lineage: n.layout.object_lineage,
+            old_etag: Some(old.etag.clone()),
+            new_object: Some(ForeignS3Object { etag: etag.to_owned(), size, attrs }),
+        };
+        self.try_apply_outside_s3_change(&change).map(drop)
     }
 
     /// Deletes the pair of an abandoned file and its `replacement`, when the latter is deleted.

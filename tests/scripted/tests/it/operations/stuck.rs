@@ -13,6 +13,8 @@ use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::s3::{FaultKind, S3Features};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -277,31 +279,48 @@ fn an_operator_drops_only_the_stuck_data_below_a_path() {
     });
 }
 
-/// The PUT may have replaced the old object, so the file can't go back to that.
-#[test]
-fn a_drop_leaves_out_a_file_whose_upload_is_in_doubt_and_says_so() {
-    run(async |rig| {
+/// Drops an old and a new file while the store answers no HEAD for them. Their PUTs meet `fate`.
+fn drop_files_in_doubt(fate: FaultKind, is_stored: bool) {
+    run(async move |rig| {
+        rig.put("d/old", "the old version");
         rig.start(plan()).await;
         let (client, data) = (rig.library().await, random_bytes(2 * MIB));
-        client.write_synced("refused", &data).await;
-        client.write_synced("doubtful", &data).await;
-        refuse_changes_below(rig, "");
-        rig.try_flush().await;
-        rig.choose_faults(|request| match (request.key.as_str(), request.operation) {
-            ("refused", Operation::Put) => Some(FaultKind::Denied),
-            ("doubtful", Operation::Put) => Some(FaultKind::LostReply),
-            ("doubtful", Operation::Head) => Some(FaultKind::InternalError),
+        client.write_synced("d/old", &data).await;
+        client.write_synced("d/new", &data).await;
+        let sent = RefCell::new(BTreeSet::new());
+        rig.choose_faults(move |request| match (request.key.as_str(), request.operation) {
+            ("d/old" | "d/new", Operation::Put) => {
+                sent.borrow_mut().insert(request.key.clone());
+                Some(fate.clone())
+            }
+            (key, Operation::Head) if sent.borrow().contains(key) => Some(FaultKind::InternalError),
             _ => None,
         });
         rig.begin_flush().await;
-        sleep(15 * SECOND).await;
+        sleep(90 * SECOND).await;
         let report = drop_stuck_data(rig, InodeId::ROOT, true).await;
-        let paths = Vec::from_iter(report.files.iter().map(|file| file.path.as_str()));
-        assert_eq!((report.done, report.lost, paths), (false, 1, vec!["/refused"]));
+        assert_eq!((report.done, report.reverted, report.lost), (true, 1, 1), "{report:?}");
+        let is_empty = async || rig.status().await.nodes[0].cores[0].dirty_bytes == 0;
+        wait_for("the node's space", MINUTE, is_empty).await;
+
         rig.serve_all();
+        wait_for("the outcomes", 6 * MINUTE, async || rig.status().await.pending_keys == 0).await;
+        let wanted: &[u8] = if is_stored { &data } else { b"the old version" };
+        assert!(rig.has("d/old", wanted));
+        let other = rig.library().await;
+        other.expect("d/old", wanted).await;
+        assert_eq!(errno(other.try_read("d/new").await), libc::EIO);
+        other.unlink("d/new").await;
+        other.append("d/old", "more").await;
         rig.flush().await;
-        client.expect("doubtful", &data).await;
+        assert!(rig.s3.get("d/new").is_none() && rig.has("d/old", [wanted, b"more"].concat()));
     });
+}
+
+#[test]
+fn a_dropped_file_whose_upload_was_in_doubt_has_the_object_that_the_store_has() {
+    drop_files_in_doubt(FaultKind::LostReply, true);
+    drop_files_in_doubt(FaultKind::InternalError, false);
 }
 
 #[test]
