@@ -208,6 +208,7 @@ fn objects_with_the_same_numbers_in_two_clusters_have_different_cache_keys() {
             layout: FileLayout { backing_object: Some(object), ..FileLayout::default() },
             min_map_version: MapVersion(1),
             write_offset_limit: 0,
+            volume: ebb_dataplane_protocol::VolumeId::NONE,
         };
         CacheKey::of(&attr, &grant)
     };

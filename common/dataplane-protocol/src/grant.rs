@@ -5,7 +5,7 @@
 //! S3 keys, lengths and permissions only from a grant, never from a client's unsigned request.
 
 use crate::auth::{ClusterKey, MAC_BYTES};
-use crate::codec::{self, DecodeError};
+use crate::codec::{self, DecodeError, Since};
 use crate::ids::*;
 use crate::version::ProtocolVersion;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -171,6 +171,9 @@ pub struct FileAccessGrant {
     /// The limit tells the leader which placement groups may have data of the file. Flushes and
     /// truncates contact only those groups.
     pub write_offset_limit: u64,
+    /// The volume in whose share of a core the writes count, if the client has no token (R258).
+    #[rkyv(with = Since<2>)]
+    pub volume: VolumeId,
 }
 
 /// The version of a signed access grant: the fields that a data node checks requests against. A
@@ -280,6 +283,7 @@ mod tests {
             layout: FileLayout::default(),
             min_map_version: MapVersion(1),
             write_offset_limit: STRIPE_BYTES,
+            volume: VolumeId::NONE,
         };
         let signed = SignedGrant::sign(&grant, &key, ProtocolVersion::NEWEST);
         assert_eq!(signed.verify_and_decode(&key).expect("own signature"), grant);

@@ -271,6 +271,7 @@ fn some_grant() -> FileAccessGrant {
         layout,
         min_map_version: MapVersion(1),
         write_offset_limit: STRIPE_BYTES,
+        volume: VolumeId::NONE,
     }
 }
 
@@ -380,6 +381,7 @@ fn grants() -> Vec<Vec<u8>> {
     vec![
         codec::encode(&grant, ProtocolVersion::NEWEST),
         codec::encode(&signed, ProtocolVersion::NEWEST),
+        codec::encode(&FileAccessGrant { volume: VolumeId(3), ..grant }, ProtocolVersion::NEWEST),
     ]
 }
 

@@ -16,6 +16,7 @@ use super::{Buffer, Core, PeerInfo};
 use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::{
     AccessGrantMode, CHUNK_BYTES, FILE_BYTES_MAX, FileLayout, GrantVersion, Header, ReplyStatus,
+    VolumeId,
 };
 use std::sync::Arc;
 
@@ -27,6 +28,8 @@ pub(crate) struct ValidatedClientRequest {
     pub(crate) request_context: DataRequestContext,
     pub(crate) routing: RequestRouting,
     pub(crate) file_layout: Arc<FileLayout>,
+    /// The volume that the grant names.
+    pub(crate) volume: VolumeId,
 }
 
 impl<B: Buffer> Core<B> {
@@ -66,7 +69,8 @@ impl<B: Buffer> Core<B> {
         if self.recently_dropped_inodes.peek(&header.inode).is_some() {
             return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
         }
-        let Some(held) = self.grant_cache.find_grant(header.inode, context.session) else {
+        let Some((held, volume)) = self.grant_cache.find_grant(header.inode, context.session)
+        else {
             return Err(RequestRefusal::from_status(ReplyStatus::NeedGrant));
         };
         // Refuse the client's signed access grant if it was issued before this core became the
@@ -92,7 +96,12 @@ impl<B: Buffer> Core<B> {
         } else if context.content_id != layout.content_id {
             return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
         }
-        Ok(ValidatedClientRequest { request_context: context, routing, file_layout: layout })
+        Ok(ValidatedClientRequest {
+            request_context: context,
+            routing,
+            file_layout: layout,
+            volume,
+        })
     }
 
     fn validate_write_grant(

@@ -15,7 +15,7 @@
 use super::lru::Lru;
 use ebb_dataplane_protocol::{
     FileAccessGrant, FileLayout, GrantVersion, InodeId, LayoutVersion, Lineage, MapVersion,
-    SessionId,
+    SessionId, VolumeId,
 };
 use ebb_store::BackingObjectLayout;
 use std::collections::BTreeSet;
@@ -71,7 +71,7 @@ struct CachedFileLayout {
 }
 
 pub(crate) struct GrantCache {
-    grant_versions_by_inode_session: Lru<(InodeId, SessionId), GrantVersion>,
+    grant_versions_by_inode_session: Lru<(InodeId, SessionId), (GrantVersion, VolumeId)>,
     /// The (inode, session) keys of all cached access grants, in sorted order. This lets
     /// `forget_inode` find an inode's entries in `grant_versions_by_inode_session` without scanning
     /// that table.
@@ -153,13 +153,13 @@ impl GrantCache {
     pub(crate) fn insert_grant(&mut self, grant: &FileAccessGrant) {
         let new = grant.version();
         let key = (grant.inode, grant.session);
-        if let Some(old) = self.grant_versions_by_inode_session.peek(&key)
+        if let Some((old, _)) = self.grant_versions_by_inode_session.peek(&key)
             && *old > new
         {
             return;
         }
         self.grant_keys_by_inode.insert(key);
-        if let Some(gone) = self.grant_versions_by_inode_session.insert(key, new) {
+        if let Some(gone) = self.grant_versions_by_inode_session.insert(key, (new, grant.volume)) {
             self.grant_keys_by_inode.remove(&gone);
         }
     }
@@ -168,7 +168,7 @@ impl GrantCache {
         &mut self,
         inode: InodeId,
         session: SessionId,
-    ) -> Option<GrantVersion> {
+    ) -> Option<(GrantVersion, VolumeId)> {
         self.grant_versions_by_inode_session.get(&(inode, session)).copied()
     }
 
@@ -212,6 +212,7 @@ mod tests {
             layout: FileLayout { version: LayoutVersion(layout), ..FileLayout::default() },
             min_map_version: MapVersion(1),
             write_offset_limit: 100,
+            volume: VolumeId::NONE,
         }
     }
 
@@ -221,7 +222,7 @@ mod tests {
         g.insert_grant(&grant(1, 1, 5, 7));
         g.insert_grant(&grant(1, 1, 4, 9));
         g.insert_grant(&grant(1, 1, 5, 6));
-        let held = g.find_grant(InodeId(1), SessionId(1)).expect("held");
+        let (held, _) = g.find_grant(InodeId(1), SessionId(1)).expect("held");
         assert_eq!((held.layout_version, held.write_generation), (LayoutVersion(5), Generation(7)));
         assert!(g.find_grant(InodeId(1), SessionId(2)).is_none(), "grants are per session");
     }
@@ -239,7 +240,10 @@ mod tests {
             let mut g = GrantCache::new(8, 8);
             g.insert_grant(first);
             g.insert_grant(second);
-            assert_eq!(g.find_grant(InodeId(1), SessionId(1)), Some(stays.version()));
+            assert_eq!(
+                g.find_grant(InodeId(1), SessionId(1)),
+                Some((stays.version(), stays.volume))
+            );
         }
     }
 

@@ -4,13 +4,14 @@
 //! The core counts only what users write into its last quarter. A user's write waits if that user
 //! has as much there as is still free. So one user leaves an eighth of the core, the next one half
 //! of that, and so on. A user's writes to the files of jobs are counted apart from the others.
+//! The gateway writes for all users with the cluster's key, so for that key each volume is a user.
 //!
 //! The counts are only in memory. After a restart, each user can take half of the rest again.
 
 use super::{Buffer, Core};
 use ebb_dataplane_protocol::control::JOB_SPACE_PRESSURE_PERMILLE_MAX;
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
-use ebb_dataplane_protocol::{ChunkIndex, InodeId, UserId};
+use ebb_dataplane_protocol::{ChunkIndex, InodeId, UserId, VolumeId};
 use ebb_store::{BLOCK_SIZE, Store, WriteOp};
 use std::collections::BTreeMap;
 
@@ -26,9 +27,23 @@ const CHUNKS_PER_RECOUNT_STEP: usize = 512;
 /// The account in which a write counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Writer {
-    pub(super) user: UserId,
+    /// `None`: the client has the cluster's key, as the gateway does.
+    user: Option<UserId>,
+    /// The file's volume, if there is no user.
+    volume: VolumeId,
     /// Only the client says so, and may lie. So such writes are limited, too.
-    pub(super) is_job: bool,
+    is_job: bool,
+}
+
+impl Writer {
+    /// Returns `None` for an operator's write outside of volumes, which isn't limited.
+    pub(super) fn of(user: Option<UserId>, volume: VolumeId, is_job: bool) -> Option<Self> {
+        match user {
+            Some(_) => Some(Self { user, volume: VolumeId::NONE, is_job }),
+            None if volume == VolumeId::NONE || volume.is_job_volume() => None,
+            None => Some(Self { user, volume, is_job }),
+        }
+    }
 }
 
 type UserChunk = (Writer, InodeId, ChunkIndex);

@@ -23,12 +23,13 @@ use super::pending::{
 };
 use super::placement::{PG_FROZEN_RETRY_AFTER_MS, RequestRefusal, RequestRouting};
 use super::readahead::ReadPattern;
+use super::user_space::Writer;
 use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferPurpose, BufferWaiter, Core, IoCommand, PeerInfo};
 use ebb_dataplane_protocol::checksum::{crc32c, split_at_block_boundaries};
 use ebb_dataplane_protocol::data::{DataRequestContext, WriteReply, decode_checksums};
 use ebb_dataplane_protocol::header::FLAG_JOB_TEMP_FILE_WRITE;
 use ebb_dataplane_protocol::replica::{ReplicatedWrite, ReplicationOp};
-use ebb_dataplane_protocol::{FileLayout, Generation, PgId, ReplyStatus, RequestId, UserId};
+use ebb_dataplane_protocol::{FileLayout, Generation, PgId, ReplyStatus, RequestId};
 use ebb_store::{
     BLOCK_SIZE, BlockDataSource, MutationWaitReason, ReadModifyWriteSource, WriteError, WriteOp,
     WritePlan,
@@ -58,7 +59,7 @@ enum WriteState {
 pub(crate) struct WriteTask<B> {
     reply_to: ReplyTo,
     pub(super) op: WriteOp,
-    user: Option<UserId>,
+    writer: Option<Writer>,
     routing: RequestRouting,
     pg: PgId,
     pub(crate) file_layout: Arc<FileLayout>,
@@ -137,11 +138,12 @@ impl<B: Buffer> Core<B> {
             lowest_unanswered_sequence: context.lowest_unanswered_sequence,
             backing_object: super::grants::to_backing_object_layout(&admitted.file_layout),
         };
+        let is_job = header.flags & FLAG_JOB_TEMP_FILE_WRITE != 0;
         let key = WriteTaskId(self.io.next_task_or_io_id());
         let task = WriteTask {
             reply_to,
             op,
-            user: peer.user,
+            writer: Writer::of(peer.user, admitted.volume, is_job),
             routing: admitted.routing,
             pg: header.pg,
             file_layout: admitted.file_layout,
@@ -196,7 +198,7 @@ impl<B: Buffer> Core<B> {
         if self.replication.must_delay_file_mutations(scope, &self.store) {
             return false;
         }
-        let user = task.user.map(|user| super::user_space::Writer { user, is_job });
+        let user = task.writer;
         let is_throttled = is_job && self.should_throttle_job_writes()
             || user.is_some_and(|user| self.user_space.is_over_share(user, &self.store));
         let Some(task) = self.writes.get_mut(&key) else { return true };

@@ -55,6 +55,7 @@ impl File {
             layout: self.layout.clone(),
             min_map_version: self.least_map,
             write_offset_limit: self.alloc_limit,
+            volume: ebb_dataplane_protocol::VolumeId::NONE,
         }
     }
     pub fn signed(&self, session: SessionId) -> SignedGrant {

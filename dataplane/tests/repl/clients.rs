@@ -281,6 +281,7 @@ impl World {
             layout: f.layout.clone(),
             min_map_version: least,
             write_offset_limit: 2 * STRIPE_BYTES,
+            volume: ebb_dataplane_protocol::VolumeId::NONE,
         };
         SignedGrant::sign(&grant, &key(), ProtocolVersion::NEWEST)
     }
@@ -497,6 +498,7 @@ impl World {
             layout: first_layout(),
             min_map_version: self.map.version,
             write_offset_limit: STRIPE_BYTES,
+            volume: ebb_dataplane_protocol::VolumeId::NONE,
         };
         let grant = codec::encode(
             &SignedGrant::sign(&grant, &key(), ProtocolVersion::NEWEST),

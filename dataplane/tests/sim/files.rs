@@ -219,6 +219,7 @@ impl File {
             layout: self.layout.clone(),
             min_map_version: MapVersion(1),
             write_offset_limit: FILE_MAX,
+            volume: ebb_dataplane_protocol::VolumeId::NONE,
         };
         SignedGrant::sign(&grant, &key(), ProtocolVersion::NEWEST)
     }
@@ -232,6 +233,7 @@ impl File {
             layout: self.layout.clone(),
             min_map_version: MapVersion(1),
             write_offset_limit: FILE_MAX,
+            volume: ebb_dataplane_protocol::VolumeId::NONE,
         };
         SignedGrant::sign(&grant, &key(), ProtocolVersion::NEWEST)
     }

@@ -37,6 +37,7 @@ impl Sim {
                 layout: layout.clone(),
                 min_map_version: cluster_map_version,
                 write_offset_limit: CHUNK_BYTES.into(),
+                volume: ebb_dataplane_protocol::VolumeId::NONE,
             };
             let body = codec::encode(
                 &SignedGrant::sign(&grant, &key(), ProtocolVersion::NEWEST),

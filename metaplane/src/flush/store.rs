@@ -101,6 +101,7 @@ impl Flusher {
             layout: plan.layout_before_flush.clone(),
             min_map_version: map.version,
             write_offset_limit: plan.attr.size,
+            volume: ebb_dataplane_protocol::VolumeId::NONE,
         };
         self.sign_grant(&grant)
     }

@@ -53,6 +53,8 @@ impl StateReader<'_> {
         session: SessionId,
         mode: AccessGrantMode,
     ) -> FsResult<FileAccessGrant> {
+        let has_volume =
+            mode == AccessGrantMode::Write && self.cluster_version() >= ProtocolVersion(2);
         Ok(FileAccessGrant {
             cluster: self.cluster_id()?,
             inode: n.id,
@@ -62,6 +64,7 @@ impl StateReader<'_> {
             layout: n.layout.clone(),
             min_map_version: self.map_version()?,
             write_offset_limit: n.granted_write_offset_limit,
+            volume: if has_volume { n.volume } else { VolumeId::NONE },
         })
     }
 

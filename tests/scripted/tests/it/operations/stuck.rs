@@ -202,13 +202,18 @@ fn an_open_file_in_a_bucket_with_another_owner_fills_only_its_share() {
 }
 
 /// No upload of Ada's fails in time, so only the node stops her.
-#[test]
-fn a_user_whose_uploads_hang_leaves_space_on_the_node() {
-    run(async |rig| {
+fn hold_the_uploads_of_one_volume(has_tokens: bool) {
+    run(async move |rig| {
         rig.start(plan_with_small_node()).await;
         add_user(rig, "ada").await;
         add_user(rig, "bob").await;
-        let (ada, bob) = (client_of_user(rig, "ada").await, client_of_user(rig, "bob").await);
+        let (ada, bob) = match has_tokens {
+            true => (client_of_user(rig, "ada").await, client_of_user(rig, "bob").await),
+            false => {
+                let gateway = rig.library().await;
+                (Client { fs: gateway.fs.clone() }, gateway)
+            }
+        };
         rig.choose_faults(|request| {
             let is_upload = request.operation == Operation::CreateMultipart;
             only_if(is_upload && request.key.starts_with("ada/"), FaultKind::Hold)
@@ -222,6 +227,17 @@ fn a_user_whose_uploads_hang_leaves_space_on_the_node() {
         rig.flush().await;
         ada.write_synced("ada/later", random_bytes(20 * MIB)).await;
     });
+}
+
+#[test]
+fn a_user_whose_uploads_hang_leaves_space_on_the_node() {
+    hold_the_uploads_of_one_volume(true);
+}
+
+/// The gateway writes for all users in one session, with the cluster's key.
+#[test]
+fn a_volume_whose_uploads_hang_leaves_space_to_the_other_users_of_a_gateway() {
+    hold_the_uploads_of_one_volume(false);
 }
 
 async fn drop_stuck_data(rig: &Rig, inode: InodeId, yes: bool) -> NodeAbandonReport {
