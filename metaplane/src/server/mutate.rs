@@ -556,7 +556,10 @@ impl MetadataShardService {
             return Err(FsError::NotPermitted(DELETE_DENIED_MESSAGE.into()));
         }
         if existing_inode.is_none() || touches.replaces_file || touches.is_rename() {
-            self.check_store_takes_name(op, removed.inode)?;
+            self.check_store_takes_name(op, touches.added_name, removed.inode)?;
+        }
+        if touches.exchanges_names {
+            self.check_store_takes_name(op, touches.removed_name, existing_inode)?;
         }
         self.check_buckets_take_new_changes(session, op)?;
         if touches.needs_metadata_space && existing_inode.is_none() || op.inline_data().is_some() {

@@ -41,9 +41,14 @@ impl Refusals {
 impl MetadataShardService {
     /// Fails with EINVAL if the store never takes the key of a new name. This isn't in the state
     /// machine, because it depends on the store. The names in jobs have no keys. `moved` is the
-    /// source of a rename.
-    pub(super) fn check_store_takes_name(&self, op: &Op, moved: Option<InodeId>) -> FsResult<()> {
-        let Some(NameInDir { dir, name }) = op.effects().added_name else { return Ok(()) };
+    /// inode that a rename takes to `place`.
+    pub(super) fn check_store_takes_name(
+        &self,
+        op: &Op,
+        place: Option<NameInDir<'_>>,
+        moved: Option<InodeId>,
+    ) -> FsResult<()> {
+        let Some(NameInDir { dir, name }) = place else { return Ok(()) };
         let key = self.bucket_manager.read_state(|r| {
             let is_in_job_dir = r.attr_and_is_incomplete(dir)?.0.is_in_job_dir;
             let is_dir = match moved {

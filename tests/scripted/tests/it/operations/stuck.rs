@@ -9,6 +9,7 @@ use ebb_bucket::{Operation, StoreKind};
 use ebb_client::{ClientConfig, Cluster, FileHandle, FileOwner, FileSystem, InodeId, SetAttr};
 use ebb_dataplane_protocol::token::Token;
 use ebb_metaplane_protocol::admin::NodeAbandonReport;
+use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
 use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_sim::cluster::ClusterPlan;
@@ -138,13 +139,34 @@ fn nothing_is_made_below_another_tools_directory_with_a_reserved_name() {
             let made = m.try_create_new(&format!("d/ .ebb-directory/{number}")).await;
             assert_eq!(errno(made), libc::EINVAL);
         }
+        m.mkdir("d/own").await;
+        let (dir, names) = (m.stat("d").await.inode, ["own", " .ebb-directory"].map(str::as_bytes));
+        for (from, to) in [(names[0], names[1]), (names[1], names[0])] {
+            let exchanged = Box::pin(m.fs.rename(dir, from, dir, to, RENAME_EXCHANGE)).await;
+            assert_eq!(errno(exchanged), libc::EINVAL);
+        }
         m.rename("d/ .ebb-directory", "d/renamed").await;
         rig.flush().await;
         assert!(rig.has("d/renamed/theirs", "theirs"));
     });
 }
 
-/// Both writers have the cluster's key, so only the leader's shares stop one of them.
+#[test]
+fn a_directory_is_judged_by_the_key_of_its_marker() {
+    run(async |rig| {
+        let s3_features = S3Features::default().with_store(StoreKind::Google);
+        rig.start(ClusterPlan { s3_features, ..plan() }).await;
+        let m = rig.mount().await;
+        m.mkdir(".well-known").await;
+        m.mkdir(".well-known/full").await;
+        let (dir, name) = (m.stat(".well-known").await.inode, b"acme-challenge");
+        let made = Box::pin(m.fs.mkdir(dir, name, 0o755, FileOwner::default())).await;
+        let moved = Box::pin(m.fs.rename(dir, b"full", dir, name, 0)).await;
+        assert_eq!([errno(made), errno(moved)], [libc::EINVAL; 2]);
+    });
+}
+
+/// Both writers have the cluster's key. The leader's shares stop one of them before the node does.
 fn refuse_the_uploads_of_one_volume(has_added_bucket: bool) {
     run(async move |rig| {
         start_with_second_store(rig, plan_with_small_node()).await;
