@@ -57,6 +57,7 @@ pub use bucket::added::BucketRecord;
 pub use bucket::dangling::UnsettledBackingObject;
 pub use bucket::evict::{EvictableFile, InodesByAge};
 pub use bucket::forget::{RECORDS_FORGOTTEN_PER_COMMAND_MAX, RemovalBlocker};
+pub use bucket::old_keys::S3KeyScan;
 pub use check::NamespaceChecker;
 pub use clients::session::SessionRecordCounts;
 pub use flush::revert::UnflushedInodeChange;

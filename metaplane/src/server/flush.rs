@@ -3,7 +3,6 @@
 
 use super::write_through::S3PathPrefix;
 use crate::base::fs_error;
-use crate::bucket::keys::start_after_to_include_key;
 use crate::flush::NO_DATA_NODE_ERROR;
 use crate::flush::failures::FailureCause;
 use crate::flush::flusher::{FlushResult, is_ready_to_flush};
@@ -11,7 +10,7 @@ use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_namespace::FlushStage;
+use ebb_namespace::{FlushStage, S3KeyScan};
 use ebb_rpc::awake::Instant;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -38,9 +37,6 @@ const BUCKET_OWNERSHIP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The first pause between two attempts of a requested flush. It doubles after each failure.
 pub(super) const FLUSH_RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const FLUSH_RETRY_DELAY_MAX: Duration = Duration::from_millis(800);
-/// When a flush has collected this many old keys of renamed files, it waits for their deletes
-/// before it uploads more.
-const OLD_KEYS_PER_FLUSH_MAX: usize = 10_000;
 /// A flush of everything leaves its deletes to the bucket's loop, until they have stood still for
 /// this long. A flush of a path doesn't wait for that loop, which may be busy with other paths.
 const DELETE_LOOP_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -64,10 +60,8 @@ impl KeyScope {
 }
 
 /// The deletes for which a requested flush waits. They never concern another user's volume.
-pub(super) struct AwaitedDeletes {
+struct AwaitedDeletes {
     scope: KeyScope,
-    /// The keys outside of `scope` from which the flush has moved objects.
-    old_keys: BTreeSet<String>,
     /// S3's refusals count from this time on.
     asked_at: std::time::Instant,
     /// Whether the flush has given up waiting.
@@ -97,31 +91,32 @@ impl FileFlushFailure {
 
 impl MetadataShardService {
     /// Flushes everything in a subtree that is dirty now. Also waits until the old objects below
-    /// the subtree's path are deleted, and those of the renamed files that it has flushed. The
+    /// the subtree's path are deleted, and those of the files that were renamed into it. The
     /// returned report counts the uploads and deletes that couldn't be completed.
     pub(crate) async fn sync_subtree(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
         let mut report = FlushReport::default();
         let term = self.voter.leading_term();
         self.wait_for_queued_changes(root).await?;
-        let mut deletes = AwaitedDeletes {
-            scope: self.key_scope_of(root)?,
-            old_keys: BTreeSet::new(),
-            asked_at: std::time::Instant::now(),
-            has_stalled: false,
-        };
-        self.flush_subtree(term, root, Some(&mut deletes), &mut report).await?;
-        if matches!(deletes.scope, KeyScope::Nothing) {
-            return Ok(report);
+        let scope = self.key_scope_of(root)?;
+        self.flush_subtree(term, root, &mut report).await?;
+        match &scope {
+            KeyScope::Nothing => return Ok(report),
+            // After a failure, two shards could ask each other without end.
+            KeyScope::Path(S3PathPrefix(path)) if report.dirty_inode_count == 0 => {
+                Box::pin(self.flush_files_renamed_out_of(term, path, &mut report)).await?
+            }
+            _ => {}
         }
-        let is_awaited = |key: &str| deletes.scope.contains(key);
+        let is_awaited = |key: &str| scope.contains(key);
         let open = self
             .move_unlinked_files_to_temp_keys(term, REQUESTED_FLUSH_STALL_TIMEOUT, is_awaited)
             .await?;
         self.add_undeleted_objects_to_report(&mut report, open);
-        self.wait_for_deletes_of_old_keys(term, &mut deletes, &mut report).await?;
-        self.wait_for_deletes_in_scope(term, &mut deletes, &mut report).await?;
-        if root == InodeId::ROOT && !deletes.has_stalled {
-            self.wait_for_deletes_in_other_shards(term, |_| true, &mut report).await?;
+        let mut deletes =
+            AwaitedDeletes { scope, asked_at: std::time::Instant::now(), has_stalled: false };
+        self.wait_for_deletes_of_subtree(term, root, &mut deletes, &mut report).await?;
+        if !deletes.has_stalled {
+            self.wait_for_deletes_in_other_shards(term, root, &mut report).await?;
         }
         report.dirs_with_suspended_versioning =
             Box::pin(self.bucket_manager.dirs_with_suspended_versioning(root)).await;
@@ -157,13 +152,11 @@ impl MetadataShardService {
         Ok(path.map_or(KeyScope::Nothing, KeyScope::Path))
     }
 
-    /// Flushes everything in a subtree that is dirty now. Adds the old keys of renamed files to
-    /// `deletes`.
+    /// Flushes everything in a subtree that is dirty now.
     pub(super) async fn flush_subtree(
         self: &Arc<Self>,
         term: Option<u64>,
         root: InodeId,
-        mut deletes: Option<&mut AwaitedDeletes>,
         report: &mut FlushReport,
     ) -> FsResult<()> {
         // A directory rename changes the S3 keys of all files below the directory, and a background
@@ -196,9 +189,6 @@ impl MetadataShardService {
             }
             if found.len() >= INODES_PER_TREE_WALK_STEP || walk.is_done() {
                 let mut these = std::mem::take(&mut found);
-                if let Some(deletes) = deletes.as_deref_mut() {
-                    self.collect_old_keys(term, &these, deletes, report).await?;
-                }
                 self.flush_with_retries(term, these.clone(), &mut no_node_since, report).await?;
                 // Each name of a hard-linked file has its own S3 object. So a new hard link must be
                 // flushed, even if the file itself is clean.
@@ -217,25 +207,55 @@ impl MetadataShardService {
         }
     }
 
-    /// Remembers the keys outside of the flush's path at which `inodes` still have objects.
-    async fn collect_old_keys(
+    /// Flushes the files that have left `path`, but still have an object or an upload there.
+    async fn flush_files_renamed_out_of(
         self: &Arc<Self>,
         term: Option<u64>,
-        inodes: &[InodeId],
-        deletes: &mut AwaitedDeletes,
+        path: &str,
         report: &mut FlushReport,
     ) -> FsResult<()> {
-        if !matches!(deletes.scope, KeyScope::Path(_)) {
-            return Ok(());
+        let mut no_node_since = None;
+        // An upload that ends during the first scan is an object in the second.
+        for of_uploads in [true, false] {
+            let (mut scan, mut found) = (S3KeyScan::default(), Vec::new());
+            while !scan.is_done {
+                let page = self.voter.read_local_state_then_yield(|_, r| {
+                    r.next_old_keys_below(&mut scan, path, of_uploads, INODES_PER_TREE_WALK_STEP)
+                });
+                found.extend(page.await.map_err(fs_error)??);
+                if found.len() >= INODES_PER_TREE_WALK_STEP || scan.is_done {
+                    let inodes = found.iter().map(|(_, inode)| *inode).collect();
+                    self.flush_with_retries(term, inodes, &mut no_node_since, report).await?;
+                    self.wait_for_release_by_other_shards(std::mem::take(&mut found), report)
+                        .await?;
+                }
+            }
         }
-        if deletes.old_keys.len() >= OLD_KEYS_PER_FLUSH_MAX {
-            self.wait_for_deletes_of_old_keys(term, deletes, report).await?;
+        Ok(())
+    }
+
+    /// Waits until other shards have reported that their inodes no longer need these old keys.
+    async fn wait_for_release_by_other_shards(
+        &self,
+        mut old_keys: Vec<(String, InodeId)>,
+        report: &mut FlushReport,
+    ) -> FsResult<()> {
+        let end = Instant::now() + REQUESTED_FLUSH_STALL_TIMEOUT;
+        while report.dirty_inode_count == 0 {
+            let step = self.voter.read_local_state(|_, r| {
+                old_keys.retain(|(key, inode)| {
+                    r.inode_backed_by_s3_key(key) == Ok(Some(*inode))
+                        && r.s3_key_of_inode_id(*inode).is_err()
+                })
+            });
+            step.map_err(fs_error)?;
+            if old_keys.is_empty() || Instant::now() >= end {
+                let keys = old_keys.into_iter().map(|(key, _)| key).collect();
+                self.add_undeleted_objects_to_report(report, keys);
+                break;
+            }
+            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
         }
-        let keys: Vec<Option<String>> = self
-            .bucket_manager
-            .read_state(|r| inodes.iter().map(|id| r.s3_key_of_object_or_upload(*id)).collect())?;
-        let AwaitedDeletes { scope, old_keys, .. } = deletes;
-        old_keys.extend(keys.into_iter().flatten().filter(|key| !scope.contains(key)));
         Ok(())
     }
 
@@ -280,55 +300,31 @@ impl MetadataShardService {
         }
     }
 
-    async fn wait_for_deletes_of_old_keys(
+    /// Waits for the pending deletes below the flush's path, and for those of the old keys of the
+    /// inodes in the subtree. Adds those that fail to `report`.
+    async fn wait_for_deletes_of_subtree(
         self: &Arc<Self>,
         term: Option<u64>,
+        root: InodeId,
         deletes: &mut AwaitedDeletes,
         report: &mut FlushReport,
     ) -> FsResult<()> {
-        let old_keys = std::mem::take(&mut deletes.old_keys);
-        for page in Vec::from_iter(&old_keys).chunks(INODES_PER_TREE_WALK_STEP) {
-            let page = page.iter().copied().cloned().collect();
-            self.wait_for_page_of_deletes(term, page, deletes, report).await?;
-        }
-        if old_keys.is_empty() || deletes.has_stalled {
-            return Ok(());
-        }
-        self.wait_for_deletes_in_other_shards(term, |key| old_keys.contains(key), report).await
-    }
-
-    /// Waits for the pending deletes below the flush's path, and adds those that fail to `report`.
-    async fn wait_for_deletes_in_scope(
-        self: &Arc<Self>,
-        term: Option<u64>,
-        deletes: &mut AwaitedDeletes,
-        report: &mut FlushReport,
-    ) -> FsResult<()> {
-        deletes.asked_at = std::time::Instant::now();
         let failures = &self.flusher.flush_tracker.failures_by_s3_key;
         failures.end_backoff_where(|key| deletes.scope.contains(key));
-        let (mut after, end) = match &deletes.scope {
-            // '0' is the character after '/'.
-            KeyScope::Path(S3PathPrefix(path)) => {
-                (Some(start_after_to_include_key(path)), Some(format!("{path}0")))
+        let (mut scan, mut due) = (S3KeyScan::default(), Vec::new());
+        while !scan.is_done && !deletes.has_stalled {
+            let page = self.voter.read_local_state_then_yield(|_, r| {
+                let is_chosen = |key: &str| deletes.scope.contains(key);
+                r.next_deletes_of_subtree(&mut scan, root, is_chosen, INODES_PER_TREE_WALK_STEP)
+            });
+            due.extend(page.await.map_err(fs_error)??);
+            if due.len() >= INODES_PER_TREE_WALK_STEP || scan.is_done {
+                let due = std::mem::take(&mut due);
+                for key in due.iter().filter(|key| !deletes.scope.contains(key)) {
+                    failures.set_retry_deadline(key, std::time::Instant::now());
+                }
+                self.wait_for_page_of_deletes(term, due, deletes, report).await?;
             }
-            _ => (None, None),
-        };
-        while !deletes.has_stalled {
-            let due = self
-                .voter
-                .read_local_state_then_yield(|_, r| {
-                    r.s3_keys_awaiting_delete(after.as_deref(), INODES_PER_TREE_WALK_STEP)
-                })
-                .await;
-            let mut due = due.map_err(fs_error)??;
-            let Some(last) = due.last().cloned() else { break };
-            due.retain(|key| deletes.scope.contains(key));
-            self.wait_for_page_of_deletes(term, due, deletes, report).await?;
-            if end.as_ref().is_some_and(|end| last >= *end) {
-                break;
-            }
-            after = Some(last);
         }
         Ok(())
     }
@@ -389,11 +385,11 @@ impl MetadataShardService {
     }
 
     /// Waits until other metadata shards have deleted the old S3 objects of the files that were
-    /// renamed from there into this shard, as far as `is_awaited` chooses their keys.
+    /// renamed from there to `top`, or below it.
     pub(super) async fn wait_for_deletes_in_other_shards(
         &self,
         term: Option<u64>,
-        is_awaited: impl Fn(&str) -> bool,
+        top: InodeId,
         report: &mut FlushReport,
     ) -> FsResult<()> {
         let (mut progressed, mut count_before) = (Instant::now(), usize::MAX);
@@ -402,14 +398,13 @@ impl MetadataShardService {
             .read_local_state(|_, r| r.last_shard_message_number())
             .map_err(fs_error)??;
         loop {
-            let mut untaken = self
+            let untaken = self
                 .voter
-                .read_local_state(|_, r| r.pending_cross_shard_key_deletes(last))
+                .read_local_state(|_, r| r.pending_cross_shard_key_deletes(last, top))
                 .map_err(fs_error)??;
             if untaken.len() < count_before {
                 (progressed, count_before) = (Instant::now(), untaken.len());
             }
-            untaken.retain(|key| is_awaited(key));
             if untaken.is_empty() {
                 return Ok(());
             }

@@ -132,7 +132,7 @@ impl MetadataShardService {
         let mut progressed = Instant::now();
         loop {
             let mut report = FlushReport::default();
-            self.flush_subtree(term, root, None, &mut report).await?;
+            self.flush_subtree(term, root, &mut report).await?;
             if report.dirty_inode_count == 0 {
                 return self.check_no_s3_write_conflicts_since(root, asked);
             }
@@ -260,7 +260,7 @@ impl MetadataShardService {
                 let mut report = FlushReport::default();
                 self.wait_for_deletes_in_other_shards(
                     self.voter.leading_term(),
-                    |_| true,
+                    InodeId::ROOT,
                     &mut report,
                 )
                 .await?;
@@ -305,7 +305,7 @@ impl MetadataShardService {
     pub(super) async fn flush_subtree_once(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let mut report = FlushReport::default();
         self.wait_for_queued_changes(root).await?;
-        self.flush_subtree(self.voter.leading_term(), root, None, &mut report).await?;
+        self.flush_subtree(self.voter.leading_term(), root, &mut report).await?;
         if report.dirty_inode_count == 0 {
             Ok(())
         } else {

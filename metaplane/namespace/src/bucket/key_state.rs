@@ -20,6 +20,7 @@ use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
+use ebb_dataplane_protocol::codec::Since;
 use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_dataplane_protocol::{BucketId, Generation, InodeId, codec};
 use ebb_metaplane_protocol::flush::{
@@ -113,6 +114,9 @@ pub(crate) struct S3KeyState {
     pub(crate) needs_delete: bool,
     /// Requests for the key whose replies were lost, and that S3 may still execute (R33).
     pub(crate) dangling_s3_requests: Vec<DanglingS3Requests>,
+    /// The renamed inode whose flush has left the object behind at this key.
+    #[rkyv(with = Since<2>)]
+    pub(crate) left_by: Option<InodeId>,
 }
 
 impl S3KeyState {
@@ -180,6 +184,7 @@ impl StateReader<'_> {
             in_flight_request: None,
             needs_delete: false,
             dangling_s3_requests: Vec::new(),
+            left_by: None,
         })
     }
 

@@ -14,6 +14,7 @@
 //! - `key_state` logs each request before it is sent, and allows only one at a time for each key.
 //! - `dangling` tracks requests that were given up without a reply, while S3 may still execute
 //!   them.
+//! - `old_keys` finds the objects that renames into or out of a subtree have left behind.
 //! - `uploads` lists the unfinished multipart uploads.
 //!
 //! Other buckets than the first one:
@@ -28,5 +29,6 @@ pub(crate) mod forget;
 pub(crate) mod ingest;
 pub(crate) mod key_state;
 pub(crate) mod lost_base;
+pub(crate) mod old_keys;
 pub(crate) mod unmappable;
 pub(crate) mod uploads;

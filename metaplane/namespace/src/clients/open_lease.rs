@@ -102,12 +102,6 @@ impl StateReader<'_> {
         Ok(self.find_inode(inode)?.is_some_and(|n| n.stored_or_uploading_s3_key().is_some()))
     }
 
-    /// The key of that object or upload. After a rename it is the file's old key, until the flush.
-    pub fn s3_key_of_object_or_upload(&self, inode: InodeId) -> FsResult<Option<String>> {
-        let found = self.find_inode(inode)?;
-        Ok(found.and_then(|n| n.stored_or_uploading_s3_key().map(str::to_owned)))
-    }
-
     /// Calls `visit` for each record of `table` that belongs to an unlinked file. The table's keys
     /// must begin with an inode id.
     fn for_each_unlinked_file(

@@ -213,6 +213,7 @@ impl CommandContext<'_> {
         let moved_from = old.filter(|b| b.key != f.s3_key);
         if let Some(b) = &moved_from {
             self.release_s3_key_for_delete(&b.key, id)?;
+            self.record_old_key_of_inode(&b.key, id)?;
         }
         self.save_inode(n)?;
         self.set_s3_key_owner(&f.s3_key, id);

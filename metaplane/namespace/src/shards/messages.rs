@@ -6,7 +6,7 @@ use crate::StateReader;
 use crate::shards::transfer::u128_at;
 use crate::state::counters::StateCounter;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::codec;
+use ebb_dataplane_protocol::{InodeId, codec};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::shards::{ShardMessage, ShardMessageBody};
 
@@ -27,16 +27,22 @@ impl StateReader<'_> {
 
     /// Returns the S3 keys that this metadata shard is asking other shards to delete, in messages
     /// that aren't delivered yet. Considers only messages with serial numbers up to
-    /// `last_message_sequence`.
+    /// `last_message_sequence`, and below the root only the old keys of inodes at or below `top`.
     pub fn pending_cross_shard_key_deletes(
         &self,
         last_message_sequence: u64,
+        top: InodeId,
     ) -> FsResult<Vec<String>> {
-        let untaken = self
-            .outgoing_shard_messages(usize::MAX)?
-            .into_iter()
-            .filter(|m| m.message_sequence <= last_message_sequence);
-        Ok(untaken.filter_map(|m| m.body.released_s3_key().map(str::to_owned)).collect())
+        let mut keys = Vec::new();
+        for message in self.outgoing_shard_messages(usize::MAX)? {
+            if let ShardMessageBody::Released { key, inode, .. } = message.body
+                && message.message_sequence <= last_message_sequence
+                && (top == InodeId::ROOT || self.is_at_or_below(inode, top)?)
+            {
+                keys.push(key);
+            }
+        }
+        Ok(keys)
     }
 
     /// Returns the transaction id of the rename that moved a file to another metadata shard, and

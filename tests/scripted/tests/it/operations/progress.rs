@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::rig::{MINUTE, Rig, only_if, plan, run, wait_for};
 use crate::common::SECOND;
-use ebb_bucket::Operation::{self, Delete, Get, Head};
+use ebb_bucket::Operation::{self, Delete, Get, Head, Put};
 use ebb_client::InodeId;
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_sim::cluster::ClusterPlan;
@@ -77,6 +77,50 @@ fn a_flush_of_a_path_waits_only_for_its_own_deletes() {
         assert_eq!(files("slo/"), ["slo/1", "slo/2", "slo/moved"]);
         assert_eq!(files("source/"), ["source/1"]);
         assert!(rig.keys("slow/").len() > 30);
+    });
+}
+
+/// The flush of everything stands for the background flush.
+#[test]
+fn a_flush_of_a_path_waits_for_the_old_keys_of_files_that_were_moved_before() {
+    run(async |rig| {
+        put_objects(rig, "slow", 50);
+        put_objects(rig, "out.tmp", 3);
+        rig.start(narrow_plan()).await;
+        let m = rig.library().await;
+        begin_slow_deletes(rig, &m).await;
+        m.rename("out.tmp", "out").await;
+        rig.begin_flush().await;
+        wait_for("the copies", MINUTE, async || rig.status().await.dirty_inodes == 0).await;
+        assert!(!rig.keys("out.tmp/").is_empty(), "the deletes were not late");
+        let flush = rig.flush_path(m.stat("out").await.inode);
+        timeout(20 * SECOND, flush).await.expect("no wait for another directory");
+        assert_eq!(rig.keys("out.tmp/"), [""; 0]);
+        assert!(rig.keys("slow/").len() > 20);
+    });
+}
+
+#[test]
+fn a_flush_of_a_path_moves_the_objects_of_files_that_have_left_it() {
+    run(async |rig| {
+        put_objects(rig, "out", 2);
+        put_objects(rig, "out/dir", 2);
+        rig.start(plan()).await;
+        let m = rig.library().await;
+        m.mkdir("other").await;
+        m.write_synced("other/unrelated", "text").await;
+        m.write_synced("out/uploading", "text").await;
+        rig.choose_faults(|r| only_if(r.key == "out/uploading", FaultKind::Delay { ms: 5_000 }));
+        let inode = m.stat("out/uploading").await.inode;
+        rig.admin(AdminCall::Flush { inode, wait: false }).await;
+        wait_for("the PUT", MINUTE, async || !rig.seen(Put, "out/uploading").is_empty()).await;
+        for name in ["0", "dir", "uploading"] {
+            m.rename(&format!("out/{name}"), &format!("other/{name}")).await;
+        }
+        rig.flush_path(m.stat("out").await.inode).await;
+        let files = |dir| Vec::from_iter(rig.keys(dir).into_iter().filter(|k| !k.ends_with('/')));
+        assert_eq!(files("out/"), ["out/1"]);
+        assert_eq!(files("other/"), ["other/0", "other/dir/0", "other/dir/1", "other/uploading"]);
     });
 }
 

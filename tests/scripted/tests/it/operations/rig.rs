@@ -252,6 +252,12 @@ impl Rig {
         assert!(conflicts.iter().all(|conflict| !conflict.is_data_lost), "{conflicts:?}");
     }
 
+    /// Does what `ebb flush PATH --wait` does. No file may fail.
+    pub(super) async fn flush_path(&self, inode: InodeId) {
+        let reply = self.admin(AdminCall::Flush { inode, wait: true }).await;
+        assert!(matches!(&reply, AdminReply::Flushed(r) if r.dirty_inode_count == 0), "{reply:?}");
+    }
+
     /// Does what `ebb warm --wait` does.
     pub(super) async fn warm(&self, inode: InodeId) -> WarmProgress {
         self.admin(AdminCall::Warm { inode }).await;

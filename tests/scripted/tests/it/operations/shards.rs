@@ -140,3 +140,16 @@ fn the_rename_of_a_restore_replaces_no_name_of_a_written_file() {
         }
     });
 }
+
+#[test]
+fn a_flush_of_a_path_moves_the_object_of_a_file_that_has_gone_to_another_shard() {
+    run(async |rig| {
+        let (m, [from, to]) = start(rig, 600_000).await;
+        let (old, new) = (format!("{from}/old"), format!("{to}/new"));
+        m.write_synced(&old, "text").await;
+        rig.flush().await;
+        m.rename(&old, &new).await;
+        rig.flush_path(m.stat(&from).await.inode).await;
+        assert!(rig.s3.get(&old).is_none() && rig.has(&new, "text"));
+    });
+}
