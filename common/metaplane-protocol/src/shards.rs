@@ -541,6 +541,9 @@ pub struct ShardStats {
     pub warnings: Vec<String>,
     /// The voters and learners of the metadata shard.
     pub voters: Vec<VoterStatus>,
+    /// The time on the clock from which the shard takes `oldest_dirtied_at`.
+    #[rkyv(with = Since<2>)]
+    pub now: Option<UnixNanos>,
 }
 
 /// Replies to [`ShardCall`]s.

@@ -8,8 +8,11 @@ use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::shards::{
     ShardCall, ShardReply, ShardStats, shard_of_inode, unexpected_shard_reply_error,
 };
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, FsResult, Request, Response};
+use ebb_metaplane_protocol::{
+    AdminCall, AdminReply, FsError, FsResult, Request, Response, UnixNanos,
+};
 use ebb_namespace::NamespaceStatus;
+use ebb_voter::raft::clock::now;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +25,18 @@ const MOVED_INODE_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MOVED_INODE_FLUSHES_MAX: usize = 16;
 /// Maximum number of rounds of a flush of all shards. A further round follows a rename between
 /// shards, which may have taken a dirty file to a shard that was already flushed.
-const FLUSH_ROUNDS_MAX: usize = 3;
+const FLUSH_ROUNDS_MAX: usize = 8;
+/// How often such a flush asks all shards for their counts, to get some that no rename has crossed.
+const STEADY_COUNTS_ATTEMPTS_MAX: usize = 20;
+
+fn cross_shard_renames_in(shards: &[ShardStats]) -> u64 {
+    shards.iter().map(|stats| stats.incoming_cross_shard_rename_count).sum()
+}
+
+/// Returns a time that no shard's clock had passed when it made its entry in `shards`.
+fn latest_time_in(shards: &[ShardStats]) -> UnixNanos {
+    shards.iter().filter_map(|stats| stats.now).fold(now(), UnixNanos::max)
+}
 
 impl MetadataShardService {
     pub(super) async fn collect_shard_stats(&self) -> FsResult<ShardStats> {
@@ -61,6 +75,7 @@ impl MetadataShardService {
             ),
             voters: self.voter.voters(),
             needs_data_nodes: self.nodes.should_start_nodes(&map),
+            now: Some(now()),
         })
     }
 
@@ -96,12 +111,79 @@ impl MetadataShardService {
 
     /// Returns the total number of renames between metadata shards so far.
     pub(crate) async fn cross_shard_rename_count(&self) -> FsResult<u64> {
-        let mut renames = self.collect_shard_stats().await?.incoming_cross_shard_rename_count;
+        Ok(cross_shard_renames_in(&self.stats_of_all_shards().await?))
+    }
+
+    async fn stats_of_all_shards(&self) -> FsResult<Vec<ShardStats>> {
+        let mut all = vec![self.collect_shard_stats().await?];
         for reply in self.call_other_shard_leaders(&ShardCall::Counts).await? {
             let ShardReply::Counts(c) = reply else { return unexpected_shard_reply_error(&reply) };
-            renames += c.incoming_cross_shard_rename_count;
+            all.push(c);
         }
-        Ok(renames)
+        Ok(all)
+    }
+
+    /// Whether `shards` shows that no inode has been dirty since `time`. The counts are repeated if
+    /// a rename has crossed them, because they may lack its inodes.
+    async fn is_all_flushed_up_to(&self, time: UnixNanos, mut shards: Vec<ShardStats>) -> bool {
+        for _ in 0..STEADY_COUNTS_ATTEMPTS_MAX {
+            if shards.iter().any(|stats| stats.oldest_dirtied_at.is_some_and(|at| at <= time)) {
+                break;
+            }
+            let Ok(next) = self.stats_of_all_shards().await else { break };
+            if cross_shard_renames_in(&next) == cross_shard_renames_in(&shards) {
+                return true;
+            }
+            shards = next;
+        }
+        false
+    }
+
+    /// Flushes all shards, in rounds, until no dirty file can have escaped by a rename (R64).
+    async fn flush_all_shards(self: &Arc<Self>, call: &AdminCall) -> FsResult<FlushReport> {
+        let mut sum = FlushReport::default();
+        let mut before = self.stats_of_all_shards().await.ok();
+        // While renames go on, the times of the dirty inodes decide. All must pass two cutoffs,
+        // because a flush that began before this call renews the time, too. One more round then
+        // waits for the deletes.
+        let (mut cutoff, mut cutoffs_left) = (before.as_deref().map(latest_time_in), 2);
+        for _ in 0..FLUSH_ROUNDS_MAX {
+            let ask = |shard| self.send_admin_call_to_shard(shard, call);
+            let others = join_all(self.shard.other_shard_indexes().map(ask)).await;
+            sum.merge(self.sync_subtree_and_report(InodeId::ROOT).await?);
+            for reply in others {
+                let AdminReply::Flushed(theirs) = reply? else { continue };
+                sum.merge(theirs);
+            }
+            if sum.dirty_inode_count > 0 || cutoffs_left == 0 {
+                return Ok(sum);
+            }
+            let Ok(after) = self.stats_of_all_shards().await else { continue };
+            if before.as_deref().map(cross_shard_renames_in) == Some(cross_shard_renames_in(&after))
+            {
+                return Ok(sum);
+            }
+            if let Some(time) = cutoff
+                && self.is_all_flushed_up_to(time, after.clone()).await
+            {
+                (cutoff, cutoffs_left) = (None, cutoffs_left - 1);
+            }
+            before = self.stats_of_all_shards().await.ok();
+            cutoff = cutoff.or(before.as_deref().map(latest_time_in));
+        }
+        let why = "renames between metadata shards keep moving unflushed files: try again";
+        sum.dirty_inode_count += 1;
+        sum.failed_paths_and_reasons.push(("/".into(), why.into()));
+        Ok(sum)
+    }
+
+    async fn send_admin_call_to_shard(&self, shard: u8, call: &AdminCall) -> FsResult<AdminReply> {
+        let request = Request::Admin(call.clone());
+        let sent = self.send_request_to_shard_leader(shard, &request, FORWARDED_ADMIN_CALL_TIMEOUT);
+        match sent.await? {
+            Response::Admin(reply) => reply,
+            other => Err(FsError::Io(format!("unexpected reply of a shard: {other:?}"))),
+        }
     }
 
     /// Tells all other shards that the cluster shuts down, or that the shutdown was cancelled.
@@ -200,16 +282,7 @@ impl MetadataShardService {
         if !self.shard.has_other_shards() {
             return Ok(None);
         }
-        let ask = |shard: u8| async move {
-            let request = Request::Admin(call.clone());
-            match self
-                .send_request_to_shard_leader(shard, &request, FORWARDED_ADMIN_CALL_TIMEOUT)
-                .await?
-            {
-                Response::Admin(reply) => reply,
-                other => Err(FsError::Io(format!("unexpected reply of a shard: {other:?}"))),
-            }
-        };
+        let ask = |shard| self.send_admin_call_to_shard(shard, call);
         let inode = match call {
             _ if let Some(inode) = call.inode() => inode,
             AdminCall::Revert => InodeId::ROOT,
@@ -225,22 +298,7 @@ impl MetadataShardService {
             return if shard == self.shard.index { Ok(None) } else { ask(shard).await.map(Some) };
         }
         if let AdminCall::Flush { wait: true, .. } = call {
-            let mut sum = FlushReport::default();
-            let mut renames = self.cross_shard_rename_count().await.ok();
-            for _ in 0..FLUSH_ROUNDS_MAX {
-                let others = join_all(self.shard.other_shard_indexes().map(ask)).await;
-                sum.merge(self.sync_subtree_and_report(inode).await?);
-                for reply in others {
-                    let AdminReply::Flushed(theirs) = reply? else { continue };
-                    sum.merge(theirs);
-                }
-                let before = renames;
-                renames = self.cross_shard_rename_count().await.ok();
-                if sum.dirty_inode_count > 0 || renames == before {
-                    break;
-                }
-            }
-            return Ok(Some(AdminReply::Flushed(sum)));
+            return Ok(Some(AdminReply::Flushed(Box::pin(self.flush_all_shards(call)).await?)));
         }
         let others = join_all(self.shard.other_shard_indexes().map(ask)).await;
         if let AdminCall::WarmProgress { .. } = call {

@@ -153,3 +153,55 @@ fn a_flush_of_a_path_moves_the_object_of_a_file_that_has_gone_to_another_shard()
         assert!(rig.s3.get(&old).is_none() && rig.has(&new, "text"));
     });
 }
+
+/// Flushes everything. Each flush of a shard waits for a slow file, and `moves` of them see a file
+/// come from the other shard meanwhile. Returns whether the flush succeeds, and whether the bucket
+/// then has that file.
+async fn flush_beside_moving_file(rig: &Rig, moves: usize, is_file_dirty: bool) -> (bool, bool) {
+    let (m, dirs) = start(rig, 600_000).await;
+    let file = |step: usize| format!("{}/file", dirs[step % 2]);
+    let slow = |step: usize| format!("{}/slow-{step}.", dirs[(step + 1) % 2]);
+    m.write_synced(&file(0), "text").await;
+    if !is_file_dirty {
+        rig.flush().await;
+    }
+    m.write_synced(&slow(0), "text").await;
+    rig.choose_faults(|r| {
+        only_if(r.operation == Put && r.key.contains("/slow"), FaultKind::DelayReply { ms: 3_000 })
+    });
+    let renames = async {
+        for step in 0..moves {
+            let has_begun = async || !rig.seen(Put, &slow(step)).is_empty();
+            wait_for("the next shard's flush", MINUTE, has_begun).await;
+            m.write_synced(&slow(step + 1), "text").await;
+            let (old, new) = (file(step), file(step + 1));
+            if is_file_dirty {
+                m.rename(&old, &new).await;
+            } else {
+                let other = format!("{old}-{step}");
+                m.write_synced(&other, "later").await;
+                m.rename(&other, &format!("{new}-{step}")).await;
+            }
+        }
+        std::future::pending().await
+    };
+    let report = tokio::select! {
+        report = rig.try_flush() => report,
+        report = renames => report,
+    };
+    (report.failed_paths_and_reasons.is_empty(), (0..2).any(|step| rig.has(&file(step), "text")))
+}
+
+#[test]
+fn a_flush_of_all_shards_never_succeeds_without_a_file_that_keeps_moving() {
+    for (moves, is_stored) in [(8, true), (100, false)] {
+        run(async move |rig| {
+            assert_eq!(flush_beside_moving_file(rig, moves, true).await, (is_stored, is_stored));
+        });
+    }
+}
+
+#[test]
+fn a_flush_of_all_shards_succeeds_while_later_files_keep_moving() {
+    run(async |rig| assert_eq!(flush_beside_moving_file(rig, 100, false).await, (true, true)));
+}
