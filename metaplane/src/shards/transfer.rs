@@ -16,8 +16,12 @@ use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
 use ebb_metaplane_protocol::shards::{
     CrossShardRenameRequester, ShardCall, ShardMessage, ShardReply, unexpected_shard_reply_error,
 };
-use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Op, UnixNanos};
-use ebb_namespace::{OutgoingCrossShardRename, why};
+use ebb_metaplane_protocol::touches::NameInDir;
+use ebb_metaplane_protocol::{
+    Command, CommandReply, FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response,
+    UnixNanos,
+};
+use ebb_namespace::{OutgoingCrossShardRename, StateReader, why};
 use ebb_voter::leases::{CommandId, RecallExemptionGuard, SenderRecallExemption};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
@@ -28,6 +32,8 @@ use std::time::{Duration, Instant};
 /// How long the source shard of a rename waits for the files to become ready to move, for example
 /// for their flushes to end. After that, the client has to retry.
 const RENAME_PREPARE_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long the target shard of a rename waits to learn whether the old name is a directory.
+const SOURCE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum pause between two attempts to prepare a rename between metadata shards.
 const RENAME_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// The source shard of a rename waits this long after the prepare step to be told the outcome. Then
@@ -93,6 +99,9 @@ impl MetadataShardService {
         if let Some(decided) = known {
             return Ok(decided);
         }
+        let from = NameInDir { dir: *parent, name };
+        let to = NameInDir { dir: *new_parent, name: new_name };
+        Box::pin(self.check_new_name_before_prepare(source, session, from, to, *flags)).await?;
         let (tx, destination_shard) = (random_u128(), self.shard.index);
         let running = self.running_cross_shard_renames.begin(tx);
         let leases = self.voter.leases();
@@ -169,6 +178,35 @@ impl MetadataShardService {
             tokio::time::sleep(prepared_at.elapsed().mul_f64(2.0 * share)).await;
         }
         Ok(decided)
+    }
+
+    /// Fails if the commit would refuse the new name. The prepare step gives up the uploads of the
+    /// files, so it must not run then (R64).
+    async fn check_new_name_before_prepare(
+        &self,
+        source: u8,
+        session: SessionId,
+        from: NameInDir<'_>,
+        to: NameInDir<'_>,
+        flags: u32,
+    ) -> FsResult<()> {
+        let refusals = |r: StateReader<'_>| {
+            [false, true].map(|is_dir| r.refusal_of_incoming_rename(session, to, flags, is_dir))
+        };
+        let before = self.voter.read_local_state(|_, r| refusals(r)).map_err(fs_error)?;
+        if before.iter().all(Option::is_none) {
+            return Ok(());
+        }
+        let query = Query::Lookup { parent: from.dir, name: from.name.to_vec(), prefetch: 0 };
+        let request = Request::Query { session: SessionId(0), query };
+        let found = self.send_request_to_shard_leader(source, &request, SOURCE_LOOKUP_TIMEOUT);
+        // The prepare step reports what is wrong with the old name.
+        let Ok(Response::Query(Ok(QueryReply::Attr(attr)))) = found.await else { return Ok(()) };
+        let after = self.voter.read(|_, r| refusals(r)).await.map_err(fs_error)?;
+        match &after[usize::from(attr.kind == FileKind::Directory)] {
+            Some((error, _)) if before == after => Err(error.clone()),
+            _ => Ok(()),
+        }
     }
 
     /// Tells the source shard of a rename, which has asked for the outcome, whether this target

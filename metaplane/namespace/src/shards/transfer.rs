@@ -25,7 +25,7 @@ use crate::nodes::map::invalid_request_error;
 use crate::shards::moved_inodes::CrossShardRenamePayload;
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
-use crate::state::inode::Inode;
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, SessionId, codec};
 use ebb_metaplane_protocol::command::{OpOutcome, PrepareCrossShardRename};
@@ -111,6 +111,57 @@ impl StateReader<'_> {
         self.inode(dir).map(drop)
     }
 
+    /// Checks the new name of a rename from another shard. Returns the inode that it replaces.
+    fn target_of_incoming_rename(
+        &self,
+        session: SessionId,
+        NameInDir { dir, name }: NameInDir<'_>,
+        flags: u32,
+        is_dir: bool,
+    ) -> FsResult<Option<LoadedInode>> {
+        self.check_not_shutting_down()?;
+        self.check_shard_serves_name(dir, name)?;
+        let parent = self.dir_inode(dir)?;
+        if parent.nlink == 0 {
+            return Err(FsError::NotFound);
+        }
+        if parent.is_in_job_dir() {
+            return Err(FsError::CrossDevice);
+        }
+        self.refuse_name_in_or_above_volume(&parent, name)?;
+        self.check_not_delegated_to_other(&parent, session)?;
+        self.check_name(dir, name)?;
+        let target = match self.lookup_raw_dir_entry(dir, name)? {
+            Some(_) if flags & RENAME_NOREPLACE != 0 => return Err(FsError::Exists),
+            Some(id) => Some(self.inode(id)?),
+            None => None,
+        };
+        if let Some(t) = &target {
+            self.check_rename_target(session, is_dir, t)?;
+            if self.keeps_written_target(flags) {
+                self.check_is_not_written(t)?;
+            }
+        }
+        Ok(target)
+    }
+
+    /// Returns the error with which the new name would refuse a rename from another shard, of a
+    /// directory or else of a file. With it comes the ctime of the inode that has the name, so two
+    /// equal results show that the refusal has held in between.
+    pub fn refusal_of_incoming_rename(
+        &self,
+        session: SessionId,
+        to: NameInDir<'_>,
+        flags: u32,
+        is_dir: bool,
+    ) -> Option<(FsError, Option<UnixNanos>)> {
+        use FsError::{CrossDevice, Exists, IsDirectory, NotDirectory, NotEmpty};
+        let error = self.target_of_incoming_rename(session, to, flags, is_dir).err()?;
+        let ctime = self.load_inode_of_raw_dir_entry(to.dir, to.name).ok().map(|n| n.ctime);
+        matches!(error, CrossDevice | Exists | IsDirectory | NotDirectory | NotEmpty)
+            .then_some((error, ctime))
+    }
+
     /// Returns the inodes whose attributes must still be read from S3, among `inode` and everything
     /// below it.
     pub fn subtree_inodes_needing_s3_attrs(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
@@ -121,11 +172,16 @@ impl StateReader<'_> {
         Ok(due)
     }
 
-    /// The inodes of a subtree, its root included, that are dirty or being flushed.
+    /// The inodes of a subtree, its root included, that are dirty or being flushed. Fails with
+    /// EXDEV if the subtree can't leave its shard, so that no upload is given up for it.
     pub fn subtree_dirty_inodes(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
         let mut dirty = Vec::new();
         for id in self.subtree_inodes(&*self.inode(inode)?)? {
             let found = self.find_inode(id)?;
+            if found.as_ref().is_some_and(|n| n.hard_link_target().is_some() || n.has_hard_links())
+            {
+                return Err(FsError::CrossDevice);
+            }
             dirty.extend(found.filter(|n| n.flush_phase != FlushPhase::Clean).map(|n| n.id));
         }
         Ok(dirty)
@@ -347,29 +403,8 @@ impl CommandContext<'_> {
         if self.reader().map_version()? < payload.cluster_map_version {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS));
         }
-        self.reader().check_not_shutting_down()?;
-        self.reader().check_shard_serves_name(dir, name)?;
-        let parent = self.reader().dir_inode(dir)?;
-        if parent.nlink == 0 {
-            return Err(FsError::NotFound);
-        }
-        if parent.is_in_job_dir() {
-            return Err(FsError::CrossDevice);
-        }
-        self.reader().refuse_name_in_or_above_volume(&parent, name)?;
-        self.reader().check_not_delegated_to_other(&parent, session)?;
-        self.reader().check_name(dir, name)?;
-        let target = match self.reader().lookup_raw_dir_entry(dir, name)? {
-            Some(_) if flags & RENAME_NOREPLACE != 0 => return Err(FsError::Exists),
-            Some(id) => Some(self.reader().inode(id)?),
-            None => None,
-        };
-        if let Some(t) = &target {
-            self.reader().check_rename_target(session, first.inode.is_dir(), t)?;
-            if self.reader().keeps_written_target(flags) {
-                self.reader().check_is_not_written(t)?;
-            }
-        }
+        let target =
+            self.reader().target_of_incoming_rename(session, to, flags, first.inode.is_dir())?;
         for t in &payload.moved_inodes {
             if self.reader().find_inode(t.inode.id)?.is_some() {
                 // An earlier rename has moved this inode out of this shard, but hasn't deleted the

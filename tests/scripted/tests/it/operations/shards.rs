@@ -3,8 +3,8 @@
 use super::client::{Client, errno};
 use super::rig::{MIB, MINUTE, Rig, only_if, plan_with_flushes_after, random_bytes, run, wait_for};
 use crate::common::SECOND;
-use ebb_bucket::Operation::{Put, UploadPart};
-use ebb_metaplane_protocol::op::RENAME_KEEP_WRITTEN;
+use ebb_bucket::Operation::{CreateMultipart, Put, UploadPart};
+use ebb_metaplane_protocol::op::{RENAME_KEEP_WRITTEN, RENAME_NOREPLACE};
 use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::s3::FaultKind;
@@ -204,4 +204,32 @@ fn a_flush_of_all_shards_never_succeeds_without_a_file_that_keeps_moving() {
 #[test]
 fn a_flush_of_all_shards_succeeds_while_later_files_keep_moving() {
     run(async |rig| assert_eq!(flush_beside_moving_file(rig, 100, false).await, (true, true)));
+}
+
+#[test]
+fn a_refused_rename_to_another_shard_gives_up_no_upload() {
+    run(async |rig| {
+        let (m, [from, to]) = start(rig, 200).await;
+        let (old, model) = (format!("{from}/dir/model"), random_bytes(17 * MIB));
+        for dir in [format!("{from}/dir"), format!("{to}/full"), format!("{to}/full/inner")] {
+            m.mkdir(&dir).await;
+        }
+        m.write_synced(&format!("{to}/file"), "text").await;
+        rig.choose_faults(|r| {
+            only_if(r.operation == UploadPart, FaultKind::DelayReply { ms: 20_000 })
+        });
+        m.write_synced(&old, &model).await;
+        wait_for("the upload", MINUTE, async || !rig.seen(UploadPart, &old).is_empty()).await;
+        let (from, to) = (m.stat(&from).await.inode, m.stat(&to).await.inode);
+        for (name, flags, wanted) in [
+            ("full", 0, libc::ENOTEMPTY),
+            ("file", 0, libc::ENOTDIR),
+            ("file", RENAME_NOREPLACE, libc::EEXIST),
+        ] {
+            let renamed = Box::pin(m.fs.rename(from, b"dir", to, name.as_bytes(), flags)).await;
+            assert_eq!(errno(renamed), wanted);
+        }
+        wait_for("the object", 2 * MINUTE, async || rig.s3.get(&old).is_some()).await;
+        assert_eq!(rig.seen(CreateMultipart, &old).len(), 1);
+    });
 }
