@@ -12,7 +12,7 @@ use crate::base::fs_error;
 use crate::error::endpoint_for_display;
 use ebb_bucket::probe::probe_s3_capabilities;
 use ebb_bucket::{
-    BucketConfig, ErrorKind, ListRequest, Metadata, PROBE_PREFIX, S3Capabilities, S3Error,
+    Bucket, BucketConfig, ErrorKind, ListRequest, Metadata, PROBE_PREFIX, S3Capabilities, S3Error,
     StoreKind, WritePrecondition,
 };
 use ebb_dataplane_protocol::{BucketId, crc32c_append};
@@ -105,6 +105,13 @@ fn error_of_new_bucket(e: &S3Error, config: &BucketConfig) -> FsError {
     })
 }
 
+/// Checks the access to a new bucket. The outer error says that the bucket doesn't answer.
+pub(crate) async fn first_answer_of(bucket: &Bucket) -> FsResult<Result<(), S3Error>> {
+    let url = bucket.config().url();
+    let answer = timeout_excluding_stalls(FIRST_ANSWER_TIMEOUT, bucket.check_access()).await;
+    answer.map_err(|_| FsError::Invalid(format!("{url} doesn't answer: check --endpoint")))
+}
+
 impl BucketManager {
     /// See [`BucketOwnerObject::added_to`].
     fn first_bucket_url_and_endpoint_crc(&self) -> (String, u32) {
@@ -146,9 +153,7 @@ impl BucketManager {
         if let Some((path, _)) = others.iter().find(|(_, other)| is_same(other)) {
             return Err(FsError::Invalid(format!("{url} is the bucket of {path} already")));
         }
-        let silent = |_| FsError::Invalid(format!("{url} doesn't answer: check --endpoint"));
-        let access = timeout_excluding_stalls(FIRST_ANSWER_TIMEOUT, bucket.check_access()).await;
-        access.map_err(silent)?.map_err(failed)?;
+        first_answer_of(bucket).await?.map_err(failed)?;
         if config.read_only {
             return Ok(());
         }

@@ -25,7 +25,7 @@
 //!
 //! Each key names its bucket, which `open.rs` finds. `added.rs` tests and takes an added bucket.
 
-mod added;
+pub(crate) mod added;
 mod attr_fetch_queue;
 pub(crate) mod attributes;
 pub(crate) mod evict;

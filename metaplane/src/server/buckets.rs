@@ -5,6 +5,7 @@
 
 use super::flush::{INODES_PER_TREE_WALK_STEP, REPORTED_FLUSH_FAILURES_MAX};
 use crate::base::fs_error;
+use crate::bucket::added::first_answer_of;
 use crate::bucket::open::{AddedBucketOwnership, OpenBucket, parse_bucket_config};
 use crate::service::MetadataShardService;
 use ebb_bucket::BucketConfig;
@@ -76,6 +77,15 @@ impl MetadataShardService {
         };
         self.check_user_table_can_change()?;
         let is_addition = matches!(call, BucketCall::Add { .. });
+        if let BucketCall::Add { config_json, .. } = &call
+            && self.user_table()?.buckets.iter().all(|entry| entry.directory != *directory)
+        {
+            // A silent endpoint must not hold the lock, for which all other additions wait.
+            let config = self.with_limits_of_servers(parse_bucket_config(config_json)?);
+            let entry = new_entry(BucketId(1), directory, &config)?;
+            let bucket = self.bucket_manager.first_bucket.open_other(entry.id, config);
+            let _ = Box::pin(first_answer_of(&bucket)).await?;
+        }
         let alone = if is_addition { Some(self.bucket_addition_lock.lock().await) } else { None };
         let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
         let entry = table.buckets.iter().find(|entry| entry.directory == *directory);
@@ -245,6 +255,12 @@ impl MetadataShardService {
         Ok(())
     }
 
+    /// The limits of requests are settings of the servers.
+    fn with_limits_of_servers(&self, config: BucketConfig) -> BucketConfig {
+        let BucketConfig { timeouts, concurrency, read_attempts, .. } = self.config.bucket;
+        BucketConfig { timeouts, concurrency, read_attempts, ..config }
+    }
+
     /// Tests a bucket, reserves its directory, and takes the bucket. Returns its entry.
     async fn reserve_bucket(
         self: &Arc<Self>,
@@ -253,9 +269,7 @@ impl MetadataShardService {
         steals: bool,
     ) -> FsResult<AddedBucket> {
         let (manager, table) = (&self.bucket_manager, self.user_table()?);
-        // The limits of requests are settings of the servers.
-        let BucketConfig { timeouts, concurrency, read_attempts, .. } = self.config.bucket;
-        let mut config = BucketConfig { timeouts, concurrency, read_attempts, ..config };
+        let mut config = self.with_limits_of_servers(config);
         let known = manager.read_state(|r| r.bucket_record_of_directory(directory))?;
         // Without --uid or --gid, a repeated addition keeps the owner, and a new one gets that of
         // the first bucket's objects.
@@ -278,7 +292,7 @@ impl MetadataShardService {
             Some(record) if record.entry.is_unverified => {}
             Some(record) => {
                 let has = parse_bucket_config(&record.entry.config_json)?;
-                let as_asked = BucketConfig { timeouts, concurrency, read_attempts, ..has.clone() };
+                let as_asked = self.with_limits_of_servers(has.clone());
                 if as_asked != (BucketConfig { etag_form: has.etag_form, ..config.clone() }) {
                     return invalid(format!(
                         "/{directory} has {} already, with other options: use another directory, \

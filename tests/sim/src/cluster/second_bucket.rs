@@ -76,9 +76,7 @@ impl SimCluster {
     pub async fn add_second_bucket(&self, time_max: Duration) -> Result<(), String> {
         use BucketState::{Failing, Ready, Starting};
         let second = self.planned_second_bucket();
-        let config_json = serde_json::to_string(&second.store.bucket_config()).expect("JSON");
-        let directory = second.directory.clone();
-        let call = BucketCall::Add { directory, config_json, steals: false };
+        let call = Self::addition_of(&second.directory, &second.store.bucket_config());
         let is_added = |all: &[BucketStatus]| {
             all.iter().any(|bucket| matches!(bucket.state, Ready | Starting | Failing))
         };
@@ -87,6 +85,12 @@ impl SimCluster {
         os::count("buckets added", 1);
         second.serving_since.set(Some(os::now()));
         Ok(())
+    }
+
+    /// Returns the call that `ebb bucket add` makes.
+    pub fn addition_of(directory: &str, config: &ebb_bucket::BucketConfig) -> BucketCall {
+        let config_json = serde_json::to_string(config).expect("JSON");
+        BucketCall::Add { directory: directory.to_owned(), config_json, steals: false }
     }
 
     /// Does what `ebb bucket remove` does, until the bucket is gone or `time_max` has passed.

@@ -1,16 +1,18 @@
 //! A second bucket: its addition and removal, and its independence from the first (R241 to R243).
 
 use super::client::errno;
-use super::rig::{MINUTE, Rig, plan, plan_with_flushes_after, random_bytes, run, wait_for};
+use super::rig::{
+    MINUTE, Rig, only_if, plan, plan_with_flushes_after, random_bytes, run, wait_for,
+};
 use crate::common::SECOND;
-use ebb_bucket::Operation;
+use ebb_bucket::{BucketConfig, Operation};
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
 use ebb_metaplane_protocol::buckets::BucketCall;
 use ebb_metaplane_protocol::shards::ShardCall;
-use ebb_metaplane_protocol::{FsError, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, FsError, Request, Response};
 use ebb_rpc::{CallerIdentity, Connection};
-use ebb_sim::cluster::{ClusterPlan, SecondBucket, SecondBucketPlan};
+use ebb_sim::cluster::{ClusterPlan, SecondBucket, SecondBucketPlan, SimCluster};
 use ebb_sim::s3::{FaultKind, FaultRule, S3Server};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -89,6 +91,23 @@ fn a_late_removal_spares_the_next_bucket_of_its_directory() {
         client.append(&path, ", and more").await;
         rig.flush().await;
         assert_eq!(text_of(&second.store, "file"), "unflushed, and more");
+    });
+}
+
+#[test]
+fn the_addition_of_a_silent_bucket_delays_no_other_addition() {
+    run(async |rig| {
+        let second = start_with_second_store(rig, plan()).await;
+        second.store.choose_faults_with(|r| only_if(r.key.starts_with("silent"), FaultKind::Hold));
+        let config = BucketConfig { prefix: "silent".into(), ..second.store.bucket_config() };
+        let call = SimCluster::addition_of("silent", &config);
+        let other = async {
+            sleep(SECOND).await;
+            timeout(10 * SECOND, add(rig)).await.expect("no wait for the silent bucket");
+        };
+        let (silent, ()) =
+            tokio::join!(Box::pin(rig.cluster().admin(AdminCall::Bucket(call))), other);
+        assert!(format!("{silent:?}").contains("check --endpoint"), "{silent:?}");
     });
 }
 
