@@ -7,7 +7,6 @@
 
 use super::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::base::fs_error;
-use crate::bucket::open::OpenBucket;
 use crate::flush::failures::{FailureCause, S3WriteFailure};
 use crate::flush::overdue::path_has_conflict_suffix;
 use crate::service::MetadataShardService;
@@ -22,6 +21,7 @@ use ebb_namespace::{LookupWithoutS3Result, StateReader, retry_later_error, why};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// Maximum time for which the leader holds the reply to a change in a write-through directory while
 /// it waits for S3. If S3 doesn't have the change by then, the client is told to retry.
@@ -42,10 +42,10 @@ fn flush_failure_text(report: FlushReport) -> String {
 
 /// Runs a flush so that it goes on if its caller stops waiting. It begins at the first poll.
 async fn in_own_task(
-    bucket: &OpenBucket,
+    permits: &Arc<Semaphore>,
     flush: impl Future<Output = FsResult<()>> + Send + 'static,
 ) -> FsResult<()> {
-    let permit = Arc::clone(&bucket.write_through_permits).acquire_owned().await;
+    let permit = Arc::clone(permits).acquire_owned().await;
     let task = tokio::spawn(async move {
         let _permit = permit;
         flush.await
@@ -110,7 +110,7 @@ impl MetadataShardService {
         // A call that waits holds one of the slots of its client's connection (R243).
         let (service, bucket) = (Arc::clone(self), self.bucket_manager.bucket_of_object(inode));
         let storing = in_own_task(
-            &bucket,
+            &bucket.write_through_permits,
             Box::pin(async move { service.flush_subtree_until_clean(inode).await }),
         );
         let stored = self.bucket_manager.run_unless_giving_way(&bucket, storing).await;
@@ -222,7 +222,7 @@ impl MetadataShardService {
         let bucket = self.bucket_manager.bucket_of_entries(dir);
         let (service, op) = (Arc::clone(self), op.clone());
         let storing = in_own_task(
-            &bucket,
+            &bucket.write_through_permits,
             Box::pin(async move { service.sync_name_changes_to_s3(session, &op).await }),
         );
         let storing = self.bucket_manager.run_unless_giving_way(&bucket, storing);
@@ -377,5 +377,25 @@ impl MetadataShardService {
                 tokio::time::sleep(DELETE_POLL_INTERVAL).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    #[tokio::test]
+    async fn flushes_that_outlive_their_calls_are_bounded() {
+        let (permits, running) = (Arc::new(Semaphore::new(3)), Arc::new(()));
+        for _ in 0..10 {
+            let held = Arc::clone(&running);
+            let flush = async move {
+                let _held = held;
+                std::future::pending().await
+            };
+            assert!(in_own_task(&permits, flush).now_or_never().is_none());
+        }
+        assert_eq!(Arc::strong_count(&running) - 1, 3);
     }
 }
