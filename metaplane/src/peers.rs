@@ -80,6 +80,7 @@ impl ShardContext {
             | ShardCall::CheckNoHardLinksCross(_)
             | ShardCall::GiveUpJobFiles(..)
             | ShardCall::UnblockKey(..)
+            | ShardCall::OldKeys(_)
             | ShardCall::Abandon { .. }
             | ShardCall::AddVoter(..)
             | ShardCall::RemoveVoter(..) => LONG_RUNNING_CALL_TIMEOUT,

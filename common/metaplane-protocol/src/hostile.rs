@@ -204,6 +204,7 @@ fn requests() -> Vec<Vec<u8>> {
                 failed_connects: vec![("10.0.0.1".into(), "host:1".into())],
             },
         )),
+        Request::Shard(crate::shards::ShardCall::OldKeys("a/b".into())),
     ]
     .iter()
     .map(|value| codec::encode(value, ProtocolVersion::NEWEST))
@@ -249,6 +250,7 @@ fn responses() -> Vec<Vec<u8>> {
                 new_entry_attr: None,
             }),
         ),
+        Response::Shard(Ok(crate::shards::ShardReply::OldKeys(vec![("a/c".into(), InodeId(2))]))),
     ]
     .iter()
     .map(|value| codec::encode(value, ProtocolVersion::NEWEST))

@@ -390,6 +390,9 @@ pub enum ShardCall {
     AnnounceHandover(#[rkyv(with = Needs<2>)] u64),
     /// Tells the first shard's leader what another server knows for the status. Reply `Done`.
     ReportNetworkFaults(#[rkyv(with = Needs<2>)] NetworkFaultReport),
+    /// Asks for the pending deletes, after this key, of the objects that renames to other shards
+    /// have left behind, and hastens them (R264). Reply `OldKeys`.
+    OldKeys(#[rkyv(with = Needs<2>)] String),
 }
 
 /// The faults of the network that one metadata server has seen, or has heard of (R268).
@@ -604,6 +607,8 @@ pub enum ShardReply {
         /// Whether this is the last page of the root directory's entries in this metadata shard.
         end: bool,
     },
+    /// A page of sorted keys, each with the inode that has left it. An empty page is the last.
+    OldKeys(#[rkyv(with = Needs<2>)] Vec<(String, InodeId)>),
 }
 
 /// Returns the error for a reply of the wrong kind, which means a bug or a peer of another version.

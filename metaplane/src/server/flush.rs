@@ -3,14 +3,17 @@
 
 use super::write_through::S3PathPrefix;
 use crate::base::fs_error;
+use crate::bucket::keys::start_after_to_include_key;
 use crate::flush::NO_DATA_NODE_ERROR;
 use crate::flush::failures::FailureCause;
 use crate::flush::flusher::{FlushResult, is_ready_to_flush};
 use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{InodeId, ProtocolVersion};
 use ebb_metaplane_protocol::admin::FlushReport;
+use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_namespace::{FlushStage, S3KeyScan};
+use ebb_namespace::{FlushStage, S3KeyScan, StateReader};
 use ebb_rpc::awake::Instant;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -37,6 +40,8 @@ const BUCKET_OWNERSHIP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The first pause between two attempts of a requested flush. It doubles after each failure.
 pub(super) const FLUSH_RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const FLUSH_RETRY_DELAY_MAX: Duration = Duration::from_millis(800);
+/// The longest pause after a failed delete, while a flush in another shard waits for it.
+const AWAITED_DELETE_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// A flush of everything leaves its deletes to the bucket's loop, until they have stood still for
 /// this long. A flush of a path doesn't wait for that loop, which may be busy with other paths.
 const DELETE_LOOP_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -59,7 +64,8 @@ impl KeyScope {
     }
 }
 
-/// The deletes for which a requested flush waits. They never concern another user's volume.
+/// The deletes for which a requested flush waits. A user's flush never waits for those of another
+/// volume.
 struct AwaitedDeletes {
     scope: KeyScope,
     /// S3's refusals count from this time on.
@@ -117,6 +123,9 @@ impl MetadataShardService {
         self.wait_for_deletes_of_subtree(term, root, &mut deletes, &mut report).await?;
         if !deletes.has_stalled {
             self.wait_for_deletes_in_other_shards(term, root, &mut report).await?;
+        }
+        if report.dirty_inode_count == 0 {
+            Box::pin(self.wait_for_slow_deletes_in_other_shards(term, root, &mut report)).await?;
         }
         report.dirs_with_suspended_versioning =
             Box::pin(self.bucket_manager.dirs_with_suspended_versioning(root)).await;
@@ -226,7 +235,7 @@ impl MetadataShardService {
                 if found.len() >= INODES_PER_TREE_WALK_STEP || scan.is_done {
                     let inodes = found.iter().map(|(_, inode)| *inode).collect();
                     self.flush_with_retries(term, inodes, &mut no_node_since, report).await?;
-                    self.wait_for_release_by_other_shards(std::mem::take(&mut found), report)
+                    self.wait_for_release_by_other_shards(term, std::mem::take(&mut found), report)
                         .await?;
                 }
             }
@@ -237,11 +246,14 @@ impl MetadataShardService {
     /// Waits until other shards have reported that their inodes no longer need these old keys.
     async fn wait_for_release_by_other_shards(
         &self,
+        term: Option<u64>,
         mut old_keys: Vec<(String, InodeId)>,
         report: &mut FlushReport,
     ) -> FsResult<()> {
         let end = Instant::now() + REQUESTED_FLUSH_STALL_TIMEOUT;
+        let mut spill_at = Instant::now() + CACHE_LEASE_DURATION;
         while report.dirty_inode_count == 0 {
+            self.check_still_leader(term)?;
             let step = self.voter.read_local_state(|_, r| {
                 old_keys.retain(|(key, inode)| {
                     r.inode_backed_by_s3_key(key) == Ok(Some(*inode))
@@ -253,6 +265,12 @@ impl MetadataShardService {
                 let keys = old_keys.into_iter().map(|(key, _)| key).collect();
                 self.add_undeleted_objects_to_report(report, keys);
                 break;
+            }
+            // A removed file that is still open keeps its object, so that goes to a temporary key.
+            if Instant::now() >= spill_at {
+                let inodes = old_keys.iter().map(|(_, inode)| *inode).collect();
+                self.flusher.spill_in_all_shards_counting_failures(inodes).await;
+                spill_at = Instant::now() + CACHE_LEASE_DURATION;
             }
             tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
         }
@@ -311,6 +329,10 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         let failures = &self.flusher.flush_tracker.failures_by_s3_key;
         failures.end_backoff_where(|key| deletes.scope.contains(key));
+        if self.bucket_manager.read_state(|r| r.pending_work_counts())?.pending_s3_key_op_count == 0
+        {
+            return Ok(());
+        }
         let (mut scan, mut due) = (S3KeyScan::default(), Vec::new());
         while !scan.is_done && !deletes.has_stalled {
             let page = self.voter.read_local_state_then_yield(|_, r| {
@@ -382,6 +404,104 @@ impl MetadataShardService {
                 tracing::debug!(error = %e, "the deletes of a flush have failed");
             }
         })
+    }
+
+    /// Answers [`ShardCall::OldKeys`].
+    pub(crate) async fn hasten_deletes_for_other_shard(
+        self: &Arc<Self>,
+        after: &str,
+    ) -> FsResult<Vec<(String, InodeId)>> {
+        // A deposed leader may lack keys.
+        self.voter.read(|_, _| ()).await.map_err(fs_error)?;
+        let (mut scan, mut found) = (S3KeyScan::default(), Vec::new());
+        while !scan.is_done && found.len() < INODES_PER_TREE_WALK_STEP {
+            let page = self.voter.read_local_state_then_yield(|_, r| {
+                r.next_old_keys_of_other_shards(&mut scan, after, INODES_PER_TREE_WALK_STEP)
+            });
+            found.extend(page.await.map_err(fs_error)??);
+        }
+        let failures = &self.flusher.flush_tracker.failures_by_s3_key;
+        for (key, _) in &found {
+            let Some(failure) = failures.get(key) else { continue };
+            failures.set_retry_deadline(key, failure.last_failed_at + AWAITED_DELETE_RETRY_DELAY);
+        }
+        self.spawn_deletes(found.iter().map(|(key, _)| key.clone()).collect());
+        Ok(found)
+    }
+
+    /// Waits for those deletes of [`Self::wait_for_deletes_in_other_shards`] that the other shards
+    /// have taken over without finishing them.
+    async fn wait_for_slow_deletes_in_other_shards(
+        &self,
+        term: Option<u64>,
+        top: InodeId,
+        report: &mut FlushReport,
+    ) -> FsResult<()> {
+        for shard in self.former_shards_of_subtree(top).await? {
+            let mut after = String::new();
+            loop {
+                let mut due = self.old_keys_in_shard(shard, &after).await?;
+                let Some((last, _)) = due.last().cloned() else { break };
+                let is_own = |r: StateReader<'_>, inode| r.is_at_or_below(inode, top) != Ok(false);
+                let own = self.voter.read_local_state(|_, r| due.retain(|(_, i)| is_own(r, *i)));
+                own.map_err(fs_error)?;
+                let mut progressed = Instant::now();
+                while !due.is_empty() {
+                    if progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT {
+                        let keys = due.into_iter().map(|(key, _)| key).collect();
+                        self.add_undeleted_objects_to_report(report, keys);
+                        return Ok(());
+                    }
+                    self.check_still_leader(term)?;
+                    tokio::time::sleep(FLUSH_RETRY_DELAY_MAX).await;
+                    let from = start_after_to_include_key(&due[0].0);
+                    let (left, count) = (self.old_keys_in_shard(shard, &from).await?, due.len());
+                    let end = left.last().filter(|_| left.len() >= INODES_PER_TREE_WALK_STEP);
+                    due.retain(|k| left.binary_search(k).is_ok() || end.is_some_and(|e| k > e));
+                    if due.len() < count {
+                        progressed = Instant::now();
+                    }
+                }
+                after = last;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the shards from which inodes have come to `top`, or below it. A flush of a path
+    /// needs no other shard to answer.
+    async fn former_shards_of_subtree(&self, top: InodeId) -> FsResult<BTreeSet<u8>> {
+        let start = self.bucket_manager.read_state(|r| {
+            let may_have_some = r.cluster_version() >= ProtocolVersion(2)
+                && r.incoming_cross_shard_rename_count()? > 0;
+            let walk = r.begin_dirty_subtree_walk(top).ok().filter(|_| may_have_some);
+            Ok(walk.map(|(walk, _)| walk).zip(Some(r.former_owner_shards_of_inode(top)?)))
+        })?;
+        let Some((mut walk, own)) = start else { return Ok(BTreeSet::new()) };
+        if top == InodeId::ROOT {
+            return Ok(self.shard.other_shard_indexes().collect());
+        }
+        let mut shards = BTreeSet::from_iter(own);
+        while !walk.is_done() {
+            let step = self.voter.read_local_state_then_yield(|_, r| -> FsResult<()> {
+                for inode in
+                    r.next_subtree_inodes_follow_links(&mut walk, INODES_PER_TREE_WALK_STEP)?
+                {
+                    shards.extend(r.former_owner_shards_of_inode(inode)?);
+                }
+                Ok(())
+            });
+            step.await.map_err(fs_error)??;
+        }
+        shards.remove(&self.shard.index);
+        Ok(shards)
+    }
+
+    async fn old_keys_in_shard(&self, shard: u8, after: &str) -> FsResult<Vec<(String, InodeId)>> {
+        match self.call_shard_leader(shard, ShardCall::OldKeys(after.to_owned())).await? {
+            ShardReply::OldKeys(keys) => Ok(keys),
+            other => unexpected_shard_reply_error(&other),
+        }
     }
 
     /// Waits until other metadata shards have deleted the old S3 objects of the files that were

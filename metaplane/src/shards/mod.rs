@@ -215,6 +215,9 @@ impl MetadataShardService {
                 self.wait_for_object_deletes(released, Instant::now() + S3_DELETE_WAIT_MAX).await?;
                 ShardReply::Done
             }
+            ShardCall::OldKeys(after) => {
+                ShardReply::OldKeys(self.hasten_deletes_for_other_shard(&after).await?)
+            }
             ShardCall::RecallOpenLeases(mut files) => {
                 // Recall the open leases on `files`, and reply with the files that a client may
                 // still have open. Such opens have no Raft log entry, so only the current leader

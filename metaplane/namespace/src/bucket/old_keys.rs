@@ -43,7 +43,7 @@ fn decode_state(record: &[u8]) -> FsResult<S3KeyState> {
 impl StateReader<'_> {
     /// Whether `inode` is in this shard, and is `top` or is below it. A removed file counts by its
     /// last directory.
-    pub(crate) fn is_at_or_below(&self, inode: InodeId, top: InodeId) -> FsResult<bool> {
+    pub fn is_at_or_below(&self, inode: InodeId, top: InodeId) -> FsResult<bool> {
         let is_below = |parent| self.is_dir_in_subtree(parent, top) == Ok(true);
         Ok(self.find_inode(inode)?.is_some_and(|n| inode == top || is_below(n.parent)))
     }
@@ -72,6 +72,28 @@ impl StateReader<'_> {
             };
             if state.needs_delete && (is_chosen(&s3_key) || is_old_key()?) {
                 found.push(s3_key);
+            }
+        }
+        Ok(found)
+    }
+
+    /// Reads the next `limit` records after the key `after`. Returns the old keys whose deletes are
+    /// pending, and whose inodes aren't in this shard.
+    pub fn next_old_keys_of_other_shards(
+        &self,
+        scan: &mut S3KeyScan,
+        after: &str,
+        limit: usize,
+    ) -> FsResult<Vec<(String, InodeId)>> {
+        let start = || successor_key(&key(S3_KEY_STATE_TABLE, &[after.as_bytes()]));
+        scan.from.get_or_insert_with(start);
+        let mut found = Vec::new();
+        for (k, v) in scan.next_page(self, &[S3_KEY_STATE_TABLE], limit) {
+            let state = decode_state(&v)?;
+            if let Some(inode) = state.left_by.filter(|_| state.needs_delete)
+                && self.find_inode(inode)?.is_none()
+            {
+                found.push((s3_key_of_record(&k)?, inode));
             }
         }
         Ok(found)

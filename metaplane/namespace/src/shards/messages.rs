@@ -123,6 +123,7 @@ impl CommandContext<'_> {
                         self.forget_unreferenced_s3_object(s3_key)?;
                     } else {
                         self.release_s3_key_for_delete(s3_key, *inode)?;
+                        self.record_old_key_of_inode(s3_key, *inode)?;
                     }
                 }
             }

@@ -154,6 +154,39 @@ fn a_flush_of_a_path_moves_the_object_of_a_file_that_has_gone_to_another_shard()
     });
 }
 
+#[test]
+fn a_flush_of_a_path_moves_the_object_of_an_open_file_that_another_shard_has_removed() {
+    run(async |rig| {
+        let (m, [from, to]) = start(rig, 600_000).await;
+        let (old, new) = (format!("{from}/old"), format!("{to}/new"));
+        m.write_synced(&old, "text").await;
+        rig.flush().await;
+        m.rename(&old, &new).await;
+        let file = m.open(&new).await;
+        m.unlink(&new).await;
+        rig.flush_path(m.stat(&from).await.inode).await;
+        assert!(rig.s3.get(&old).is_none());
+        assert_eq!(m.read_at(file, 0, 4).await, "text");
+    });
+}
+
+#[test]
+fn a_flush_of_a_path_waits_for_a_slow_delete_in_another_shard() {
+    run(async |rig| {
+        let (m, [from, to]) = start(rig, 600_000).await;
+        let (old, new) = (format!("{from}/old"), format!("{to}/new"));
+        m.write_synced(&old, "text").await;
+        rig.flush().await;
+        let key = old.clone();
+        rig.choose_faults(move |r| {
+            only_if(r.operation.is_mutation() && r.key == key, FaultKind::Delay { ms: 6_000 })
+        });
+        m.rename(&old, &new).await;
+        rig.flush_path(m.stat(&to).await.inode).await;
+        assert!(rig.s3.get(&old).is_none() && rig.has(&new, "text"));
+    });
+}
+
 /// Flushes everything. Each flush of a shard waits for a slow file, and `moves` of them see a file
 /// come from the other shard meanwhile. Returns whether the flush succeeds, and whether the bucket
 /// then has that file.
