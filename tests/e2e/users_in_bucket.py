@@ -163,14 +163,15 @@ def test_a_forged_or_removed_user_table_changes_no_right():
         c.s3.put("users/ada/f")
         ada, _ = team(c)
         forged = json.loads(c.s3.get(".ebb/users"))
-        forged["version"] += 1
         forged["users"][0]["is_admin"] = True
-        for attack in (
-            lambda: c.s3.put(".ebb/users", json.dumps(forged).encode()),
-            lambda: c.s3.boto.delete_object(Bucket=c.s3.bucket, Key=".ebb/users"),
-        ):
+        for version_step in 0, 1:
             c.down()
-            attack()
+            forged["version"] += version_step
+            c.s3.put(".ebb/users", json.dumps(forged).encode())
+            if version_step:
+                refused(c.up(ok=False), 1, "wasn't signed", "Remove that object")
+                check(json.loads(c.s3.get(".ebb/users")) == forged, "the table is overwritten")
+                c.s3.boto.delete_object(Bucket=c.s3.bucket, Key=".ebb/users")
             c.up()
             check(read_as(ada, c, "/secret").returncode != 0, "the forged right counts")
             check(read_as(ada, c, "/users/ada/f").stdout == "x", "she has lost her volume")

@@ -113,6 +113,17 @@ impl BucketManager {
             && let Some(local) = self.read_local_user_table().await
             && found.as_ref().is_none_or(|found| local.overrules(found))
         {
+            // Either choice may be wrong, and a writer would overwrite the other table.
+            if !self.config.bucket.read_only
+                && found.is_some_and(|found| found.table.version > local.table.version)
+            {
+                return Err(MetaError::Config(format!(
+                    "{USER_TABLE_KEY} in the bucket has changed, and wasn't signed with this \
+                     cluster's key. Remove that object to go on with this cluster's own users. \
+                     Only if a cluster of yours with another key has changed it, remove {} instead",
+                    self.local_user_table_path().unwrap_or_default().display()
+                )));
+            }
             tracing::warn!(
                 "{USER_TABLE_KEY} is missing, older than its local copy, or not signed with this \
                  cluster's key: using the local copy"
