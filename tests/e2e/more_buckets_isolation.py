@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from access import allow
@@ -88,8 +89,8 @@ def check_mount_serves_beside(threads, size, call):
     bucket must end while they all still wait. None of them fails, because the bucket returns."""
     with cluster_with_data() as (c, data):
         c.s3.put("cold", bytes(ON_NODES_BYTES))
-        for n in range(threads):
-            data.put(f"d/{n}", bytes(size))
+        with ThreadPoolExecutor(8) as pool:
+            list(pool.map(lambda n: data.put(f"d/{n}", bytes(size)), range(threads)))
         m, has_returned = c.mount(), threading.Event()
         for path in make_through(m / "data/d").iterdir():
             path.stat()
@@ -112,7 +113,7 @@ with concurrent.futures.ThreadPoolExecutor({threads}) as pool:
 
 @slow
 def test_readers_of_a_silent_bucket_do_not_stop_their_mount():
-    check_mount_serves_beside(200, ON_NODES_BYTES, "f.open('rb').read(4096)")
+    check_mount_serves_beside(560, 20 << 10, "f.open('rb').read(4096)")
 
 
 @slow

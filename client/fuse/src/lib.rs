@@ -45,6 +45,7 @@ mod processes;
 mod readers;
 mod session;
 mod shim;
+mod slow_reads;
 mod stale;
 mod stats;
 mod supervisor;
