@@ -90,14 +90,15 @@ impl OpenBucket {
     }
 
     /// Writes an object below `.ebb/` by compare-and-swap: only if the object still has the etag
-    /// `expected_etag`, or, if that is `None`, still doesn't exist.
+    /// `expected_etag`, or, if that is `None`, still doesn't exist. After a lost reply, or a hedge
+    /// (R233), the write has succeeded if the object has these bytes.
     pub(super) async fn compare_and_swap_internal_object(
         &self,
         key: &str,
         expected_etag: Option<&Etag>,
         body: Vec<u8>,
     ) -> Result<Etag, S3Error> {
-        let (key, c) = (&self.id().qualify_key(key), self.probed_capabilities());
+        let (name, key, c) = (key, &self.id().qualify_key(key), self.probed_capabilities());
         let condition = match expected_etag {
             None if c.put_if_absent => WritePrecondition::IfAbsent,
             Some(etag) if c.put_if_match => WritePrecondition::IfMatch(etag.clone()),
@@ -116,7 +117,13 @@ impl OpenBucket {
                 WritePrecondition::None
             }
         };
-        self.put_own_object(key, body, &condition).await
+        match self.put_own_object(key, body.clone(), &condition).await {
+            Err(error) if error.is_ambiguous() => {
+                let found = self.read_internal_s3_object(name, body.len() as u64 + 1).await?;
+                found.filter(|(bytes, _)| *bytes == body).map(|(_, etag)| etag).ok_or(error)
+            }
+            result => result,
+        }
     }
 
     pub(super) async fn read_owner_object(
@@ -161,12 +168,6 @@ impl OpenBucket {
             // If the object was deleted, AWS answers 404 to a conditional PUT (If-Match). Treat
             // that like a failed compare-and-swap.
             Err(e) if e.is_not_found() => Ok(None),
-            Err(e) if e.is_ambiguous() => {
-                match self.read_back_written_owner_object(&owner).await? {
-                    Some(held) => Ok(Some(held)),
-                    None => Err(e),
-                }
-            }
             Err(e) => Err(e),
         }
     }

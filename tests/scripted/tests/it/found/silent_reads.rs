@@ -4,6 +4,8 @@ use crate::common::{SECOND, connect};
 use ebb_bucket::{Bucket, ListRequest, Operation, WritePrecondition};
 use ebb_client::{FileOwner, InodeId};
 use ebb_dataplane_protocol::UserId;
+use ebb_metaplane_protocol::AdminCall;
+use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_sim::cluster::{ClusterPlan, SimCluster};
 use ebb_sim::s3::{FaultKind, FaultRule, S3Server};
 use futures::future::join_all;
@@ -170,5 +172,20 @@ fn a_hedge_does_not_wait_behind_all_hedges_of_another_user() {
             found = head => drop(found.expect("in time").expect("found")),
         }
         assert_eq!(s3.rule_hit_count(), 1);
+    });
+}
+
+#[test]
+fn a_change_of_users_succeeds_although_its_put_is_hedged() {
+    ebb_sim::test(|| async {
+        let cluster = SimCluster::start(ClusterPlan::default()).await;
+        sleep(5 * SECOND).await;
+        let slow = FaultRule::for_next_requests(Operation::Put, 1, SILENCE);
+        cluster.s3().add_rule(slow.with_key_containing(".ebb/users"));
+        let (is_admin, logins, job_limits) = Default::default();
+        let user = UserTableChange::AddUser { name: "bob".into(), is_admin, logins, job_limits };
+        let added = timeout(5 * SECOND, cluster.admin(AdminCall::Change(user))).await;
+        added.expect("in time").expect("added");
+        assert_eq!(cluster.s3().rule_hit_count(), 1);
     });
 }
