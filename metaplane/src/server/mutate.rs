@@ -142,10 +142,15 @@ impl MetadataShardService {
                 Err(FsError::SessionExpired)
                     if !std::mem::replace(&mut tried_session_copy, true) =>
                 {
-                    match Box::pin(self.copy_session_from_first_shard(session)).await? {
-                        true => continue,
-                        false => return Err(FsError::SessionExpired),
+                    if !Box::pin(self.copy_session_from_first_shard(session)).await? {
+                        return Err(FsError::SessionExpired);
                     }
+                    // The log has dropped a refusal of the prechecks, for lack of the session.
+                    let checked =
+                        Box::pin(self.run_mutation_prechecks(session, &op, &mut absent_names))
+                            .await;
+                    refusal = checked.err().map(classify_as_final_or_retryable).transpose()?;
+                    continue;
                 }
                 Err(e) => return Err(e),
             };
