@@ -185,6 +185,23 @@ async fn endless_pages_of_parts_and_uploads_are_not_collected() {
 }
 
 #[tokio::test]
+async fn a_token_and_a_listed_upload_are_bounded_in_length() {
+    for (bytes, is_taken) in [(100, true), (20_000, false)] {
+        let text = "t".repeat(bytes);
+        let token = format!("<NextContinuationToken>{text}</NextContinuationToken>");
+        let more = format!("<IsTruncated>true</IsTruncated>{token}<Contents>");
+        let body = page(StoreKind::S3, 1, 4, 1, "1").replace("<Contents>", &more);
+        assert_eq!(list(StoreKind::S3, body).await.is_ok(), is_taken, "a token of {bytes} bytes");
+
+        let root = "ListMultipartUploadsResult";
+        let upload = format!("<Upload><Key>k</Key><UploadId>{text}</UploadId></Upload>");
+        let server = Server::with_body(format!("<{root}>{upload}</{root}>"));
+        let uploads = server.bucket(StoreKind::S3).await.list_multipart_uploads("").await;
+        assert_eq!(uploads.is_ok(), is_taken, "an entry of {bytes} bytes");
+    }
+}
+
+#[tokio::test]
 async fn a_prefix_below_each_prefix_causes_no_recursion() {
     let prefix = "<CommonPrefixes><Prefix>d/</Prefix></CommonPrefixes>";
     let server = Server {
