@@ -351,18 +351,19 @@ impl KernelCache {
 
     /// Makes the kernel drop a file's pages.
     pub(crate) async fn invalidate_pages(&self, inode: InodeId) {
-        let (connection, files) = (Arc::clone(&self.connection), Arc::clone(&self.open_files));
-        // This runs in a blocking thread, because the kernel may wait for reads and writes that
-        // this process must serve first.
         let nodes =
             fuse_node_ids_used_so_far(inode, self.fs.s3_replacement_count_of_open_file(inode));
-        let forget = move || {
-            for node in nodes {
+        for node in nodes {
+            let (connection, files) = (Arc::clone(&self.connection), Arc::clone(&self.open_files));
+            // The kernel may wait for reads and writes that this process must serve first. So a
+            // drop needs a thread, and one file gets only one.
+            let _one_at_a_time = files.page_drop_lock(node).lock_owned().await;
+            let forget = move || {
                 begin_attr_change(&files, node, 0);
                 connection.device.invalidate_inode_cache(node, true);
-            }
-        };
-        PAGE_THREADS.run(forget).await;
+            };
+            PAGE_THREADS.run(forget).await;
+        }
     }
 }
 
