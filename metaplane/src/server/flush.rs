@@ -468,8 +468,8 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Returns the shards from which inodes have come to `top`, or below it. A flush of a path
-    /// needs no other shard to answer.
+    /// Returns the shards from which inodes have ever come to `top`, or below it. A flush of the
+    /// path needs these shards to answer, and no others.
     async fn former_shards_of_subtree(&self, top: InodeId) -> FsResult<BTreeSet<u8>> {
         let start = self.bucket_manager.read_state(|r| {
             let may_have_some = r.cluster_version() >= ProtocolVersion(2)
