@@ -45,6 +45,9 @@ pub const CONTENT_DEPENDENT_HEADERS: [&str; 12] = [
     "gcsfuse_symlink_target",
     "goog-reserved-file-is-symlink",
 ];
+/// The times among them that release 0.1.0 saved without an etag. They stay in its records.
+const TIMES_SAVED_WITHOUT_ETAG: [&str; 3] =
+    ["modtime", "gcsfuse_mtime", "goog-reserved-file-mtime"];
 /// The standard HTTP headers that are stored with an object. In [`S3ObjectHeaders`] their names
 /// have a leading colon.
 pub const STORED_HTTP_HEADERS: [&str; 6] = [
@@ -131,8 +134,12 @@ impl S3ObjectHeaders {
         while let (Some(name), Some(value)) = (fields.next(), fields.next()) {
             headers.insert(name, value);
         }
-        if headers.remove(ETAG_WHEN_SAVED_HEADER).is_none_or(|of| of != etag.to_string()) {
-            headers.retain(|name, _| !CONTENT_DEPENDENT_HEADERS.contains(&name.as_str()));
+        let saved_etag = headers.remove(ETAG_WHEN_SAVED_HEADER);
+        if saved_etag.as_ref().is_none_or(|of| *of != etag.to_string()) {
+            headers.retain(|name, _| {
+                !CONTENT_DEPENDENT_HEADERS.contains(&name.as_str())
+                    || saved_etag.is_none() && TIMES_SAVED_WITHOUT_ETAG.contains(&name.as_str())
+            });
         }
         Self(headers)
     }
@@ -190,6 +197,12 @@ mod tests {
         let made: std::collections::BTreeSet<_> =
             odd.iter().map(|text| Etag::from_s3_etag(text).to_string()).collect();
         assert!(made.len() == odd.len() && made.iter().all(|etag| etag.ends_with("-1")));
+    }
+
+    #[test]
+    fn a_time_that_the_first_release_has_saved_stays() {
+        let xattrs = vec![(HEADERS_XATTR.to_vec(), b"modtime|5".to_vec())];
+        assert_eq!(S3ObjectHeaders::from_xattrs(&xattrs, Etag::default()).0["modtime"], "5");
     }
 
     #[test]
