@@ -13,7 +13,7 @@ import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from ctypes import CDLL, c_int64
+from ctypes import CDLL, c_int64, create_string_buffer, get_errno
 from pathlib import Path
 
 from harness import (
@@ -315,6 +315,25 @@ def test_a_short_read_that_a_write_overtakes_has_no_zeros():
                     os.pwrite(fd, b"y", 0)
                 got = read.result()
                 check(got == b"x" * 10, f"{name}: {len(got)} bytes, {got.count(0)} zeros")
+
+
+def test_a_slow_reader_gets_no_error_after_the_truncate_of_another_mount():
+    """Python would repeat a read that gets EINTR, but C's stdio doesn't."""
+    libc, buffer = CDLL(None, use_errno=True), create_string_buffer(PAGE)
+    with cluster(nodes=1) as c:
+        m, other = c.mount(), c.mount("other")
+        (other / "f").write_bytes(b"x" * 20 * PAGE)
+        with open(m / "f", "rb", 0) as file, open(other / "f", "r+b", 0) as writer:
+            writer.truncate(2 * PAGE + 10)
+            wait_for("the new size", lambda: os.fstat(file.fileno()).st_size == 2 * PAGE + 10)
+            counts = []
+            for _ in range(4):
+                counts.append(libc.read(file.fileno(), buffer, PAGE))
+                # The passing of time is the workload: the program works on each page.
+                time.sleep(0.2)
+                # This is statx(2) with AT_EMPTY_PATH and AT_STATX_FORCE_SYNC.
+                libc.statx(file.fileno(), b"", 0x3000, 0x7FF, buffer)
+        check(counts == [PAGE, PAGE, 10, 0], f"{counts}, errno {get_errno()}")
 
 
 @slow

@@ -360,6 +360,7 @@ impl KernelCache {
             let _one_at_a_time = files.page_drop_lock(node).lock_owned().await;
             let forget = move || {
                 begin_attr_change(&files, node, 0);
+                files.swap_page_drop_queued(node, false);
                 connection.device.invalidate_inode_cache(node, true);
             };
             PAGE_THREADS.run(forget).await;

@@ -112,6 +112,8 @@ struct KernelOpenFile {
     read_barrier: Option<(u64, Weak<ThreadWatch>)>,
     growth_lock: Arc<tokio::sync::Mutex<()>>,
     page_drop_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Whether a drop of all pages is due for an append, and hasn't begun.
+    is_page_drop_queued: bool,
 }
 
 impl KernelOpenFile {
@@ -252,7 +254,8 @@ impl KernelOpenFiles {
     /// Records that the kernel's size is at most `size` bytes.
     pub(crate) fn lower_size_max(&self, node: u64, size: u64) {
         self.with_file(node, |file| {
-            (file.size_max, file.is_size_inherited) = (file.size_max.min(size), false)
+            (file.size_max, file.is_size_inherited) = (file.size_max.min(size), false);
+            file.refused_ranges.clear();
         });
     }
 
@@ -355,8 +358,9 @@ impl KernelOpenFiles {
     /// smaller size counts only if the file has no writer.
     pub(crate) fn record_sent_size(&self, node: u64, size: u64) {
         self.with_file(node, |file| {
-            // A reply with the short read's size does that read's work.
-            if size > file.size || !file.has_short_reads() {
+            // A reply with the short read's size does that read's work. It must not make the mount
+            // forget a refusal, because a program would get the error of a second one.
+            if size > file.size || !file.has_short_reads() && file.refused_ranges.is_empty() {
                 file.record_attr_change(size);
                 let recent = file.sent_attrs.filter(|(at, _)| at.elapsed() < KERNEL_DELAY_MAX);
                 file.sent_attrs = Some((Instant::now(), recent.map_or(0, |sent| sent.1).max(size)));
@@ -419,6 +423,12 @@ impl KernelOpenFiles {
     /// Returns the lock that lets one drop of all of a file's pages run at a time.
     pub(crate) fn page_drop_lock(&self, node: u64) -> Arc<tokio::sync::Mutex<()>> {
         self.with_file(node, |file| Arc::clone(&file.page_drop_lock)).unwrap_or_default()
+    }
+
+    /// Records whether a drop of all pages is due and hasn't begun. Returns the former value.
+    pub(crate) fn swap_page_drop_queued(&self, node: u64, is_queued: bool) -> bool {
+        self.with_file(node, |file| std::mem::replace(&mut file.is_page_drop_queued, is_queued))
+            .unwrap_or(false)
     }
 
     /// Returns the lock that lets one [`Growth`] of the file run at a time. `None`: the kernel may

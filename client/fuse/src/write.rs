@@ -141,7 +141,7 @@ impl MountState {
             self.kernel_cache.open_files.record_write_reply(node, io.end_offset());
         }
         reply.send_result("write", at.map(|_| ReplyBody::from_byte_count(io.size_bytes)));
-        if was_elsewhere {
+        if was_elsewhere && !self.kernel_cache.open_files.swap_page_drop_queued(node, true) {
             // The append has landed at another offset than the kernel assumed, so the kernel's size
             // and pages may be wrong. A task drops them, because that may wait for other requests.
             self.spawn_background_task(async move |s| {
