@@ -238,7 +238,12 @@ fn print_flush_report(
             "clean_cut": clean_cut,
         }))?;
     } else {
-        conflicts.into_iter().try_for_each(output::print_line)?;
+        let failures = &report.failed_paths_and_reasons;
+        for conflict in conflicts {
+            if !failures.iter().any(|(_, why)| why == conflict) {
+                output::print_line(conflict)?;
+            }
+        }
         output::print_line(&format!(
             "{}, {} to the bucket{}",
             output::format_count(report.flushed_inode_count, "file"),
