@@ -440,3 +440,18 @@ def test_512_large_reads_that_wait_keep_a_mount_within_256_mib():
             said.append(f"{name} {peak} MiB")
             check(peak <= 256, said[-1])
     return ", ".join(said)
+
+
+@slow
+def test_one_large_direct_overwrite_keeps_a_mount_within_256_mib():
+    """The kernel could send the parts of the write much faster than the node takes them."""
+    size = 400 * MIB
+    with cluster(nodes=1, size="1GiB") as c, mmap.mmap(-1, size, mmap.MAP_PRIVATE) as zeros:
+        m = c.mount()
+        os.mknod(m / "f")
+        os.truncate(m / "f", size)
+        with open(os.open(m / "f", os.O_WRONLY | os.O_DIRECT), "wb", 0) as file:
+            check(file.write(zeros) == size, "a short write")
+        peak = mount_stats(m)["resident_bytes_max"] // MIB
+        check(peak <= 256, f"{peak} MiB")
+    return f"{peak} MiB"

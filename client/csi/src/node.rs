@@ -14,9 +14,7 @@ use crate::servers::FuseMountSpec;
 use crate::settings::{self, MountOptions, kubernetes_injected_parameter, short_sha256_hex};
 use crate::supervisor::FuseMountSupervisor;
 use ebb_client::{JobInfo, Journal, SetAttr};
-use ebb_fuse::driver::{
-    MountTableEntry, mount_dev_fuse, mount_table, raise_kernel_readahead_limit,
-};
+use ebb_fuse::driver::{MountTableEntry, mount_dev_fuse, mount_table, set_page_cache_limits};
 use ebb_fuse::{GenericMountOptions, MountConfig};
 use ebb_metaplane_protocol::job::POD_LABEL_PREFIX;
 use ebb_metaplane_protocol::rights::JOBS_PATH;
@@ -104,7 +102,7 @@ fn bind_mount_folder(source: &Path, folder: &str, target: &Path) -> io::Result<(
     let directory = rustix::fs::openat2(root, folder, flags, Mode::empty(), inside)?;
     // Raise the kernel's readahead only now: the kernel overwrites the value when the FUSE server
     // answers its first request.
-    find_mount_at(source).inspect(|mounted| raise_kernel_readahead_limit(&mounted.device_number));
+    find_mount_at(source).inspect(|mounted| set_page_cache_limits(&mounted.device_number));
     DirBuilder::new().recursive(true).mode(0o750).create(target)?;
     let directory = format!("/proc/self/fd/{}", directory.as_raw_fd());
     Ok(nix::mount::mount(Some(&*directory), target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)

@@ -70,7 +70,7 @@ pub use supervisor::{
 /// mounts /dev/fuse itself, keeps the descriptors, and passes them to `ebb mount --fd`.
 pub mod driver {
     pub use crate::link::SeqpacketSocket;
-    pub use crate::mount::{mount_dev_fuse, mount_table, raise_kernel_readahead_limit};
+    pub use crate::mount::{mount_dev_fuse, mount_table, set_page_cache_limits};
     pub use crate::mountinfo::MountTableEntry;
     pub use crate::supervisor::{UNSEEN_SERVER_IS_DEAD_ENV_VAR, is_fuse_device_mounted};
 }

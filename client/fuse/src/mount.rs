@@ -165,6 +165,9 @@ const FS_TYPE: &str = "fuse.ebb";
 /// The readahead size that a mount sets in the kernel, in KiB. Only root can set it; other users'
 /// mounts keep 128 KiB.
 const READAHEAD_KIB: u32 = 1024;
+/// Maximum size of the changed pages of a mount's mappings. The kernel may write all of them back
+/// at once. Its own limit is about 0.2 % of the machine's memory.
+const DIRTY_PAGE_BYTES_MAX: u32 = 64 << 20;
 /// A mount's server process that is alive returns its stats within this time, even if the cluster
 /// doesn't answer. A mount that takes longer may be stuck.
 const STATS_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -223,7 +226,7 @@ pub(crate) async fn serve_until_unmounted(
 ) -> Result<(), MountError> {
     let path = identity.path();
     let failed = |error| MountError::Serve { path: path.to_owned(), error };
-    raise_kernel_readahead_limit(&identity.device);
+    set_page_cache_limits(&identity.device);
     tracing::info!(path = %path.display(), "mounted");
     let mut shutdown = std::pin::pin!(shutdown);
     tokio::select! {
@@ -462,12 +465,14 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
     }
 }
 
-/// Raises the kernel's readahead for the mount with this device number (`major:minor`), through
-/// sysfs, which needs root. FUSE's own negotiation allows only 128 KiB. If this fails, the mount
-/// works with smaller reads.
-pub fn raise_kernel_readahead_limit(device: &str) {
-    let file = format!("/sys/class/bdi/{device}/read_ahead_kb");
-    if let Err(e) = std::fs::write(&file, READAHEAD_KIB.to_string()) {
-        tracing::debug!(file, error = %e, "cannot change the kernel's readahead");
+/// Sets the kernel's limits on readahead and dirty pages for the mount with this device number
+/// (`major:minor`), through sysfs, which needs root. FUSE's own negotiation allows a readahead of
+/// only 128 KiB. If this fails, the mount works with the kernel's defaults.
+pub fn set_page_cache_limits(device: &str) {
+    for (name, value) in [("read_ahead_kb", READAHEAD_KIB), ("max_bytes", DIRTY_PAGE_BYTES_MAX)] {
+        let file = format!("/sys/class/bdi/{device}/{name}");
+        if let Err(e) = std::fs::write(&file, value.to_string()) {
+            tracing::debug!(file, error = %e, "cannot change a limit of the page cache");
+        }
     }
 }

@@ -39,14 +39,16 @@ const FUSE_ENTRY_OUT_BYTES: usize = 128;
 const FUSE_DIRENT_HEADER_BYTES: usize = 24;
 
 /// The FUSE features that every mount asks for in its reply to INIT, as bit positions.
-const WANTED_FEATURE_BITS: [u32; 13] = [
+///
+/// ASYNC_DIO is left out. With it, the kernel would send all parts of a large O_DIRECT write at
+/// once, and the mount would have to keep them in its memory (R265).
+const WANTED_FEATURE_BITS: [u32; 12] = [
     0,  // ASYNC_READ
     3,  // ATOMIC_O_TRUNC
     4,  // EXPORT_SUPPORT
     5,  // BIG_WRITES
     13, // DO_READDIRPLUS
     14, // READDIRPLUS_AUTO
-    15, // ASYNC_DIO
     18, // PARALLEL_DIROPS
     22, // MAX_PAGES
     23, // CACHE_SYMLINKS

@@ -60,7 +60,8 @@ pub(crate) struct ReadWriteArgs {
 impl ReadWriteArgs {
     /// Whether a write must be durable before its reply. After a write through its page cache, the
     /// kernel sends an FSYNC for O_SYNC and O_DSYNC. It sends none for a file that bypasses the
-    /// cache, or after an asynchronous write with O_DIRECT.
+    /// cache. If release 0.1.0 has mounted, it sends none after an asynchronous write with
+    /// O_DIRECT, either.
     pub(crate) fn needs_sync_before_reply(&self) -> bool {
         // O_SYNC includes the bit of O_DSYNC.
         let is_synchronous = self.open_flags & libc::O_DSYNC != 0 && !self.is_mmap_writeback;
