@@ -96,7 +96,7 @@ def check_mount_serves_beside(threads, size, call):
             path.stat()
         data.front.rule = lambda r: has_returned.wait() and None
         program = f"""
-import concurrent.futures, pathlib
+import concurrent.futures, os, pathlib
 with concurrent.futures.ThreadPoolExecutor({threads}) as pool:
     list(pool.map(lambda f: {call}, [pathlib.Path(str(n)) for n in range({threads})]))
 """
@@ -114,6 +114,19 @@ with concurrent.futures.ThreadPoolExecutor({threads}) as pool:
 @slow
 def test_readers_of_a_silent_bucket_do_not_stop_their_mount():
     check_mount_serves_beside(560, 20 << 10, "f.open('rb').read(4096)")
+
+
+@slow
+def test_direct_readers_of_a_silent_bucket_do_not_stop_their_mount():
+    check_mount_serves_beside(560, 1, "os.read(os.open(f, os.O_DIRECT), 4096)")
+
+
+@slow
+def test_thousands_of_single_pages_of_a_silent_bucket_do_not_stop_a_mount():
+    """Each advice is a readahead of one page."""
+    pages = "range(0, 4 << 20, 4096)"
+    advise = f"[os.posix_fadvise(fd, at, 1, os.POSIX_FADV_WILLNEED) for at in {pages}]"
+    check_mount_serves_beside(4, 4 << 20, f"(fd := os.open(f, 0), {advise}, os.read(fd, 1))")
 
 
 @slow

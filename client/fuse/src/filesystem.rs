@@ -7,7 +7,6 @@ use crate::convert::{is_append_mode, parse_open_flags, special_file_kind};
 use crate::kernel::{Operation, ReadWriteArgs, ReplyBody, Request};
 use crate::models::may_start_preload;
 use crate::shim::MountState;
-use crate::slow_reads::wait_until_read_must_give_way;
 use crate::stats::RequestKind;
 use crate::truncates::KernelRead;
 use ebb_client::{ClientError, FileKind, FileOwner, InodeId, OpenFlags, Result, SetAttr};
@@ -476,12 +475,7 @@ impl MountState {
             let _repeated = files.begin_repeated_read(node, io.offset..io.end_offset());
             let size_max = files.size_max(node);
             let read = KernelRead { node, io, thread, arrived_at, size_max };
-            let result = tokio::select! {
-                biased;
-                result = s.read_file(node, io, thread) => result,
-                () = wait_until_read_must_give_way(io) => return reply.send_errno(libc::EINTR),
-            };
-            match result {
+            match s.read_file(node, io, thread).await {
                 Ok(bytes) if bytes.len() < io.size_bytes as usize => {
                     s.reply_to_short_read(read, bytes, reply).await;
                 }

@@ -45,7 +45,6 @@ mod processes;
 mod readers;
 mod session;
 mod shim;
-mod slow_reads;
 mod stale;
 mod stats;
 mod supervisor;

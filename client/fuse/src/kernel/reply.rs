@@ -21,9 +21,9 @@ const PROTOCOL_MINOR_MIN: u32 = 28;
 /// The minor version that this code speaks.
 const PROTOCOL_MINOR: u32 = 40;
 /// Maximum number of background requests, such as readahead, that the kernel may have in flight.
-/// At the limit all reads wait, so `slow_reads.rs` keeps places free. A higher limit would let one
-/// large O_DIRECT write fill the mount's memory, and delay all other requests.
-const BACKGROUND_REQUESTS_MAX: u16 = 512;
+/// At the limit all reads wait, so it is far above the readers that a silent bucket may hold up
+/// (R243). A read that waits holds no buffer.
+const BACKGROUND_REQUESTS_MAX: u16 = 16_384;
 /// From this many background requests on, the kernel reads only what a program waits for.
 const CONGESTION_THRESHOLD: u16 = 48;
 /// Unit of `st_blocks`.
