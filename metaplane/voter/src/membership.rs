@@ -49,6 +49,8 @@ const NEW_VOTER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the removal of a voter waits for replies from other voters. A live voter answers a
 /// heartbeat within this time.
 const VOTER_REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// After that time, the removal is refused once the leadership was confirmed this often.
+const CONFIRMATIONS_BEFORE_REFUSAL: u32 = 5;
 /// The timeout for a change of the membership, which takes a few round trips.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of voters in one Raft group.
@@ -419,7 +421,7 @@ impl Voter {
     pub async fn remove_voter(&self, id: u64) -> FsResult<()> {
         self.confirm_leadership().await?;
         self.end_joint_membership().await?;
-        let begun = Instant::now();
+        let (begun, mut confirmations) = (Instant::now(), 0);
         let voter = loop {
             let all = self.voters();
             let Some(voter) = all.iter().find(|v| v.id == id) else { return Ok(()) };
@@ -434,11 +436,16 @@ impl Voter {
             if answer * 2 > remain.len() {
                 break voter.clone();
             }
-            if waited > VOTER_REPLY_TIMEOUT {
+            if confirmations == CONFIRMATIONS_BEFORE_REFUSAL {
                 return Err(FsError::Invalid(format!(
                     "without voter {id} there are {} voters, of which only {answer} reply: no majority",
                     remain.len()
                 )));
+            }
+            // This voter also lacks replies if it has stood still itself, or no longer leads.
+            if waited > VOTER_REPLY_TIMEOUT {
+                self.confirm_leadership().await?;
+                confirmations += 1;
             }
             tokio::time::sleep(VOTER_POLL_INTERVAL).await;
         };

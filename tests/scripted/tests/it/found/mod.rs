@@ -21,4 +21,5 @@ mod shard_status;
 mod silent_reads;
 mod slow_probe;
 mod slow_s3;
+mod voter_removals;
 mod voter_zones;
