@@ -301,6 +301,7 @@ impl Flusher {
     pub(crate) async fn run_flusher(self: &Arc<Self>, bucket: &Arc<OpenBucket>, stop: StopSignal) {
         let batch_permits = Arc::new(Semaphore::new(CONCURRENT_FLUSH_BATCHES_MAX));
         let tick = self.config.timings.idle_loop_interval();
+        let mut scan = DirtyQueueScan::default();
         while !stop.is_stopped_after_wakeup(&bucket.flush_due, tick).await {
             // If the bucket is silent or lost, its flushes fail at once, which shows in the status.
             if !self.bucket_manager.can_upload_to(bucket)
@@ -309,7 +310,7 @@ impl Flusher {
             {
                 continue;
             }
-            let mut scan = DirtyQueueScan::default();
+            scan = scan.into_next_pass();
             if let Err(e) =
                 self.spawn_flushes_of_due_inodes(bucket, &batch_permits, &mut scan, &stop).await
             {

@@ -15,6 +15,7 @@
 
 use super::Flusher;
 use super::failures::FailureCause;
+use super::flusher::FlushResult;
 use super::pace::DeleteThrottle;
 use super::store::{UploadWithUnknownOutcome, is_precondition_enforced_by_s3};
 use crate::base::{StopSignal, fs_error};
@@ -570,11 +571,12 @@ impl Flusher {
         };
         let result = match (found, lands_for) {
             (Err(e), _) => {
-                self.record_key_failure(
-                    &w.key,
-                    FailureCause::Transient,
-                    format!("a request is in doubt: {e}"),
-                );
+                let why = format!("a request is in doubt: {e}");
+                // A new leader has no failure of this upload yet, and needs one for R258.
+                if let PendingS3KeyOpKind::Resolve { inode: Some(inode), .. } = w.kind {
+                    self.record_flush_results(&[(inode, FlushResult::Failed(why.clone()))]);
+                }
+                self.record_key_failure(&w.key, FailureCause::Transient, why);
                 return None;
             }
             (Ok(stored @ S3MutationResult::Stored { .. }), _) => stored,

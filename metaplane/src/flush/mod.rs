@@ -37,7 +37,7 @@ mod pace;
 mod parts;
 mod protected;
 mod rescue;
-mod round;
+pub(crate) mod round;
 mod spill;
 mod store;
 pub(crate) mod stuck;

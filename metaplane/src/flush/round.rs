@@ -9,14 +9,14 @@
 //! slot don't use up the share of small files.
 
 use super::Flusher;
-use super::flusher::{FLUSH_BATCH_INODES_MAX, is_ready_to_flush};
+use super::flusher::{FLUSH_BATCH_INODES_MAX, FlushResult, is_ready_to_flush};
 use super::lanes::UploadSizeClass;
 use super::pace::DirtyFile;
 use crate::base::fs_error;
 use crate::bucket::open::OpenBucket;
 use ebb_dataplane_protocol::{InodeId, VolumeId};
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
-use ebb_namespace::{DirtyInode, StateReader};
+use ebb_namespace::{DirtyInode, FlushStage, StateReader};
 use ebb_voter::raft::clock::now;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
@@ -35,6 +35,18 @@ const OVER_SHARE_INODE_SAMPLING_DIVISOR: u64 = 64;
 /// size class of uploads. The pass ends early when it has this many counters, which bounds its
 /// memory.
 const SUBTREE_COUNTERS_PER_QUEUE_SCAN_MAX: usize = 100_000;
+/// A flush that can't begin for this long counts as failed, so that its data can count as stuck.
+const HELD_UP_FLUSH_TIME_MAX: Duration = Duration::from_secs(5);
+/// Maximum number of held-up flushes that one pass measures. The others follow when these failed.
+const HELD_UP_FLUSHES_PER_QUEUE_SCAN_MAX: usize = 10_000;
+
+/// Returns why the flush of an inode can't begin, if [`is_ready_to_flush`] says so.
+pub(crate) fn why_flush_is_held_up(dirty: &DirtyInode) -> String {
+    match dirty.stage {
+        FlushStage::Flushing(..) => "its last request got no reply".into(),
+        _ => "a data node doesn't answer".into(),
+    }
+}
 
 /// A volume, or a top-level directory outside of volumes. The flush loop gives each such subtree a
 /// fair share of the uploads to S3.
@@ -96,9 +108,28 @@ pub(super) struct DirtyQueueScan {
     /// The total time spent reading the queue of dirty inodes so far. The flush loop pauses in
     /// proportion to it afterwards, to limit its CPU use.
     pub(super) time_spent_reading_queue: Duration,
+    /// The due inodes whose flush can't begin, each with the first time that a pass saw this.
+    held_up_since: HashMap<InodeId, Instant>,
+    /// The same, from the previous pass.
+    earlier_held_up_since: HashMap<InodeId, Instant>,
+    /// The flushes that were held up for too long, and are not yet in the table of failures.
+    new_failures: Vec<(InodeId, FlushResult)>,
 }
 
 impl DirtyQueueScan {
+    pub(super) fn into_next_pass(self) -> Self {
+        Self { earlier_held_up_since: self.held_up_since, ..Self::default() }
+    }
+
+    fn note_held_up_flush(&mut self, dirty: &DirtyInode) {
+        let since = self.earlier_held_up_since.remove(&dirty.inode).unwrap_or_else(Instant::now);
+        if since.elapsed() >= HELD_UP_FLUSH_TIME_MAX {
+            self.new_failures.push((dirty.inode, FlushResult::Failed(why_flush_is_held_up(dirty))));
+        } else if self.held_up_since.len() < HELD_UP_FLUSHES_PER_QUEUE_SCAN_MAX {
+            self.held_up_since.insert(dirty.inode, since);
+        }
+    }
+
     fn volume_or_top_level_dir_of(
         &mut self,
         r: &StateReader<'_>,
@@ -164,7 +195,9 @@ impl Flusher {
                 scan.time_spent_reading_queue += begun.elapsed();
                 Ok(is_at_end)
             });
-            if is_at_end.await.map_err(fs_error)?? {
+            let is_at_end = is_at_end.await.map_err(fs_error)??;
+            self.record_flush_results(&std::mem::take(&mut scan.new_failures));
+            if is_at_end {
                 self.add_young_failed_inodes(bucket, scan, urgency, older_than, &mut due).await?;
                 break;
             }
@@ -216,7 +249,8 @@ impl Flusher {
     /// Adds a dirty inode to the batch `due` if it can be flushed now. Skips the inode if:
     /// - its flush is already running, or waits for truncates to reach the data nodes;
     /// - it waits for its attributes from S3, or for a retry after a failure;
-    /// - it is still being written, or was uploaded recently (only with [`FlushUrgency::Usual`]);
+    /// - it is still being written, or was uploaded recently (only with [`FlushUrgency::Usual`]).
+    ///   A failed flush is retried even then, because the status shows it until it succeeds;
     /// - its volume or top-level directory has used up its fair share of this pass (not with
     ///   [`FlushUrgency::All`]).
     fn add_inode_to_batch_if_due(
@@ -233,10 +267,16 @@ impl Flusher {
             true => bucket.attr_fetches.accepts(inode),
             false => is_ready_to_flush(&dirty),
         };
-        if !has_work
-            || self.flush_tracker.is_inode_in_backoff(inode)
+        if self.flush_tracker.is_inode_in_backoff(inode)
             || self.flush_tracker.is_inode_being_flushed(inode)
         {
+            return;
+        }
+        let has_failed = self.flush_tracker.flush_failures.get(&inode).is_some();
+        if !has_work {
+            if !has_failed && !is_ready_to_flush(&dirty) {
+                scan.note_held_up_flush(&dirty);
+            }
             return;
         }
         let mut is_reupload = false;
@@ -245,8 +285,8 @@ impl Flusher {
             let is_open = r.is_open_for_writing(inode).unwrap_or(false);
             is_reupload = r.has_s3_object_at_current_path(inode).unwrap_or(false);
             let file = DirtyFile { inode, dirtied_at, is_open_for_writing: is_open, is_reupload };
-            if self.flush_tracker.upload_throttle().should_delay(file, now(), &self.config.timings)
-            {
+            let throttle = self.flush_tracker.upload_throttle();
+            if !has_failed && throttle.should_delay(file, now(), &self.config.timings) {
                 return;
             }
         }

@@ -7,13 +7,14 @@ use crate::bucket::keys::start_after_to_include_key;
 use crate::flush::NO_DATA_NODE_ERROR;
 use crate::flush::failures::FailureCause;
 use crate::flush::flusher::{FlushResult, is_ready_to_flush};
+use crate::flush::round::why_flush_is_held_up;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, ProtocolVersion};
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_namespace::{FlushStage, S3KeyScan, StateReader};
+use ebb_namespace::{S3KeyScan, StateReader};
 use ebb_rpc::awake::Instant;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -604,10 +605,7 @@ impl MetadataShardService {
                     ready.push(id);
                 } else {
                     let f = failures.entry(id).or_insert_with(FileFlushFailure::new);
-                    f.reason = match d.stage {
-                        FlushStage::Flushing(..) => "its last request got no reply".into(),
-                        _ => "a data node doesn't answer".into(),
-                    };
+                    f.reason = why_flush_is_held_up(&d);
                     self.flusher.trigger_s3_deletes_now();
                 }
             }

@@ -3,7 +3,9 @@
 
 use super::buckets::{add, start_with_second_store};
 use super::client::{Client, errno};
-use super::rig::{MIB, MINUTE, Rig, only_if, plan, random_bytes, run, wait_for};
+use super::rig::{
+    MIB, MINUTE, Rig, only_if, plan, plan_with_flushes_after, random_bytes, run, wait_for,
+};
 use crate::common::SECOND;
 use ebb_bucket::{Operation, StoreKind};
 use ebb_client::{ClientConfig, Cluster, FileHandle, FileOwner, FileSystem, InodeId, SetAttr};
@@ -359,6 +361,62 @@ fn drop_files_in_doubt(fate: FaultKind, is_stored: bool) {
 fn a_dropped_file_whose_upload_was_in_doubt_has_the_object_that_the_store_has() {
     drop_files_in_doubt(FaultKind::LostReply, true);
     drop_files_in_doubt(FaultKind::InternalError, false);
+}
+
+/// Waits until the only dirty file, `f`, counts as stuck.
+async fn wait_until_stuck(rig: &Rig) {
+    wait_for("the warning", MINUTE, async || rig.has_warning("/f is overdue").await).await;
+    let is_listed = async || drop_stuck_data(rig, InodeId::ROOT, false).await.lost == 1;
+    wait_for("the stuck data", MINUTE, is_listed).await;
+}
+
+#[test]
+fn an_upload_that_is_in_doubt_counts_as_stuck_at_a_new_leader_too() {
+    run(async |rig| {
+        rig.start(plan_with_flushes_after(5_000)).await;
+        let (client, data) = (rig.library().await, random_bytes(2 * MIB));
+        client.write_synced("f", &data).await;
+        rig.choose_faults(|request| only_if(request.key == "f", FaultKind::InternalError));
+        wait_until_stuck(rig).await;
+        let leader = rig.cluster().leader(0).await;
+        leader.kill();
+        leader.start();
+        wait_until_stuck(rig).await;
+        rig.serve_all();
+        wait_for("the file", 2 * MINUTE, async || rig.has("f", &data)).await;
+    });
+}
+
+#[test]
+fn a_file_whose_truncate_waits_for_a_node_counts_as_stuck() {
+    run(async |rig| {
+        rig.start(plan_with_flushes_after(5_000)).await;
+        let (client, data) = (rig.library().await, random_bytes(2 * MIB));
+        client.write_synced("f", &data).await;
+        let (inode, node) = (client.stat("f").await.inode, rig.cluster().nodes()[0].clone());
+        node.pause();
+        let size = SetAttr { size: Some(MIB as u64), ..SetAttr::default() };
+        Box::pin(client.fs.setattr(inode, size)).await.expect("truncated");
+        wait_until_stuck(rig).await;
+        node.resume();
+        wait_for("the file", 2 * MINUTE, async || rig.has("f", &data[..MIB])).await;
+    });
+}
+
+#[test]
+fn a_failed_flush_of_an_open_file_is_retried() {
+    run(async |rig| {
+        rig.start(plan_with_flushes_after(5_000)).await;
+        let client = rig.library().await;
+        let file = client.create("f").await;
+        client.write_at(file, 0, b"x").await;
+        client.fsync(file).await;
+        refuse_changes_below(rig, "f");
+        rig.try_flush().await;
+        rig.serve_all();
+        wait_for("the retry", MINUTE, async || rig.has("f", "x")).await;
+        wait_for("the warning's end", MINUTE, async || !rig.has_warning("overdue").await).await;
+    });
 }
 
 #[test]
