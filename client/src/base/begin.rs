@@ -134,6 +134,19 @@ mod tests {
         assert_eq!(done.load(Ordering::Relaxed), 1);
     }
 
+    #[tokio::test]
+    async fn a_call_in_the_background_frees_its_lock_although_its_owner_does_not_poll_it() {
+        let (lock, (give, answer)) = (Arc::new(tokio::sync::Mutex::new(())), oneshot::channel());
+        let guard = Arc::clone(&lock).lock_owned().await;
+        let call = run_in_background(&Handle::current(), async move {
+            let _guard = guard;
+            answer.await
+        });
+        give.send(1).expect("the call waits");
+        drop(tokio::time::timeout(Duration::from_secs(60), lock.lock()).await.expect("the lock"));
+        assert_eq!(call.await, Ok(1));
+    }
+
     /// Wakes the work at every moment: during the first poll, right after it, and later; also
     /// twice.
     #[test]

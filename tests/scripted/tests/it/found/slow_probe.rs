@@ -6,6 +6,7 @@ use ebb_client::{FileOwner, InodeId};
 use ebb_sim::cluster::{ClusterPlan, SimCluster};
 use ebb_sim::s3::{FaultKind, S3Server};
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use tokio::time::{sleep, timeout};
 
 /// Starts three servers. Only the first one's probe is fast.
@@ -97,5 +98,30 @@ fn the_objects_of_a_killed_probe_are_deleted_and_no_others() {
         sleep(230 * SECOND).await;
         assert_eq!(test_objects(), [".ebb/probe/young"]);
         assert!(s3.get("theirs").is_some());
+    });
+}
+
+/// The first server leads all shards, and the second is the first choice for one of them.
+#[test]
+fn a_server_whose_probe_is_slow_does_not_stop_the_balancing_among_the_others() {
+    ebb_sim::test(|| async {
+        let plan = ClusterPlan { servers: 3, shards: 3, nodes: 0, ..ClusterPlan::default() };
+        let cluster = SimCluster::start(plan).await;
+        let (second, third) = (&cluster.servers()[1], &cluster.servers()[2]);
+        second.kill();
+        third.kill();
+        cluster.s3().choose_faults_with(|request| {
+            (request.operation == Operation::UploadPart).then_some(FaultKind::Delay { ms: 50_000 })
+        });
+        second.start();
+        sleep(15 * SECOND).await;
+        cluster.s3().choose_faults_with(|_| None);
+        third.start();
+        sleep(20 * SECOND).await;
+        let mut leaders = BTreeSet::new();
+        for shard in 0..3 {
+            leaders.insert(cluster.leader(shard).await.name());
+        }
+        assert_eq!(leaders, BTreeSet::from([cluster.servers()[0].name(), third.name()]));
     });
 }

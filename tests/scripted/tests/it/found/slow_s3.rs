@@ -150,6 +150,41 @@ fn a_lookup_ends_while_new_files_of_its_directory_are_evicted() {
     });
 }
 
+/// The evictions in `d` make the lookup ask again, and so pin `d` (R206).
+#[test]
+fn a_slow_lookup_stops_no_eviction_in_a_subdirectory() {
+    ebb_sim::test(|| async {
+        let (cluster, fs) = start_without_room().await;
+        let dir = fs.resolve(b"/d").await.expect("found").inode;
+        fs.list(dir).await.expect("listed");
+        fs.list(fs.resolve(b"/d/sub").await.expect("found").inode).await.expect("listed");
+        sleep(10 * SECOND).await;
+        cluster.s3().choose_faults_with(|request| {
+            (request.key == "d/0").then_some(FaultKind::Delay { ms: 8_000 })
+        });
+        // The twelve files that were written last always stay.
+        let write_files = async |path: &str| {
+            for number in 0..30 {
+                let (path, owner) = (format!("{path}/new{number}"), FileOwner::default());
+                fs.write_file(path.as_bytes(), b"x", 0o644, owner).await.expect("written");
+            }
+        };
+        let evict_files = async {
+            let began = os::now();
+            write_files("/d").await;
+            sleep(began + 9 * SECOND - os::now()).await;
+            let before = cluster.status().await.inodes;
+            write_files("/d/sub").await;
+            sleep(5 * SECOND).await;
+            assert!(cluster.status().await.inodes < before + 30, "no file was evicted");
+        };
+        tokio::select! {
+            found = fs.lookup(dir, b"0") => panic!("the lookup has asked only once: {found:?}"),
+            () = evict_files => {}
+        }
+    });
+}
+
 #[test]
 fn a_read_of_a_replaced_object_gets_estale_when_heads_are_slow() {
     ebb_sim::test(|| async {

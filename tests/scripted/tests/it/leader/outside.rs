@@ -31,6 +31,23 @@ async fn open(c: &Client, inode: InodeId) {
 }
 
 #[test]
+fn a_mkdir_of_a_name_that_is_too_long_starts_no_listing() {
+    ebb_sim::test(|| async {
+        let world = World::new().await;
+        let meta = world.start_with(config(&world, 600)).await;
+        let c = meta.session().await;
+        c.entries(ROOT, 100).await;
+        // The root directory is no longer in use after this.
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        let c = meta.session().await;
+        let before = count(&c, "s3_lists").await;
+        let refused = c.mkdir(ROOT, &"x".repeat(2_000)).await;
+        assert!(matches!(refused, Err(FsError::NameTooLong)), "{refused:?}");
+        assert_eq!(count(&c, "s3_lists").await, before);
+    });
+}
+
+#[test]
 fn one_listing_compares_the_files_of_many_directories() {
     ebb_sim::test(|| async {
         let world = World::new().await;

@@ -1,6 +1,7 @@
 //! Machines that half work: they are cut off from S3 only, lose packets, or are out of one client's
 //! reach (R267, R268).
 
+use super::buckets::{add, start_with_second_store};
 use super::client::Client;
 use super::rig::{MINUTE, Rig, plan_with_flushes_after, random_bytes, run, wait_for};
 use crate::common::SECOND;
@@ -177,6 +178,21 @@ mod long {
                 sleep(25 * SECOND).await;
                 assert_eq!((rig.counter("term").await, rig.status().await.map.version), before);
             }
+        });
+    }
+
+    #[test]
+    fn the_leadership_stays_on_a_server_that_is_cut_off_from_an_added_bucket() {
+        run(async |rig| {
+            let plan = ClusterPlan { servers: 3, nodes: 0, ..plan_with_flushes_after(1_000) };
+            let second = start_with_second_store(rig, plan).await;
+            add(rig).await;
+            let (client, term) = (rig.library().await, rig.counter("term").await);
+            client.mkdir(&format!("{}/d", second.directory)).await;
+            set_cut_off(rig.cluster().leader(0).await.machine(), second.store.machine(), true);
+            sleep(2 * MINUTE).await;
+            assert!(second.store.get("d/").is_none(), "the leader reaches the bucket");
+            assert_eq!(rig.counter("term").await, term);
         });
     }
 
