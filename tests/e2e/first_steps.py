@@ -104,6 +104,18 @@ def test_commands_on_a_server_find_its_cluster_and_its_credentials():
         refused(c.ebb("status", "--dir", etc, inside=server, ok=False), 3, "there is no cluster")
 
 
+def test_the_log_of_a_mount_without_a_local_cluster_is_where_the_pages_say():
+    with cluster(nodes=1) as c:
+        tmp, address = c.dir.parent / "tmp", c.status()["voters"][0]["address"]
+        tmp.mkdir()
+        elsewhere = ["env", f"TMPDIR={tmp}", f"EBB_DIR={tmp}/none", f"EBB_CLUSTER={address}"]
+        elsewhere.append(f"EBB_KEY_FILE={c.dir}/key")
+        m = c.mount(inside=elsewhere)
+        [log] = tmp.glob("ebb-mount-*.log")
+        said = c.ebb("stats", m, inside=elsewhere).stdout
+        check(str(log) in said, said)
+
+
 @slow
 def test_wrong_addresses_get_the_right_advice():
     with cluster(nodes=1) as c:

@@ -121,6 +121,20 @@ def test_a_multipart_upload_outlives_the_replacement_of_its_gateway():
         check(not list(c.dir.glob("run/released/*")), "the controller has left a gateway alone")
 
 
+def test_a_failed_release_of_a_gateway_stops_no_restart_of_a_node():
+    with cluster(nodes=1) as c:
+        gateway.client(c).create_multipart_upload(Bucket="ebb", Key="unfinished")
+        # The controller can't make this directory, as on a full disk.
+        (c.dir / "run/released").write_text("")
+        os.kill(old_gateway := c.pid("gateway"), signal.SIGTERM)
+        wait_for("the closed port", (c.dir / "run/gateway.closed").exists)
+        old_node = c.kill9("node-1")
+        wait_for("the node's restart", lambda: c.pid("node-1") not in (None, old_node))
+        check(c.pid("gateway") == old_gateway, "the gateway was released, or has ended")
+        (c.dir / "run/released").unlink()
+        wait_for("a successor", lambda: c.pid("gateway") not in (None, old_gateway))
+
+
 def test_at_most_two_replaced_gateways_go_on():
     with cluster(nodes=1) as c:
         s3, uploads, replaced = gateway.client(c), [], []
