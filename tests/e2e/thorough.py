@@ -88,6 +88,20 @@ def test_a_secret_in_an_error_of_the_store_is_not_in_the_report():
 
 
 @slow
+def test_a_key_without_the_right_to_delete_starts_no_work_that_it_cannot_remove():
+    with cluster(start=False, s3="minio") as c:
+        denied = refuse(403, "AccessDenied")
+        c.s3.front.rule = lambda r: denied if r.op in ("DELETE", "DELETES") else None
+        doctor = start_doctor(c, c.s3)
+        said = doctor.communicate()[0]
+        check(doctor.returncode == 1 and "s3:DeleteObject" in said and "not run" in said, said)
+        left = [key for key in c.s3.keys() if not key.startswith("team/.ebb/probe/")]
+        check(left == OTHERS, f"the bucket has {left}")
+        check(all(c.s3.get(key) == b"theirs" for key in OTHERS), "another object has changed")
+        check(not harness.processes("TMPDIR", c.dir.parent / "tmp"), "a process is left")
+
+
+@slow
 def test_ctrl_c_during_an_upload_leaves_nothing():
     with cluster(start=False, s3="minio") as c:
         keys, has_ended = [], threading.Event()
