@@ -33,6 +33,7 @@ from harness import (
 from small_files import archive, grep
 
 MIB, PAGE = 1 << 20, mmap.PAGESIZE
+LIBC = CDLL(None, use_errno=True)
 
 
 def requests(m):
@@ -317,23 +318,35 @@ def test_a_short_read_that_a_write_overtakes_has_no_zeros():
                 check(got == b"x" * 10, f"{name}: {len(got)} bytes, {got.count(0)} zeros")
 
 
-def test_a_slow_reader_gets_no_error_after_the_truncate_of_another_mount():
+def pread_once(fd, size, offset):
     """Python would repeat a read that gets EINTR, but C's stdio doesn't."""
-    libc, buffer = CDLL(None, use_errno=True), create_string_buffer(PAGE)
+    buffer = create_string_buffer(size)
+    count = LIBC.pread(fd, buffer, size, c_int64(offset))
+    check(count >= 0, f"a read at {offset} has failed: {os.strerror(get_errno())}")
+    return buffer.raw[:count]
+
+
+def test_a_slow_reader_gets_no_error_after_the_truncate_of_another_mount():
+    """A stat or a write comes right before each read."""
+
+    def stat(fd):
+        # This is statx(2) with AT_EMPTY_PATH and AT_STATX_FORCE_SYNC.
+        LIBC.statx(fd, b"", 0x3000, 0x7FF, create_string_buffer(PAGE))
+
     with cluster(nodes=1) as c:
         m, other = c.mount(), c.mount("other")
-        (other / "f").write_bytes(b"x" * 20 * PAGE)
-        with open(m / "f", "rb", 0) as file, open(other / "f", "r+b", 0) as writer:
-            writer.truncate(2 * PAGE + 10)
-            wait_for("the new size", lambda: os.fstat(file.fileno()).st_size == 2 * PAGE + 10)
-            counts = []
-            for _ in range(4):
-                counts.append(libc.read(file.fileno(), buffer, PAGE))
-                # The passing of time is the workload: the program works on each page.
-                time.sleep(0.2)
-                # This is statx(2) with AT_EMPTY_PATH and AT_STATX_FORCE_SYNC.
-                libc.statx(file.fileno(), b"", 0x3000, 0x7FF, buffer)
-        check(counts == [PAGE, PAGE, 10, 0], f"{counts}, errno {get_errno()}")
+        for name, mode, call in ("f", "rb", stat), ("g", "r+b", lambda fd: os.pwrite(fd, b"x", 0)):
+            (other / name).write_bytes(b"x" * 20 * PAGE)
+            with open(m / name, mode, 0) as file, open(other / name, "r+b", 0) as writer:
+                writer.truncate(2 * PAGE + 10)
+                fd, counts = file.fileno(), []
+                wait_for("the new size", lambda fd=fd: os.fstat(fd).st_size == 2 * PAGE + 10)
+                for page in range(4):
+                    counts.append(len(pread_once(fd, PAGE, page * PAGE)))
+                    # The passing of time is the workload: the program works on each page.
+                    time.sleep(0.2)
+                    call(fd)
+            check(counts == [PAGE, PAGE, 10, 0], f"{name}: {counts}")
 
 
 @slow
@@ -346,7 +359,7 @@ def test_reads_beside_the_truncates_of_another_mount_have_no_zeros():
             with open(mount / name, "ab", 0) as writer, open(m / name, "rb", 0) as reader:
 
                 def read(size, fd=reader.fileno()):  # noqa: B008
-                    check(0 not in os.pread(fd, size, 0), "a read has zeros")
+                    check(0 not in pread_once(fd, size, 0), "a read has zeros")
 
                 with repeated(lambda: read(PAGE), lambda: read(16 * PAGE), (m / name).stat):
                     for number in range(100):

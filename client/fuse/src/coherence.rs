@@ -8,7 +8,8 @@
 //! 1. It drops the last page. From now on, the kernel gets that page with the new bytes.
 //! 2. It waits for readers that may still have the old page. A reader takes the page first, and
 //!    the size next, and can lose its processor in between.
-//! 3. It stores the file's last byte in the page cache. That raises the kernel's size.
+//! 3. It stores the file's last byte in the page cache. That raises the kernel's size. Then it
+//!    drops that page, too.
 //!
 //! The kernel gets the last page only after step 3 has raised the size. Otherwise a writeback would
 //! clear the new bytes in that page, and a mapping that has seen them could get SIGBUS in the next.
@@ -190,10 +191,9 @@ impl MountState {
             {
                 s.device().try_store_in_page_cache(node, size - 1, &byte);
                 drop(this_thread);
-                // The store may have waited for its page until after a truncate.
-                if files.was_resized_since(node, &growth) {
-                    s.drop_pages(node, size - 1, 1);
-                }
+                // The store may have waited for its page until after a truncate. It may also have
+                // left a page without bytes, which the kernel wouldn't read by a readahead (R262).
+                s.drop_pages(node, size - 1, 1);
             }
         };
         PAGE_THREADS.run(steps).await.is_some()

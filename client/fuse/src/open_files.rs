@@ -97,10 +97,6 @@ struct KernelOpenFile {
     /// The ranges of the reads that were refused since then. The kernel had locked their pages, so
     /// a further read of these has begun after the refusal.
     refused_ranges: Vec<Range<u64>>,
-    /// When the mount answered a write, unless the next one has shown that the reply has arrived.
-    write_answered_at: Option<Instant>,
-    /// When the mount last sent attributes, and the largest size in bytes among the recent ones.
-    sent_attrs: Option<(Instant, u64)>,
     /// Each [`ShortRead`] has a clone.
     short_reads: Arc<()>,
     /// Whether a read(2) has asked for the file's size.
@@ -164,6 +160,8 @@ pub(crate) struct ShortRead {
     pub(crate) attrs_changed_at: Option<Instant>,
     /// Whether they are unchanged since the kernel began the read, so that it will take the size.
     pub(crate) is_trusted: bool,
+    /// Whether the file had no other short read, which a drop of pages would disturb.
+    pub(crate) is_alone: bool,
     pub(crate) was_read_at_end: bool,
     _counted: Arc<()>,
 }
@@ -291,33 +289,12 @@ impl KernelOpenFiles {
         self.with_file(node, record).unwrap_or(Some(size))
     }
 
-    /// Records that a program's write has arrived. The kernel sends one at a time.
-    pub(crate) fn record_write_request(&self, node: u64) {
-        self.with_file(node, |file| file.write_answered_at = None);
-    }
-
-    /// Records the reply to a program's write, which ends at the offset `end` for the kernel.
-    pub(crate) fn record_write_reply(&self, node: u64, end: u64) {
+    /// Records that the read of `range` is refused.
+    pub(crate) fn record_refusal(&self, node: u64, range: Range<u64>) {
         self.with_file(node, |file| {
-            file.record_attr_change(end);
-            file.write_answered_at = Some(Instant::now());
+            file.refused_ranges.truncate(REFUSED_READS_PER_FILE_MAX - 1);
+            file.refused_ranges.insert(0, range);
         });
-    }
-
-    /// Records that the read of `range` is refused. `false`: not yet, because an earlier reply may
-    /// still leave the kernel with a size above `end`.
-    pub(crate) fn try_refuse_read(&self, node: u64, range: Range<u64>, end: u64) -> bool {
-        let refuse = |file: &mut KernelOpenFile| {
-            let sent_at = file.sent_attrs.filter(|(_, size)| *size > end).map(|(at, _)| at);
-            let last = sent_at.max(file.write_answered_at);
-            let is_settled = last.is_none_or(|at| at.elapsed() >= KERNEL_DELAY_MAX);
-            if is_settled {
-                file.refused_ranges.truncate(REFUSED_READS_PER_FILE_MAX - 1);
-                file.refused_ranges.insert(0, range);
-            }
-            is_settled
-        };
-        self.with_file(node, refuse).unwrap_or(true)
     }
 
     /// If a read of `range` repeats a refused one, returns a value that counts as a [`ShortRead`].
@@ -347,6 +324,7 @@ impl KernelOpenFiles {
                 ShortRead {
                     attrs_changed_at: file.attrs_changed_at,
                     is_trusted,
+                    is_alone: !file.has_short_reads(),
                     was_read_at_end: file.was_read_at_end,
                     _counted: Arc::clone(&file.short_reads),
                 }
@@ -362,8 +340,6 @@ impl KernelOpenFiles {
             // forget a refusal, because a program would get the error of a second one.
             if size > file.size || !file.has_short_reads() && file.refused_ranges.is_empty() {
                 file.record_attr_change(size);
-                let recent = file.sent_attrs.filter(|(at, _)| at.elapsed() < KERNEL_DELAY_MAX);
-                file.sent_attrs = Some((Instant::now(), recent.map_or(0, |sent| sent.1).max(size)));
             }
             if size > file.size && !file.may_use_pages()
                 || size < file.size && !file.opens.values().any(|open| open.may_write)
@@ -469,11 +445,6 @@ impl KernelOpenFiles {
             is_current
         };
         self.with_file(node, finish).unwrap_or(false)
-    }
-
-    /// Whether a truncate or the like has followed the start of the growth.
-    pub(crate) fn was_resized_since(&self, node: u64, growth: &Growth) -> bool {
-        self.with_file(node, |file| file.resize_count != growth.resize_count).unwrap_or(false)
     }
 
     /// Makes reads of the page at the file's `old_size` wait for `thread`, until that value is

@@ -8,8 +8,10 @@
 //! doesn't if its attributes of the file were changed or dropped since it began the read. The reply
 //! to a write or a stat does that, and so does each drop of pages. So for a read that ends below
 //! the kernel's size, the mount holds such changes back. If one may have come already, it fails the
-//! read with EINTR. That is nearly always a readahead, whose error no program gets: the kernel asks
-//! again, and this time it takes the size.
+//! read. No program gets the error of a readahead: the kernel asks again, and takes the size.
+//!
+//! A program does get the error if the kernel reads a page that is in its cache without bytes. A
+//! failed readahead leaves such pages, and so does a growth. So the mount drops them at once.
 
 use crate::coherence::{
     STARVED_THREAD_TIMEOUT, UNKNOWN_READER_DELAY, wait_at_read_barrier, wait_until_thread_has_run,
@@ -104,10 +106,19 @@ impl MountState {
             return reply.send_result("read", Ok(bytes));
         };
         if !short.is_trusted && self.may_refuse(read, &bytes, &short).await {
-            let until = Instant::now() + SHORT_READ_TIMEOUT;
-            while !files.try_refuse_read(node, range(), end) && Instant::now() < until {
-                sleep(SHORT_READ_POLL_INTERVAL).await;
+            if short.is_alone {
+                // The drop waits for this read's pages, and removes them right after the reply.
+                self.spawn_background_task(async move |s| {
+                    let drop_pages = move || {
+                        s.kernel_cache.open_files.record_attr_change(node, 0);
+                        s.device().invalidate_page_range(node, io.offset, 0);
+                    };
+                    PAGE_THREADS.run(drop_pages).await;
+                });
             }
+            // Each change of the attributes must reach the kernel before it asks again.
+            sleep(KERNEL_DELAY_MAX).await;
+            files.record_refusal(node, range());
             reply.send_errno(libc::EINTR);
             return self.spawn_background_task(async move |s| {
                 let (_short, until) = (short, Instant::now() + KERNEL_DELAY_MAX);

@@ -36,9 +36,6 @@ impl MountState {
     pub(crate) fn write(self: &Arc<Self>, node: u64, io: ReadWriteArgs, data: &[u8], reply: Reply) {
         let call = self.request_meter.begin_request(RequestKind::Write);
         let files = &self.kernel_cache.open_files;
-        if !io.is_mmap_writeback {
-            files.record_write_request(node);
-        }
         let pages = io.is_mmap_writeback.then(|| files.apply_overwrites(node, io.offset, data));
         let data = pages.as_deref().unwrap_or(data);
         let former_size = if io.is_direct() {
@@ -138,7 +135,7 @@ impl MountState {
     ) {
         let was_elsewhere = at.as_ref().is_ok_and(|at| *at != io.offset);
         if at.is_ok() && !io.is_mmap_writeback {
-            self.kernel_cache.open_files.record_write_reply(node, io.end_offset());
+            self.kernel_cache.open_files.record_attr_change(node, io.end_offset());
         }
         reply.send_result("write", at.map(|_| ReplyBody::from_byte_count(io.size_bytes)));
         if was_elsewhere && !self.kernel_cache.open_files.swap_page_drop_queued(node, true) {
