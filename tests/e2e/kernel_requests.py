@@ -318,6 +318,29 @@ def test_a_short_read_that_a_write_overtakes_has_no_zeros():
                 check(got == b"x" * 10, f"{name}: {len(got)} bytes, {got.count(0)} zeros")
 
 
+def test_a_short_read_that_a_read_beyond_the_end_overtakes_has_no_zeros():
+    """The kernel takes the second read's offset as the size, and then no size from the first."""
+    with cluster(nodes=1) as c, ThreadPoolExecutor() as pool:
+        m, other = c.mount(), c.mount("other")
+        (other / "f").write_bytes(b"x" * 200 * PAGE)
+        with open(m / "f", "rb", 0) as file:
+            fd = file.fileno()
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+            os.truncate(other / "f", 80 * PAGE + 10)
+            # The passing of time is the workload: the mount learns of the truncate, but the kernel
+            # keeps its size, as no program asks for it.
+            time.sleep(1)
+            with paused_process(c.pid("node-1")):
+                before = calls_begun(m, "read")
+                read = pool.submit(pread_once, fd, 3 * PAGE, 80 * PAGE)
+                wait_for("the read", lambda: calls_begun(m, "read") > before)
+                beyond = pool.submit(pread_once, fd, PAGE, 150 * PAGE)
+                wait_for("the other read", lambda: calls_begun(m, "read") > before + 1)
+            check(beyond.result() == b"", "bytes beyond the end")
+            got = read.result()
+            check(got == b"x" * 10, f"{len(got)} bytes, {got.count(0)} zeros")
+
+
 def pread_once(fd, size, offset):
     """Python would repeat a read that gets EINTR, but C's stdio doesn't."""
     buffer = create_string_buffer(size)

@@ -321,6 +321,11 @@ impl KernelOpenFiles {
             (end < file.size_max).then(|| {
                 file.set_size(file.size.min(end));
                 file.resize_count += 1;
+                if is_trusted && end == range.start && end > 0 {
+                    // The file may end earlier. The kernel takes this size, and then ignores the
+                    // right one from a read that is under way.
+                    file.record_attr_change(0);
+                }
                 ShortRead {
                     attrs_changed_at: file.attrs_changed_at,
                     is_trusted,
