@@ -602,6 +602,7 @@ async fn resend_journaled_batches(
 ) -> Result<()> {
     let shared = &cluster.state;
     let ended = journal_records.data_loss_markers_by_batch.keys().next_back();
+    let mut silent_nodes = Vec::new();
     for copy in journal_records
         .batches_by_number
         .values()
@@ -612,13 +613,15 @@ async fn resend_journaled_batches(
             .map(JournaledStagedFile::read)
             .collect::<std::io::Result<_>>();
         let sent = match (copy.read_batch_with_syscall_ids(), files) {
-            (Ok((batch, _)), Ok(files)) => match shared.send_batch(&batch, &files, &[]).await? {
-                // These queued changes were made in the current session. In that case the metadata
-                // leader discards a change only if it is in the temporary directory of a job that
-                // has ended. That doesn't count as lost data.
-                _ if copy.record.session == shared.session.id_and_epoch().0 => Ok(()),
-                done => check_leader_applied_all_changes(&done, &Default::default()),
-            },
+            (Ok((batch, _)), Ok(files)) => {
+                match shared.send_batch(&batch, &files, &[], &mut silent_nodes).await? {
+                    // These queued changes were made in the current session. In that case the
+                    // metadata leader discards a change only if it is in the temporary directory of
+                    // a job that has ended. That doesn't count as lost data.
+                    _ if copy.record.session == shared.session.id_and_epoch().0 => Ok(()),
+                    done => check_leader_applied_all_changes(&done, &Default::default()),
+                }
+            }
             _ => Err(ClientError::UnsyncedLost),
         };
         if let Err(error) = sent {

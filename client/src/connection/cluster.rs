@@ -237,6 +237,11 @@ impl Cluster {
         self.state.session.id_and_epoch().0
     }
 
+    /// Whether closed files have ever got new inode numbers because their data node was silent.
+    pub fn has_avoided_node(&self) -> bool {
+        self.state.request_counters.has_avoided_node.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Whether `inode` is a synthetic directory. An access token opens only certain directory trees
     /// (volumes), so the client makes up their ancestor directories locally. The cluster doesn't
     /// know the inode numbers of these synthetic directories.

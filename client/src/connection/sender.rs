@@ -144,6 +144,7 @@ impl ClusterClientState {
 
     /// Sends change batches to the metadata leader until the queue is empty.
     async fn run_batch_sender(self: Arc<Self>) {
+        let mut silent_nodes = Vec::new();
         loop {
             while let Some(at) = { self.lock_change_queue().next_batch_send_at() } {
                 let _ =
@@ -171,7 +172,7 @@ impl ClusterClientState {
                 });
                 (batch, parts.unwrap_or_default())
             };
-            let reply = self.send_batch(&batch, &files, &dropped).await;
+            let reply = self.send_batch(&batch, &files, &dropped, &mut silent_nodes).await;
             let result = reply
                 .as_ref()
                 .map_err(Clone::clone)

@@ -205,6 +205,10 @@ fn requests() -> Vec<Vec<u8>> {
             },
         )),
         Request::Shard(crate::shards::ShardCall::OldKeys("a/b".into())),
+        mutate(Op::Stage(crate::staging::StageRequest {
+            silent_nodes: vec![ebb_dataplane_protocol::NodeId(3)],
+            ..batch().stage_request()
+        })),
     ]
     .iter()
     .map(|value| codec::encode(value, ProtocolVersion::NEWEST))

@@ -5,7 +5,8 @@
 //! and writes them. The bytes count only when the batch commits them.
 
 use crate::batch::{ChangeBatch, DelegatedChangeKind};
-use ebb_dataplane_protocol::{Generation, InodeId, SessionId};
+use ebb_dataplane_protocol::codec::Since;
+use ebb_dataplane_protocol::{Generation, InodeId, NodeId, SessionId};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -37,6 +38,10 @@ pub struct StageRequest {
     pub batch_number: u64,
     /// At most [`STAGED_FILES_PER_BATCH_MAX`] files.
     pub files: Vec<FileToStage>,
+    /// The data nodes that take none of the client's writes. A file that belongs on one of them
+    /// gets a replacement on another node (R254).
+    #[rkyv(with = Since<2>)]
+    pub silent_nodes: Vec<NodeId>,
 }
 
 /// Says that a data node has acknowledged all bytes of a staged file.
@@ -67,6 +72,6 @@ impl ChangeBatch {
             }
         }
         let &Self { session, shard, batch_number, .. } = self;
-        StageRequest { session, shard, batch_number, files }
+        StageRequest { session, shard, batch_number, files, silent_nodes: Vec::new() }
     }
 }

@@ -16,7 +16,9 @@ use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::CommandContext;
 use crate::users::quota::limiting_quota_account_id;
-use ebb_dataplane_protocol::{Incarnation, InlineData, InodeId, LayoutVersion, Lineage, SessionId};
+use ebb_dataplane_protocol::{
+    Incarnation, InlineData, InodeId, LayoutVersion, Lineage, ProtocolVersion, SessionId,
+};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, BatchOutcome,
@@ -527,7 +529,10 @@ impl CommandContext<'_> {
                 true => n.name.clone(),
                 false => self.unused_conflict_name(n.parent, &n.name, n.id)?,
             };
-            if pending.ended_session_state.is_none()
+            // In a live session, the file has got its replacement because its node is silent.
+            let may_replace = pending.ended_session_state.is_some()
+                || is_unused && self.reader().cluster_version() >= ProtocolVersion(2);
+            if !may_replace
                 || !self.name_staged_file_in_place_of(pending, n.id, staged, &name, stat)?
             {
                 return Ok(false);

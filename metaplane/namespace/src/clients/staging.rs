@@ -5,6 +5,9 @@
 //! name yet. Otherwise it is the empty file that an earlier batch has created. In both cases its
 //! bytes don't count: whatever disturbs the file *discards* them, with an ordinary truncate. The
 //! batch is then not applied, and the client stages the file again.
+//!
+//! A file's id decides its placement group. So a file whose node is silent gets a *replacement*: an
+//! inode with another id (R254).
 
 use crate::StateReader;
 use crate::clients::batch::is_id_valid_in_dir;
@@ -12,7 +15,8 @@ use crate::state::client_records::{DelegationState, OpenFileHandle, StagedFile};
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::CommandContext;
 use ebb_dataplane_protocol::{
-    AccessGrantMode, BLOCK_BYTES, FileAccessGrant, InlineData, InodeId, SessionId,
+    AccessGrantMode, BLOCK_BYTES, ChunkIndex, ClusterMap, FileAccessGrant, InlineData, InodeId,
+    NodeId, SessionId,
 };
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{ChangeBatch, DelegatedChangeKind};
@@ -20,7 +24,10 @@ use ebb_metaplane_protocol::staging::{
     FileToStage, STAGED_FILE_BYTES_MAX, STAGED_FILES_PER_BATCH_MAX, StageRequest, StagedWrite,
 };
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of ids that are tried for a replacement, to find one on a node that isn't silent.
+const REPLACEMENT_ID_ATTEMPTS_MAX: usize = 32;
 
 /// For each file that a batch commits, by the client's id: the staged inode that has its bytes.
 /// `None`: the file has got no grant, so its changes are dropped.
@@ -28,6 +35,22 @@ pub(crate) type StagedContents = BTreeMap<InodeId, Option<InodeId>>;
 
 fn number_of(id: InodeId) -> u64 {
     id.with_pg_pool_and_shard_bits(0).0
+}
+
+/// The data nodes that take none of a client's writes.
+struct SilentNodes {
+    nodes: BTreeSet<NodeId>,
+    /// Empty if no node is silent.
+    map: ClusterMap,
+}
+
+impl SilentNodes {
+    /// Whether a write to the file `id` would have to wait.
+    fn block(&self, id: InodeId) -> bool {
+        self.map.pg_of(id, ChunkIndex(0)).is_some_and(|(_, group)| {
+            group.primary().is_none_or(|primary| self.nodes.contains(&primary.node))
+        })
+    }
 }
 
 impl DelegationState {
@@ -44,12 +67,22 @@ impl StateReader<'_> {
         inodes.iter().copied().filter(is_staged).collect()
     }
 
+    /// Whether the session has staged files for a batch that has not come yet.
+    pub fn has_staged_files(&self, session: SessionId) -> bool {
+        matches!(self.session(session), Ok(Some(s)) if !s.delegation_state.staged_files.is_empty())
+    }
+
     /// Loads a file if it is still staged for the session `sender`.
     fn find_staged(&self, sender: SessionId, file: &StagedFile) -> FsResult<Option<LoadedInode>> {
         if self.find_open_handle(sender, file.handle)?.is_none() {
             return Ok(None);
         }
         Ok(self.find_inode(file.inode)?.filter(|n| n.is_staged()))
+    }
+
+    /// Whether the file `id` is on a silent node, and its session can take a replacement.
+    fn should_replace(&self, sender: SessionId, id: InodeId, silent: &SilentNodes) -> bool {
+        silent.block(id) && self.check_handle_limit(sender).is_ok()
     }
 
     /// Fails with `Again` while a file that is staged, or one of `more`, can't be truncated.
@@ -140,10 +173,16 @@ impl CommandContext<'_> {
             return Ok(grants);
         }
         self.reader().check_staged_files_can_change(state, &request.files)?;
+        let nodes = BTreeSet::from_iter(request.silent_nodes.iter().copied());
+        let map = match nodes.is_empty() {
+            true => ClusterMap::default(),
+            false => self.reader().cluster_map()?,
+        };
+        let (silent, is_late) = (SilentNodes { nodes, map }, request.session != sender);
         for (at, file) in request.files.iter().enumerate() {
             let is_repeated = request.files[..at].iter().any(|other| other.inode == file.inode);
             if are_allowed[at] && !is_repeated {
-                grants[at] = self.stage_file(sender, request.session != sender, state, file)?;
+                grants[at] = self.stage_file(sender, is_late, state, file, &silent)?;
             }
         }
         Ok(grants)
@@ -155,12 +194,16 @@ impl CommandContext<'_> {
         is_late: bool,
         state: &mut DelegationState,
         file: &FileToStage,
+        silent: &SilentNodes,
     ) -> FsResult<Option<FileAccessGrant>> {
         let earlier = state.staged_files.iter().find(|own| own.original == file.inode).copied();
         let (mut n, handle) = match earlier {
             // The truncate makes the node refuse the writes of the earlier attempt. One of them
             // could otherwise arrive after the batch, and undo a later write.
-            Some(earlier) if let Some(n) = self.reader().find_staged(sender, &earlier)? => {
+            Some(earlier)
+                if !self.reader().should_replace(sender, earlier.inode, silent)
+                    && let Some(n) = self.reader().find_staged(sender, &earlier)? =>
+            {
                 self.discard_staged_bytes(n)?;
                 (self.reader().inode(earlier.inode)?, earlier.handle)
             }
@@ -169,7 +212,7 @@ impl CommandContext<'_> {
                 if let Some(earlier) = earlier {
                     self.close_handle_in_owning_shard(sender, earlier.handle)?;
                 }
-                let Some(n) = self.inode_to_stage(sender, is_late, state, file)? else {
+                let Some(n) = self.inode_to_stage(sender, is_late, state, file, silent)? else {
                     return Ok(None);
                 };
                 let handle = self.open_handle(&OpenFileHandle {
@@ -205,6 +248,7 @@ impl CommandContext<'_> {
         is_late: bool,
         state: &DelegationState,
         file: &FileToStage,
+        silent: &SilentNodes,
     ) -> FsResult<Option<LoadedInode>> {
         let r = self.reader();
         let dir = r.dir_inode(file.dir)?;
@@ -217,21 +261,25 @@ impl CommandContext<'_> {
                 let is_own = r.inode(n.parent).is_ok_and(|dir| dir.is_delegated_to(sender, state))
                     && !r.is_open_by_other_session(n.id, sender);
                 let is_ready = n.has_loaded_s3_attrs && !n.is_staged();
-                return Ok((is_empty && is_own && is_ready).then_some(n));
+                let can_be_staged = is_empty && is_own && is_ready;
+                if !can_be_staged || !r.should_replace(sender, n.id, silent) {
+                    return Ok(can_be_staged.then_some(n));
+                }
+                true
             }
             // The nodes drop the bytes of a removed inode, so its number is used up.
             None if state.is_number_staged(file.inode) => true,
             None if state.reserved_inodes.contains(number_of(file.inode))
                 && is_id_valid_in_dir(file.inode, FileKind::File, dir.id) =>
             {
-                false
+                r.should_replace(sender, file.inode, silent)
             }
             None => return Ok(None),
         };
         let volume = r.volume_of(&dir)?;
         let id = match needs_replacement {
             true if r.check_handle_limit(sender).is_err() => return Ok(None),
-            true => self.new_inode_id(dir.id, FileKind::File)?,
+            true => self.new_replacement_id(dir.id, silent)?,
             false => file.inode,
         };
         let mut n =
@@ -241,6 +289,18 @@ impl CommandContext<'_> {
         // This gives it the content id that the client has shown.
         self.set_inline_data(&mut n, &InlineData::default());
         Ok(Some(LoadedInode::from_new_inode(n)))
+    }
+
+    /// Allocates an id for a file in `dir`, if possible on a node that isn't silent.
+    fn new_replacement_id(&mut self, dir: InodeId, silent: &SilentNodes) -> FsResult<InodeId> {
+        let pool = self.choose_pg_pool_for_new_inode(dir, FileKind::File)?;
+        for _ in 1..REPLACEMENT_ID_ATTEMPTS_MAX {
+            let id = self.new_inode_id_in_pool(pool, dir, FileKind::File)?;
+            if !silent.block(id) {
+                return Ok(id);
+            }
+        }
+        self.new_inode_id_in_pool(pool, dir, FileKind::File)
     }
 
     /// Gives the staged inode `id` its first name. Returns `false` if it doesn't belong into `dir`.

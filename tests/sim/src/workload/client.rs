@@ -212,6 +212,7 @@ impl Client {
             had_faults: !self.shared.was_mild_since(began),
             has_session_ended: self.session() != session,
             has_lost_data: self.shared.cluster.may_have_lost_data(),
+            has_avoided_node: self.fs.cluster().has_avoided_node(),
             has_token: self.plan.user.is_some(),
             has_few_sessions: self.shared.cluster.plan().limits.clients_max < 100,
             has_few_connections: self.shared.cluster.plan().limits.has_few_connections(),

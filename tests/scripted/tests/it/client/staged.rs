@@ -181,6 +181,74 @@ fn a_late_queue_loses_nothing_when_its_node_is_given_up() {
     ebb_sim::test(|| lose_a_node_under_a_queue(true));
 }
 
+/// Connects as Ada, with a queue.
+async fn queueing_user(team: &Team) -> FileSystem {
+    let (addresses, token) = (vec![team.cluster.address.clone()], team.token("ada").await);
+    let session = Cluster::connect(addresses, token, "ada", queueing()).await;
+    FileSystem::new(&session.expect("a session"))
+}
+
+/// Returns Ada's client and its delegated directory `shared/d`.
+async fn users_held_dir(team: &Team) -> (FileSystem, Attr) {
+    let (fs, volume) = (queueing_user(team).await, team.inode("shared").await);
+    let dir = fs.mkdir(volume, b"d", 0o755, OWNER).await.expect("made");
+    put(&fs, &dir, 0, SIZE).await;
+    fs.unlink(dir.inode, b"0").await.expect("removed");
+    delegate(&fs, &dir).await;
+    (fs, dir)
+}
+
+/// The queue has two batches, and a file that has its name already.
+#[test]
+fn a_silent_node_holds_up_a_queue_only_briefly_and_ends_no_session() {
+    ebb_sim::test(|| async {
+        let mut team = Team::of(TestCluster::start(2).await).await;
+        let ((fs, dir), map) = (users_held_dir(&team).await, team.cluster.status().await.map);
+        let (manifest, session) = (open_manifest(&fs, &dir).await, fs.cluster().session_id());
+        let _node = team.cluster.lose_node(node_of(&map, manifest.attr.inode)).await;
+        let (files, size) = (14, 1_000_000);
+        let program = async {
+            for n in 1..files {
+                put(&fs, &dir, n, size).await;
+            }
+            fs.write(manifest.handle, 0, &bytes(0, size)).await.expect("buffered");
+            close(&fs, &manifest).await;
+            let chmod = SetAttr { mode: Some(0o400), ..SetAttr::default() };
+            fs.setattr(manifest.attr.inode, chmod).await.expect("changed");
+            fs.mkdir(dir.inode, b"done", 0o755, OWNER).await.expect("made");
+        };
+        assert!(at_once(program).await.1, "the calls join the queue");
+
+        let other = team.cluster.fs("other").await;
+        let listed = timeout(Duration::from_secs(15), names(&other, dir.inode)).await;
+        assert_eq!(listed.expect("the recall doesn't wait for the node").len(), files + 1);
+        fs.sync_queued_changes().await.expect("no change is lost");
+        assert_eq!(other.resolve(b"shared/d/0").await.expect("there").mode, 0o400);
+        check(&other, "shared/d", files, size).await;
+        check(&fs, "shared/d", files, size).await;
+        sleep(Duration::from_secs(40)).await;
+        fs.mkdir(dir.inode, b"later", 0o755, OWNER).await.expect("made");
+        assert_eq!(fs.cluster().session_id(), session);
+    });
+}
+
+#[test]
+fn a_queue_that_waits_for_the_only_node_keeps_its_session_and_its_inodes() {
+    ebb_sim::test(|| async {
+        let mut team = Team::start(1).await;
+        let ((fs, dir), map) = (users_held_dir(&team).await, team.cluster.status().await.map);
+        let (manifest, session) = (open_manifest(&fs, &dir).await, fs.cluster().session_id());
+        let mut node = team.cluster.lose_node(map.nodes[0].id).await;
+        queue_files(&fs, &dir, &manifest).await;
+        let listed = timeout(Duration::from_secs(45), team.operator.list(dir.inode)).await;
+        assert!(listed.is_err(), "the recall must wait");
+        drop(node.start());
+        check_files(&team.cluster, &fs, "shared/d").await;
+        assert_eq!(team.inode("shared/d/0").await, manifest.attr.inode);
+        assert_eq!(fs.cluster().session_id(), session);
+    });
+}
+
 /// The put waits for the node by itself, so the queue stays free.
 #[test]
 fn no_shard_lets_a_client_queue_a_file_for_a_silent_node() {
@@ -387,9 +455,7 @@ mod long {
             for path in [&stalled, &beside] {
                 team.create_volume(path, "ada").await;
             }
-            let (addresses, token) = (vec![team.cluster.address.clone()], team.token("ada").await);
-            let session = Cluster::connect(addresses, token, "ada", queueing()).await;
-            let fs = FileSystem::new(&session.expect("a session"));
+            let fs = queueing_user(&team).await;
             let beside = team.inode(&beside).await;
             let file = make(&fs, beside, "locked").await.handle;
             let dir = fs.resolve(stalled.as_bytes()).await.expect("there");
