@@ -66,13 +66,13 @@ pub enum SmallFileBytes {
 
 /// The attributes of `n`, as of a file that is known only from a listing. A later HEAD loads those
 /// that were uploaded with the object.
-fn provisional_attrs(n: &Inode) -> AttrsFromS3Object {
+fn provisional_attrs(n: &Inode, mtime: UnixNanos) -> AttrsFromS3Object {
     AttrsFromS3Object {
         kind: FileKind::File,
         mode: n.mode(),
         uid: n.uid,
         gid: n.gid,
-        mtime: n.mtime,
+        mtime,
         optional_attrs: OptionalObjectAttrs::None,
         is_from_head_request: false,
         has_foreign_metadata: false,
@@ -229,7 +229,10 @@ impl CommandContext<'_> {
         let (parent, name) = (n.parent, n.name.clone());
         let owner = Permissions { mode: n.mode(), uid: n.uid, gid: n.gid };
         let (size, atime, mtime) = (n.size, n.atime, n.mtime);
-        let (attrs, xattrs) = (provisional_attrs(&n), self.reader().xattrs(&n)?);
+        // The content changes, maybe at the same size. Tools such as rsync must notice that.
+        let is_version_2 = self.reader().cluster_version() >= ProtocolVersion(2);
+        let new_mtime = if is_version_2 && !is_empty { self.now } else { mtime };
+        let (attrs, xattrs) = (provisional_attrs(&n, new_mtime), self.reader().xattrs(&n)?);
         let object_to_restore = object_to_revert_to(&n).cloned();
         let keeps_inline_data = keeps_small_file && can_revert_to_inline_data(&n);
         let inline_layout = keeps_inline_data.then(|| self.reader().layout_of(&n).ok()).flatten();
@@ -267,7 +270,7 @@ impl CommandContext<'_> {
             None => {
                 let new = self.new_inode_id(parent, FileKind::File)?;
                 let mut n = Inode::new(new, FileKind::File, parent, &name, owner, self.now);
-                (n.size, n.atime, n.mtime) = (size, atime, mtime);
+                (n.size, n.atime, n.mtime) = (size, atime, new_mtime);
                 n.is_data_lost = inline_data.is_none();
                 if let Some(inline_data) = inline_data {
                     self.set_inline_data(&mut n, &inline_data);
@@ -286,7 +289,7 @@ impl CommandContext<'_> {
             n.command_sequences.last_modification_sequence = sequences.last_modification_sequence;
             n.command_sequences.last_write_or_lock_sequence = sequences.last_write_or_lock_sequence;
         })?;
-        if self.reader().cluster_version() >= ProtocolVersion(2) {
+        if is_version_2 {
             self.pair_abandoned_file(id, new, mtime);
             self.kv.put(&pair_key(new), &be_bytes(id.0));
             // A queued change makes all provisional attributes final but the mtime.
@@ -352,7 +355,7 @@ impl CommandContext<'_> {
         let Some(old) = n.layout.backing_object.as_ref().filter(|b| b.key == s3_key) else {
             return Ok(());
         };
-        let attrs = provisional_attrs(&n);
+        let attrs = provisional_attrs(&n, self.now);
         let change = OutsideChangeToS3Object {
             inode,
             object_lineage: n.layout.object_lineage,

@@ -3,6 +3,7 @@
 //! A lost node is a stopped one.
 
 use super::cluster::{TestCluster, until};
+use super::inline_data::{bytes, put};
 use ebb_client::{
     ClientConfig, ClientError, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult,
 };
@@ -83,6 +84,30 @@ fn an_empty_closed_file_is_not_lost_with_its_node() {
         let report = until("a report", || async { abandon(&cluster, lost, true).await.ok() }).await;
         assert_eq!(Vec::from_iter(report.files.iter().map(|file| &file.path)), ["/open"]);
         assert_eq!(fs.read_file(b"closed").await.expect("it can be read").len(), 0);
+    });
+}
+
+/// The lost write has kept the size, so only the mtime can show that the content has changed.
+#[test]
+fn a_file_that_goes_back_to_its_inline_data_gets_a_new_mtime() {
+    ebb_sim::test(|| async {
+        let mut cluster = TestCluster::start(2).await;
+        let (map, fs) = (cluster.status().await.map, cluster.fs("client").await);
+        let root = fs.getattr(InodeId::ROOT).await.expect("the root");
+        let inode = put(&fs, &root, 0, 100).await.inode;
+        let file = fs.open(inode, WRITE).await.expect("an open");
+        fs.write(file.handle, 0, b"lost").await.expect("a write");
+        fs.fsync(file.handle).await.expect("an fsync");
+        fs.release(file.handle).await.expect("a release");
+        let (written, lost) = (fs.getattr(inode).await.expect("there"), node_of(&map, inode));
+        let other = map.nodes.iter().find(|node| node.id != lost).expect("two").id;
+        let _node = cluster.lose_node(lost).await;
+        cluster.replace_node(lost, other).await;
+        until("it is given up", || async { abandon(&cluster, lost, true).await.ok() }).await;
+        assert!(fs.read_file(b"0").await.expect("a read") == bytes(0, 100));
+        let reverted = fs.resolve(b"0").await.expect("there");
+        assert_eq!(reverted.size, written.size);
+        assert!(reverted.mtime.0 > written.mtime.0, "it has the mtime of the lost write");
     });
 }
 
