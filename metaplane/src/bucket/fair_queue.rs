@@ -10,25 +10,33 @@
 //! [`spawn_inheriting_s3_requester`].
 //!
 //! A client's call takes about 10 KiB while it waits, also for another call's request. So the queue
-//! limits these calls, too: see [`S3RequestFairQueue::admit_call`].
+//! limits these calls, too: see [`S3RequestFairQueue::admit_call`]. A call above the limit is
+//! refused, and its client repeats it. Meanwhile it keeps its place in a [`CallLine`] (R264).
 
 use ebb_bucket::{ErrorKind, Operation, S3Error};
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
+use ebb_rpc::awake::Instant;
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinHandle;
 
 /// The queue is full when this many S3 requests wait for a permit to be sent. It then accepts only
 /// the leader's own requests, and a few from each connection.
 const WAITING_REQUESTS_MAX: usize = 32_768;
-/// A connection may always have this many waiting requests, even if the queue is full.
+/// A connection may always have this many waiting calls or requests, even if the queue is full.
 const RESERVED_QUEUE_SLOTS_PER_CONNECTION: usize = 4;
 /// The calls that may wait for one bucket, for each connection that `clients_max` allows. By
-/// default they then take a third of the memory. The limit is high, because a refused call loses
-/// its place.
+/// default they then take a third of the memory.
 const WAITING_CALLS_PER_CONNECTION: usize = 8;
+/// Maximum number of refused calls of one connection that keep their places.
+const REFUSED_CALLS_PER_CONNECTION_MAX: usize = 1_024;
+/// A refused call keeps its place for at least this long. Its client repeats it after a second.
+const REFUSED_CALL_TTL: Duration = Duration::from_secs(3);
+const REFUSED_CALL_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     static CURRENT_S3_REQUESTER: S3Requester;
@@ -43,7 +51,44 @@ pub(crate) struct S3Requester {
     /// requests.
     user_concurrency_permit: Mutex<Option<OwnedSemaphorePermit>>,
     /// Set when the call first waits for S3. `None` in a task that works for a counted call.
-    waiting_call: OnceLock<Option<WaitingCall>>,
+    waiting_call: OnceLock<Option<Arc<WaitingCall>>>,
+    /// The call for which such a task works, until that call ends.
+    parent_call: Weak<WaitingCall>,
+}
+
+/// A connection's reserved slots, and the refused calls that get them next.
+#[derive(Default)]
+struct CallLine {
+    used_slot_count: usize,
+    /// Oldest first: the hash of what each call waits for, and when it was last refused.
+    refused_calls: VecDeque<(u64, Instant)>,
+}
+
+impl CallLine {
+    fn position(&self, target: u64) -> Option<usize> {
+        self.refused_calls.iter().position(|(other, _)| *other == target)
+    }
+
+    /// Takes a reserved slot, if the older refused calls leave one.
+    fn try_take_slot(&mut self, target: u64) -> bool {
+        let older_count = self.position(target).unwrap_or(self.refused_calls.len());
+        let is_free = self.used_slot_count + older_count < RESERVED_QUEUE_SLOTS_PER_CONNECTION;
+        if is_free {
+            self.refused_calls.remove(older_count);
+            self.used_slot_count += 1;
+        }
+        is_free
+    }
+
+    fn record_refusal(&mut self, target: u64) {
+        match self.position(target) {
+            Some(at) => self.refused_calls[at].1 = Instant::now(),
+            None if self.refused_calls.len() < REFUSED_CALLS_PER_CONNECTION_MAX => {
+                self.refused_calls.push_back((target, Instant::now()))
+            }
+            None => {}
+        }
+    }
 }
 
 /// Counts a call as one that waits for a bucket, until the call ends.
@@ -51,17 +96,19 @@ struct WaitingCall {
     fair_queue: Arc<S3RequestFairQueue>,
     user: UserId,
     connection_id: u64,
+    /// The hash of what the call has first waited for.
+    target: u64,
+    /// Whether it has one of its connection's reserved slots. Its requests are then never refused.
+    has_reserved_slot: bool,
 }
 
 impl Drop for WaitingCall {
     fn drop(&mut self) {
         let mut state = self.fair_queue.state();
         state.call_count -= 1;
-        let queue = state.queues_by_user.entry(Some(self.user)).or_default();
-        queue.call_count -= 1;
-        let own = queue.call_counts_by_connection.remove(&self.connection_id).unwrap_or(0);
-        if own > 1 {
-            queue.call_counts_by_connection.insert(self.connection_id, own - 1);
+        state.queues_by_user.entry(Some(self.user)).or_default().call_count -= 1;
+        if self.has_reserved_slot {
+            state.line_of(self.connection_id).used_slot_count -= 1;
         }
     }
 }
@@ -73,7 +120,13 @@ impl S3Requester {
         user_permit: Option<OwnedSemaphorePermit>,
     ) -> Self {
         let user_concurrency_permit = Mutex::new(user_permit);
-        Self { user, connection_id, user_concurrency_permit, waiting_call: OnceLock::new() }
+        let (waiting_call, parent_call) = (OnceLock::new(), Weak::new());
+        Self { user, connection_id, user_concurrency_permit, waiting_call, parent_call }
+    }
+
+    /// The counted call for which this task works.
+    fn call(&self) -> Option<Arc<WaitingCall>> {
+        self.waiting_call.get().cloned().flatten().or_else(|| self.parent_call.upgrade())
     }
 
     /// Runs `work` with this requester as a task-local value. The fair queue then charges all S3
@@ -94,6 +147,7 @@ pub(crate) fn spawn_inheriting_s3_requester<T: Send + 'static>(
 ) -> JoinHandle<T> {
     let inherited = CURRENT_S3_REQUESTER.try_with(|requester| S3Requester {
         waiting_call: OnceLock::from(None),
+        parent_call: requester.call().as_ref().map(Arc::downgrade).unwrap_or_default(),
         ..S3Requester::new(requester.user, requester.connection_id, None)
     });
     match inherited {
@@ -126,7 +180,6 @@ struct UserQueue {
     waiters_by_connection: HashMap<u64, VecDeque<oneshot::Sender<S3Permit>>>,
     /// The user's calls that have a [`WaitingCall`].
     call_count: usize,
-    call_counts_by_connection: HashMap<u64, usize>,
 }
 
 impl UserQueue {
@@ -163,9 +216,27 @@ struct QueueState {
     queues_by_user: HashMap<UserIdOrNoneIfInternal, UserQueue>,
     /// All calls that have a [`WaitingCall`].
     call_count: usize,
+    lines_by_connection: HashMap<u64, CallLine>,
+    lines_expired_at: Option<Instant>,
 }
 
 impl QueueState {
+    fn line_of(&mut self, connection: u64) -> &mut CallLine {
+        self.lines_by_connection.entry(connection).or_default()
+    }
+
+    /// Forgets the refused calls that have not come back, and the lines that are empty.
+    fn expire_lines(&mut self) {
+        let now = Instant::now();
+        if self.lines_expired_at.is_none_or(|at| at + REFUSED_CALL_EXPIRY_INTERVAL <= now) {
+            self.lines_expired_at = Some(now);
+            self.lines_by_connection.retain(|_, line| {
+                line.refused_calls.retain(|(_, at)| *at + REFUSED_CALL_TTL > now);
+                line.used_slot_count > 0 || !line.refused_calls.is_empty()
+            });
+        }
+    }
+
     fn can_enqueue_request(&self, account: UserIdOrNoneIfInternal, connection: u64) -> bool {
         let queue = self.queues_by_user.get(&account);
         let own = queue
@@ -226,30 +297,41 @@ impl S3RequestFairQueue {
     }
 
     /// Counts the present task's call as one that waits for this bucket. Must come before each such
-    /// wait. Fails with `Throttled` if its connection has several such calls already, and the limit
-    /// or its user's share is reached. The client then asks again.
-    pub(super) fn admit_call(self: &Arc<Self>, op: Operation, key: &str) -> Result<(), S3Error> {
+    /// wait. Fails with `Throttled` if the limit or its user's share is reached, and older calls
+    /// have or need its connection's reserved slots. The client then asks again.
+    ///
+    /// `target` says what the call waits for. By that, a repeated call finds its place again.
+    pub(super) fn admit_call(
+        self: &Arc<Self>,
+        op: Operation,
+        key: &str,
+        target: impl Hash,
+    ) -> Result<(), S3Error> {
         let admit = |requester: &S3Requester| {
             if requester.waiting_call.get().is_some() {
                 return Ok(());
             }
             let (user, connection_id) = (requester.user, requester.connection_id);
-            let mut state = self.state();
+            let mut hasher = DefaultHasher::new();
+            target.hash(&mut hasher);
+            let (target, mut state) = (hasher.finish(), self.state());
+            state.expire_lines();
+            let has_reserved_slot = state.line_of(connection_id).try_take_slot(target);
             let QueueState { call_count: all, queues_by_user, .. } = &mut *state;
             let queue = queues_by_user.entry(Some(user)).or_default();
             let has_room = *all < self.calls_max
                 && is_user_within_table_fair_share(self.calls_max, *all, queue.call_count);
-            let own = queue.call_counts_by_connection.entry(connection_id).or_default();
-            if !has_room && *own >= RESERVED_QUEUE_SLOTS_PER_CONNECTION {
+            if !has_room && !has_reserved_slot {
+                state.line_of(connection_id).record_refusal(target);
                 let why = "not sent: too many calls wait for the bucket (see `clients_max`)";
                 return Err(S3Error::new(ErrorKind::Throttled, op, key, why));
             }
-            *own += 1;
             queue.call_count += 1;
             *all += 1;
-            let counted =
-                || Some(WaitingCall { fair_queue: Arc::clone(self), user, connection_id });
-            requester.waiting_call.get_or_init(counted);
+            drop(state);
+            let fair_queue = Arc::clone(self);
+            let call = WaitingCall { fair_queue, user, connection_id, target, has_reserved_slot };
+            requester.waiting_call.get_or_init(|| Some(Arc::new(call)));
             Ok(())
         };
         CURRENT_S3_REQUESTER.try_with(admit).unwrap_or(Ok(()))
@@ -257,24 +339,29 @@ impl S3RequestFairQueue {
 
     /// Waits for a permit to send one S3 request. Fails with `Throttled` if the request is for a
     /// client whose connection already has several waiting requests, and the queue or the user's
-    /// share of it is full.
+    /// share of it is full. A call with a reserved slot is never refused.
     pub(crate) async fn acquire_permit(
         self: &Arc<Self>,
         op: Operation,
         key: &str,
     ) -> Result<S3Permit, S3Error> {
-        self.admit_call(op, key)?;
+        self.admit_call(op, key, key)?;
         let requester = CURRENT_S3_REQUESTER.try_with(|requester| {
             requester.release_user_concurrency_permit();
-            (Some(requester.user), requester.connection_id)
+            (Some(requester.user), requester.connection_id, requester.call())
         });
-        let (account, connection) = requester.unwrap_or_default();
+        let (account, connection, call) = requester.unwrap_or_default();
         let why = "not sent: too many other requests wait for S3";
         let refusal = || S3Error::new(ErrorKind::Throttled, op, key, why);
         let (request, permit) = oneshot::channel();
         {
+            let has_reserved_slot = call.as_ref().is_some_and(|call| call.has_reserved_slot);
             let mut state = self.state();
-            if !state.can_enqueue_request(account, connection) {
+            if !has_reserved_slot && !state.can_enqueue_request(account, connection) {
+                drop(state);
+                if let Some(call) = &call {
+                    call.fair_queue.state().line_of(connection).record_refusal(call.target);
+                }
                 return Err(refusal());
             }
             state.waiting_request_count += 1;
@@ -285,6 +372,8 @@ impl S3RequestFairQueue {
             }
             self.grant_permits(state);
         }
+        // A task that waits must not keep its call counted after that has ended.
+        drop(call);
         permit.await.map_err(|_| refusal())
     }
 

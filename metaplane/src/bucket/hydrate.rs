@@ -74,7 +74,7 @@ impl BucketManager {
             let bucket = self.bucket_of_object(*first);
             bucket
                 .request_queue
-                .admit_call(Operation::Head, "")
+                .admit_call(Operation::Head, "", first)
                 .map_err(|e| super::fs_error(&e))?;
         }
         self.attr_fetches.run(inodes.clone(), Box::pin(self.fetch_and_commit_attrs(inodes))).await

@@ -160,7 +160,10 @@ impl BucketManager {
         listing: impl Future<Output = FsResult<()>>,
     ) -> FsResult<()> {
         let bucket = self.bucket_of_entries(dir);
-        bucket.request_queue.admit_call(Operation::List, "").map_err(|e| super::fs_error(&e))?;
+        bucket
+            .request_queue
+            .admit_call(Operation::List, "", dir)
+            .map_err(|e| super::fs_error(&e))?;
         tokio::select! {
             listed = listing => listed,
             error = self.wait_until_s3_ping_fails(&bucket) => Err(super::fs_error(&error)),

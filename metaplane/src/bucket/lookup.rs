@@ -164,7 +164,8 @@ impl BucketManager {
         file_key: &str,
         dir_key: &str,
     ) -> FsResult<bool> {
-        let admitted = self.bucket_of_entries(dir).request_queue.admit_call(Operation::Head, "");
+        let admitted =
+            self.bucket_of_entries(dir).request_queue.admit_call(Operation::Head, "", (dir, name));
         admitted.map_err(|e| super::fs_error(&e))?;
         // A lookup that began before an evicted file was made can't say that the file is missing.
         let oldest_usable = self.read_state(|r| r.oldest_usable_s3_read(dir))?;

@@ -108,6 +108,48 @@ fn the_calls_that_wait_for_s3_are_limited_by_the_number_of_clients() {
     });
 }
 
+/// A crowd fills the limit. Four threads of another client keep its reserved slots busy.
+#[test]
+fn a_call_above_the_limit_of_waiting_calls_is_served_before_younger_ones() {
+    ebb_sim::test(|| async {
+        let mut plan = TestCluster::plan();
+        plan.limits.clients_max = 16;
+        let team = Team::of(TestCluster::start_with(plan).await).await;
+        let delay = FaultRule::for_every_request(Operation::Head, FaultKind::Delay { ms: 650 });
+        team.cluster.s3().add_rule(delay.with_key_containing("/cold"));
+        // Each file has its own directory, so that no look-up fetches another one ahead.
+        let dirs = Vec::from_iter((0..33).map(|n| format!("shared/{n}")));
+        for dir in &dirs {
+            let (parent, name) = team.operator.resolve_parent(dir.as_bytes()).await.expect("there");
+            let made = team.operator.mkdir(parent.inode, &name, 0o755, FileOwner::default()).await;
+            made.expect("made");
+        }
+        let lookups = join_all(dirs.iter().map(|dir| cold_file(&team, dir, "cold"))).await;
+        let slow = vec![slow_lookups(&team, 1).await.remove(0); 200];
+        let with_key = CallerIdentity::new(team.cluster.key.clone(), CallerRole::Client);
+        let (client, mut crowd) = (team.cluster.connect("client").await, Vec::new());
+        for _ in 0..12 {
+            crowd.push(send_as(&team, &with_key, slow.clone()).await);
+        }
+        let served_count = std::cell::Cell::new(0);
+        let (client, served_count) = (&client, &served_count);
+        let threads = lookups[1..].chunks(8).map(|lookups| async move {
+            for lookup in lookups {
+                client.query(lookup.clone()).await.expect("found");
+                served_count.set(served_count.get() + 1);
+            }
+        });
+        let refused = async {
+            tokio::time::sleep(SECOND / 10).await;
+            client.query(lookups[0].clone()).await.expect("found");
+            served_count.get()
+        };
+        let (_, served_before) = tokio::join!(join_all(threads), refused);
+        assert!((4..=12).contains(&served_before), "{served_before} calls were served before it");
+        crowd.iter().for_each(|calls| calls.abort());
+    });
+}
+
 #[test]
 fn one_user_leaves_requests_to_s3_to_the_others() {
     ebb_sim::test(|| async {
