@@ -286,8 +286,7 @@ def test_a_half_evicted_tree_moves_whole_to_another_metadata_shard():
 @slow
 @alone
 def test_evictions_hide_no_import_from_the_limit_of_a_rename():
-    """The rename lists 100,000 names, while the files of another folder make room for them.
-    Beside other tests, that takes longer than the minute that a mount gives a call."""
+    """The rename lists 100,000 names, while the files of another folder make room for them."""
     sizes = {f"large/{n:06}": 1 for n in range(110_000)}
     sizes |= {f"other/{n:05}": 1 for n in range(20_000)}
     with cluster(s3="any", nodes=1, listing_is_enough=True, inodes_max=21_000) as c:

@@ -12,6 +12,7 @@ use crate::known::leased::MutationCacheInvalidations;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{InodeId, RequestId, Sequence, SessionId};
 use ebb_metaplane_protocol::batch::RETRY_REASON_DIR_DELEGATED;
+use ebb_metaplane_protocol::error::RETRY_AFTER_PROGRESS_MS;
 use ebb_metaplane_protocol::lock::LockMode;
 use ebb_metaplane_protocol::shards::shard_of_op;
 use ebb_metaplane_protocol::{AdminCall, FsError, Op, OpReply, Query, Request, Response};
@@ -318,7 +319,7 @@ impl ClusterClientState {
         let MutationSendOptions {
             origin_for_crash_recovery: purpose,
             only_in_session_epoch,
-            deadline,
+            mut deadline,
             no_retry_reason: reason,
         } = how;
         // Record the request's start before the wait for the queued changes below. The client may
@@ -415,6 +416,9 @@ impl ClusterClientState {
                         && !op.effects().is_rename()
                     {
                         *sequence_guard = None;
+                    }
+                    if matches!(e, FsError::Again { retry_after_ms: RETRY_AFTER_PROGRESS_MS, .. }) {
+                        deadline = deadline.max(self.new_call_deadline());
                     }
                     let paused = pause_before_retry(self.postponed(deadline), e).await;
                     paused.map_err(|e| e.with_request_id(id))?;

@@ -5,6 +5,10 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Result of a metadata request.
 pub type FsResult<T> = Result<T, FsError>;
 
+/// The `retry_after_ms` of an [`FsError::Again`] whose mutation has made progress. The client's
+/// timeout then starts over (PROTOCOL R264).
+pub const RETRY_AFTER_PROGRESS_MS: u32 = 0;
+
 /// Why a request failed. Usually nothing has changed. But a mutation can also fail after it was
 /// applied, for example if a write-through change can't be flushed to S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, thiserror::Error)]

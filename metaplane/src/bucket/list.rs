@@ -17,6 +17,7 @@ use ebb_bucket::{BucketConfig, ListPage, ListRequest, ListedObject, Operation, S
 use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::command::S3ListingPageRange;
+use ebb_metaplane_protocol::error::RETRY_AFTER_PROGRESS_MS;
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{Command, CommandReply, FileKind, FsError, FsResult, UnixNanos};
 use ebb_namespace::{ListingGoal, S3ListingState, StateReader};
@@ -43,6 +44,8 @@ const DIRS_PER_SEARCH: usize = 2_048;
 /// Before a directory is renamed, its whole subtree must be imported from S3's listing, because
 /// every object's key changes. If that imports more names than this, the rename fails with EXDEV.
 const DIR_RENAME_S3_IMPORTS_MAX: u64 = 100_000;
+/// How often a repeated rename checks whether the listing of its first attempt makes progress.
+const RENAME_PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Added buckets may fill the state up to this many inodes, however low `inodes_max` is.
 const ADDED_BUCKET_INODE_LIMIT_MIN: u64 = 10_000;
@@ -83,16 +86,19 @@ impl PrefetchedPagesByPrefixAndCursor {
 /// One lock for each running S3 listing. A task that needs the same listing waits for the lock, and
 /// then uses the first task's result.
 #[derive(Debug)]
-pub(crate) struct ListingLocks<K>(Mutex<HashMap<K, Weak<tokio::sync::Mutex<()>>>>);
+pub(crate) struct ListingLocks<K, L = tokio::sync::Mutex<()>>(Mutex<HashMap<K, Weak<L>>>);
 
-impl<K> Default for ListingLocks<K> {
+/// The lock of a subtree that is listed for a rename, and the number of names imported so far.
+pub(crate) type RenameListing = (tokio::sync::Mutex<()>, AtomicU64);
+
+impl<K, L> Default for ListingLocks<K, L> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<K: Eq + Hash> ListingLocks<K> {
-    pub(super) fn mutex_for_key(&self, what: K) -> Arc<tokio::sync::Mutex<()>> {
+impl<K: Eq + Hash, L: Default> ListingLocks<K, L> {
+    pub(super) fn mutex_for_key(&self, what: K) -> Arc<L> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(lock) = all.get(&what).and_then(Weak::upgrade) {
             return lock;
@@ -362,14 +368,29 @@ impl BucketManager {
 
     /// Completes the S3 listing of every directory in the subtree at `root`, as a rename of `root`
     /// requires. The caller has pinned the subtree. Fails with EXDEV if too many names are missing.
+    ///
+    /// A client repeats a slow rename. The first attempt goes on, because it has the pin and the
+    /// count. The later ones only tell the client of its progress (R264).
     pub(crate) async fn list_subtree_for_rename(&self, root: InodeId) -> FsResult<()> {
-        let imports = AtomicU64::new(0);
+        let listing = self.rename_listings.mutex_for_key(root);
+        let (lock, imports) = &*listing;
+        let Ok(_listing) = lock.try_lock() else {
+            let (before, why) = (imports.load(Ordering::Relaxed), "the directory is being listed");
+            while tokio::time::timeout(RENAME_PROGRESS_CHECK_INTERVAL, lock.lock()).await.is_err() {
+                if imports.load(Ordering::Relaxed) > before {
+                    let retry_after_ms = RETRY_AFTER_PROGRESS_MS;
+                    return Err(FsError::Again { retry_after_ms, why: why.into() });
+                }
+            }
+            return Err(crate::base::retry_later_error(why));
+        };
+        imports.store(0, Ordering::Relaxed);
         loop {
             let dirs = self.read_state(|r| r.unlisted_dirs_in_subtree(root, DIRS_PER_SEARCH))?;
             if dirs.is_empty() {
                 return Ok(());
             }
-            let listings = dirs.into_iter().map(|d| self.list_whole_directory(d, Some(&imports)));
+            let listings = dirs.into_iter().map(|d| self.list_whole_directory(d, Some(imports)));
             run_dir_listings(listings.collect()).await?;
         }
     }

@@ -75,6 +75,7 @@ pub(crate) struct BucketManager {
     pub(crate) has_added_buckets: AtomicBool,
     /// One lock for each directory that is being listed from S3.
     dir_listing_locks: list::ListingLocks<InodeId>,
+    rename_listings: list::ListingLocks<InodeId, list::RenameListing>,
     prefetched_listing_pages: list::PrefetchedPagesByPrefixAndCursor,
     /// The lookups in S3 that are under way, by directory and name.
     name_lookups: shared::SharedRequests<(InodeId, Vec<u8>, u64), FsResult<bool>>,
@@ -118,6 +119,7 @@ impl BucketManager {
             added_buckets: Default::default(),
             has_added_buckets: Default::default(),
             dir_listing_locks: Default::default(),
+            rename_listings: Default::default(),
             prefetched_listing_pages: Default::default(),
             name_lookups: Default::default(),
             attr_fetches: Default::default(),

@@ -245,6 +245,40 @@ fn a_call_outlasts_the_timeout_behind_a_postponed_call_on_the_same_file() {
 mod long {
     use super::*;
 
+    #[test]
+    fn a_rename_outlasts_the_timeout_while_its_listing_makes_progress() {
+        run(async |rig| {
+            put_objects(rig, "top/d", 10_000);
+            rig.start(narrow_plan()).await;
+            let m = rig.library().await;
+            delay_replies(rig, Operation::List, "top/", 9_000);
+            m.stat("top/d").await;
+            let began = now();
+            m.rename("top/d", "top/e").await;
+            assert!(now() > began + 65 * SECOND, "S3 was not slow");
+            rig.serve_all();
+            m.expect("top/e/9999", "top/d/9999").await;
+        });
+    }
+
+    #[test]
+    fn a_rename_whose_listing_stands_still_fails_after_one_timeout() {
+        run(async |rig| {
+            put_objects(rig, "top/d", 3_000);
+            rig.start(narrow_plan()).await;
+            let m = rig.library().await;
+            delay_replies(rig, Operation::List, "top/", 9_000);
+            let top = m.stat("top").await.inode;
+            m.stat("top/d").await;
+            rig.choose_faults(|r| {
+                only_if(r.operation == Operation::List && r.key == "top/d/", FaultKind::Hold)
+            });
+            let rename = Box::pin(m.fs.rename(top, b"d", top, b"e", 0));
+            timeout(80 * SECOND, rename).await.expect("one timeout").expect_err("no listing");
+            rig.serve_all();
+        });
+    }
+
     /// The flush's first page of keys is not the one that the bucket's loop works on.
     #[test]
     fn a_flush_of_everything_goes_on_while_deletes_make_progress() {
