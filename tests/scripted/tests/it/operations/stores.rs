@@ -42,3 +42,31 @@ fn a_removed_file_stays_removed_after_a_late_compose_on_google() {
 fn a_removed_file_stays_removed_after_a_late_block_list_on_azure() {
     remove_file_after_lost_complete(StoreKind::Azure);
 }
+
+mod long {
+    use super::*;
+
+    /// Each PUT may still land, so the key reaches its limit of lost requests (R33).
+    #[test]
+    fn a_key_with_too_many_lost_requests_is_named_and_stored_when_they_expire() {
+        run(async |rig| {
+            let mut plan = plan();
+            plan.s3_features = S3Features::default().with_store(StoreKind::Google);
+            (plan.timings.request_valid_ms, plan.timings.token_valid_ms) = (20_000, 300_000);
+            rig.start(plan).await;
+            rig.library().await.write_synced("f", "x").await;
+            rig.choose_faults(|request| {
+                let is_upload = request.operation == Operation::Put && request.key == "f";
+                is_upload.then_some(FaultKind::InternalError)
+            });
+            while rig.seen(Operation::Put, "f").len() < 64 {
+                rig.try_flush().await;
+            }
+            sleep(20 * SECOND).await;
+            assert_eq!(rig.seen(Operation::Put, "f").len(), 64);
+            assert!(rig.has_warning("/f is overdue").await);
+            rig.serve_all();
+            wait_for("the file", 6 * MINUTE, async || rig.has("f", "x")).await;
+        });
+    }
+}
