@@ -14,7 +14,7 @@ use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_namespace::{S3KeyScan, StateReader};
+use ebb_namespace::{S3KeyScan, StateReader, SubtreeWalkCursor};
 use ebb_rpc::awake::Instant;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -183,38 +183,56 @@ impl MetadataShardService {
             self.loop_wakeups.background_tree_walk_due.notify_one();
             tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
         }
-        let (mut walk, own) = self
-            .voter
-            .read_local_state(|_, r| r.begin_dirty_subtree_walk(root))
-            .map_err(fs_error)??;
-        let mut found: Vec<InodeId> = own.into_iter().map(|d| d.inode).collect();
+        let own = self.bucket_manager.read_state(|r| r.dirty_inode(root))?;
+        let below = self.collect_in_subtree(root, |r, walk| {
+            let dirty = r.next_dirty_inodes_in_subtree(walk, INODES_PER_TREE_WALK_STEP)?;
+            Ok(dirty.into_iter().map(|d| d.inode).collect())
+        });
+        let mut dirty = Vec::from_iter(own.map(|d| d.inode));
+        dirty.extend(below.await?);
         let mut no_node_since = None;
-        loop {
-            if !walk.is_done() {
-                let dirty = self.voter.read_local_state_then_yield(|_, r| {
-                    r.next_dirty_inodes_in_subtree(&mut walk, INODES_PER_TREE_WALK_STEP)
-                });
-                let dirty = dirty.await.map_err(fs_error)??;
-                found.extend(dirty.into_iter().map(|d| d.inode));
-            }
-            if found.len() >= INODES_PER_TREE_WALK_STEP || walk.is_done() {
-                let mut these = std::mem::take(&mut found);
-                self.flush_with_retries(term, these.clone(), &mut no_node_since, report).await?;
-                // Each name of a hard-linked file has its own S3 object. So a new hard link must be
-                // flushed, even if the file itself is clean.
-                these.extend(walk.is_done().then_some(root));
-                let links = self
-                    .voter
-                    .read_local_state(|_, r| r.hard_links_needing_flush(&these))
-                    .map_err(fs_error)??;
-                self.flush_with_retries(term, links, &mut no_node_since, report).await?;
-            }
-            if walk.is_done() && found.is_empty() {
-                // The walk ends early if its root has gone to another metadata shard.
-                let moved = self.remote_shard_of_inode(root).map(|shard| (root, shard));
-                return self.flush_moved_inodes(term, Vec::from_iter(moved), report).await;
-            }
+        for these in dirty.chunks(INODES_PER_TREE_WALK_STEP) {
+            self.flush_with_retries(term, these.to_vec(), &mut no_node_since, report).await?;
         }
+        // Each name of a hard-linked file has its own S3 object. So a new hard link must be
+        // flushed, even if the file itself is clean.
+        dirty.push(root);
+        for these in dirty.chunks(INODES_PER_TREE_WALK_STEP) {
+            let links =
+                self.voter.read_local_state_then_yield(|_, r| r.hard_links_needing_flush(these));
+            let links = links.await.map_err(fs_error)??;
+            self.flush_with_retries(term, links, &mut no_node_since, report).await?;
+        }
+        // The walk finds nothing if its root has just gone to another metadata shard.
+        let moved = self.remote_shard_of_inode(root).map(|shard| (root, shard));
+        self.flush_moved_inodes(term, Vec::from_iter(moved), report).await
+    }
+
+    /// Walks the tree below `root` as it is at one moment, and returns all that the steps find. In
+    /// a tree that changes, a rename could take an inode behind the walk (R264).
+    async fn collect_in_subtree<T>(
+        &self,
+        root: InodeId,
+        step: impl Fn(StateReader<'_>, &mut SubtreeWalkCursor) -> FsResult<Vec<T>>,
+    ) -> FsResult<Vec<T>> {
+        // A point-in-time view costs a write to the disk, and a walk of one step needs none.
+        let (mut found, is_done) = self.bucket_manager.read_state(|r| {
+            let (mut walk, _) = r.begin_dirty_subtree_walk(root)?;
+            Ok((step(r, &mut walk)?, walk.is_done()))
+        })?;
+        if is_done {
+            return Ok(found);
+        }
+        found.clear();
+        let view = self.voter.point_in_time_view().await.map_err(fs_error)?;
+        let mut walk = SubtreeWalkCursor::at_start_of_dir(root);
+        while !walk.is_done() {
+            tokio::task::yield_now().await;
+            let reader = view.reader();
+            found.extend(step(StateReader(&reader), &mut walk)?);
+            reader.take_storage_error().map_err(|e| FsError::Io(e.to_string()))?;
+        }
+        Ok(found)
     }
 
     /// Flushes the files that have left `path`, but still have an object or an upload there.
@@ -472,28 +490,25 @@ impl MetadataShardService {
     /// Returns the shards from which inodes have ever come to `top`, or below it. A flush of the
     /// path needs these shards to answer, and no others.
     async fn former_shards_of_subtree(&self, top: InodeId) -> FsResult<BTreeSet<u8>> {
-        let start = self.bucket_manager.read_state(|r| {
+        let own = self.bucket_manager.read_state(|r| {
             let may_have_some = r.cluster_version() >= ProtocolVersion(2)
-                && r.incoming_cross_shard_rename_count()? > 0;
-            let walk = r.begin_dirty_subtree_walk(top).ok().filter(|_| may_have_some);
-            Ok(walk.map(|(walk, _)| walk).zip(Some(r.former_owner_shards_of_inode(top)?)))
+                && r.incoming_cross_shard_rename_count()? > 0
+                && r.begin_dirty_subtree_walk(top).is_ok();
+            may_have_some.then(|| r.former_owner_shards_of_inode(top)).transpose()
         })?;
-        let Some((mut walk, own)) = start else { return Ok(BTreeSet::new()) };
+        let Some(own) = own else { return Ok(BTreeSet::new()) };
         if top == InodeId::ROOT {
             return Ok(self.shard.other_shard_indexes().collect());
         }
+        let below = self.collect_in_subtree(top, |r, walk| {
+            let mut shards = BTreeSet::new();
+            for inode in r.next_subtree_inodes_follow_links(walk, INODES_PER_TREE_WALK_STEP)? {
+                shards.extend(r.former_owner_shards_of_inode(inode)?);
+            }
+            Ok(Vec::<u8>::from_iter(shards))
+        });
         let mut shards = BTreeSet::from_iter(own);
-        while !walk.is_done() {
-            let step = self.voter.read_local_state_then_yield(|_, r| -> FsResult<()> {
-                for inode in
-                    r.next_subtree_inodes_follow_links(&mut walk, INODES_PER_TREE_WALK_STEP)?
-                {
-                    shards.extend(r.former_owner_shards_of_inode(inode)?);
-                }
-                Ok(())
-            });
-            step.await.map_err(fs_error)??;
-        }
+        shards.extend(below.await?);
         shards.remove(&self.shard.index);
         Ok(shards)
     }

@@ -124,6 +124,29 @@ fn a_flush_of_a_path_moves_the_objects_of_files_that_have_left_it() {
     });
 }
 
+/// The directory has more names than one step of a walk visits.
+#[test]
+fn a_flush_of_a_path_stores_a_file_that_is_renamed_behind_its_walk() {
+    run(async |rig| {
+        rig.start(plan()).await;
+        let m = rig.mount().await;
+        m.mkdir("d").await;
+        for n in 0..1_000 {
+            m.write(&format!("d/m{n}"), "").await;
+        }
+        m.write("d/z", "last").await;
+        m.sync().await;
+        rig.choose_faults(|r| only_if(r.key.starts_with("d/m"), FaultKind::Hold));
+        tokio::join!(rig.flush_path(m.stat("d").await.inode), async {
+            wait_for("the uploads", MINUTE, async || !rig.seen(Put, "d/m").is_empty()).await;
+            m.rename("d/z", "d/a").await;
+            m.sync().await;
+            rig.serve_all();
+        });
+        assert!(rig.has("d/a", "last") || rig.has("d/z", "last"));
+    });
+}
+
 #[test]
 fn a_flush_of_a_path_gives_up_on_a_delete_that_keeps_failing() {
     run(async |rig| {
