@@ -21,6 +21,7 @@ mod late;
 mod links;
 mod locks;
 mod members;
+mod old_keys;
 mod open_leases;
 mod pools;
 mod posix_model;

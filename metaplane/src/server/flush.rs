@@ -24,6 +24,9 @@ use tokio::task::JoinHandle;
 
 /// Number of inodes that a subtree traversal visits in one read of the state.
 pub(super) const INODES_PER_TREE_WALK_STEP: usize = 1_000;
+/// Number of S3 keys that a requested flush examines in one read of the state. No command is
+/// applied during a read, and each key may cost a read of all directories above its file.
+const KEYS_PER_SCAN_STEP: usize = 100;
 /// Maximum number of failures that a flush report lists by name.
 pub(super) const REPORTED_FLUSH_FAILURES_MAX: usize = 20;
 /// Number of failed attempts after which a requested flush gives an inode up, provided that it has
@@ -248,7 +251,7 @@ impl MetadataShardService {
             let (mut scan, mut found) = (S3KeyScan::default(), Vec::new());
             while !scan.is_done {
                 let page = self.voter.read_local_state_then_yield(|_, r| {
-                    r.next_old_keys_below(&mut scan, path, of_uploads, INODES_PER_TREE_WALK_STEP)
+                    r.next_old_keys_below(&mut scan, path, of_uploads, KEYS_PER_SCAN_STEP)
                 });
                 found.extend(page.await.map_err(fs_error)??);
                 if found.len() >= INODES_PER_TREE_WALK_STEP || scan.is_done {
@@ -356,7 +359,7 @@ impl MetadataShardService {
         while !scan.is_done && !deletes.has_stalled {
             let page = self.voter.read_local_state_then_yield(|_, r| {
                 let is_chosen = |key: &str| deletes.scope.contains(key);
-                r.next_deletes_of_subtree(&mut scan, root, is_chosen, INODES_PER_TREE_WALK_STEP)
+                r.next_deletes_of_subtree(&mut scan, root, is_chosen, KEYS_PER_SCAN_STEP)
             });
             due.extend(page.await.map_err(fs_error)??);
             if due.len() >= INODES_PER_TREE_WALK_STEP || scan.is_done {
