@@ -5,20 +5,25 @@
 
 use ebb_bucket::{Bucket, BucketConfig, BucketPinger};
 use ebb_dataplane_protocol::BucketId;
+use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_dataplane_protocol::stats::S3Requests;
 use ebb_metaplane_protocol::node::BucketFailure;
 use ebb_metaplane_protocol::{NodeCall, NodeReply, Request, Response};
 use ebb_rpc::{LogLimiter, MetaClient, QueueProgress};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// Maximum number of fetches from one bucket that are opening a GET. Further fetches wait for their
 /// turn, and that wait doesn't count toward their timeout.
 const S3_GETS_IN_FLIGHT_MAX: usize = 256;
-/// A bucket that sends nothing for this long, although a fetch waits, counts as silent.
+/// A bucket that sends nothing for this long, although a fetch or a ping waits, counts as silent.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// How often an upload checks whether it must give way. Also the pause after a ping.
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// No object has this key.
+const PING_KEY: &str = ".ebb/ping";
 /// The timeout of the call that asks the metadata leader for the added buckets.
 const BUCKET_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// While a bucket is silent, the node asks this often whether the cluster has another one.
@@ -34,6 +39,7 @@ pub(super) struct NodeBucket {
     pub(super) fetch_progress: QueueProgress,
     /// The right to wait for this bucket while it is silent.
     trial_permit: Semaphore,
+    ping_permit: Arc<Semaphore>,
     log_limiter: LogLimiter,
 }
 
@@ -45,8 +51,27 @@ impl NodeBucket {
             get_permits: Semaphore::new(S3_GETS_IN_FLIGHT_MAX),
             fetch_progress: QueueProgress::default(),
             trial_permit: Semaphore::new(1),
+            ping_permit: Arc::new(Semaphore::new(1)),
             log_limiter: LogLimiter::default(),
         })
+    }
+
+    /// Sends a HEAD in the background, unless the bucket has just answered. Its outcome opens or
+    /// closes the breaker.
+    fn ping(&self) {
+        if self.for_gets.breaker().has_answered_within(SILENCE_MAX) {
+            return;
+        }
+        let Ok(permit) = Arc::clone(&self.ping_permit).try_acquire_owned() else { return };
+        let client = self.for_gets.clone();
+        tokio::spawn(async move {
+            let key = client.id().qualify_key(PING_KEY);
+            if tokio::time::timeout(SILENCE_MAX, client.head(&key)).await.is_err() {
+                record_if_silent(&client);
+            }
+            tokio::time::sleep(SILENCE_CHECK_INTERVAL).await;
+            drop(permit);
+        });
     }
 
     /// Logs a failed request. Heartbeats carry the last one to `ebb status`.
@@ -55,6 +80,13 @@ impl NodeBucket {
             tracing::warn!(error, left_out, "an S3 request failed");
         }
         self.for_uploads.breaker().record_error_of_object(error);
+    }
+}
+
+fn record_if_silent(client: &Bucket) {
+    if !client.breaker().has_answered_within(SILENCE_MAX) {
+        let url = client.config().url();
+        client.breaker().record_timeout(&format!("{url} has sent nothing for {SILENCE_MAX:?}"));
     }
 }
 
@@ -76,13 +108,15 @@ pub(crate) struct NodeBuckets {
     meta: MetaClient,
     /// When the last call for the added buckets began. Held during such a call.
     asked_at: tokio::sync::Mutex<Option<Instant>>,
+    /// The one silent bucket whose requests may keep their memory. Each of them holds the `Arc`.
+    tolerated: Mutex<Weak<BucketId>>,
 }
 
 impl NodeBuckets {
     pub(crate) fn new(first: Bucket, meta: MetaClient) -> Self {
-        let (added, asked_at) = Default::default();
+        let (added, asked_at, tolerated) = Default::default();
         let first_pinger = BucketPinger::new(&first);
-        Self { first: NodeBucket::new(first), first_pinger, added, meta, asked_at }
+        Self { first: NodeBucket::new(first), first_pinger, added, meta, asked_at, tolerated }
     }
 
     fn lock_added(&self) -> MutexGuard<'_, BTreeMap<BucketId, Arc<NodeBucket>>> {
@@ -126,8 +160,54 @@ impl NodeBuckets {
         }
     }
 
+    /// Returns the right to keep waiting for a silent bucket, unless another one has it. A core has
+    /// the memory to upload beside one silent bucket, but not beside any number of them.
+    fn tolerate(&self, bucket: &NodeBucket) -> Option<Arc<BucketId>> {
+        let id = bucket.for_gets.id();
+        let mut tolerated = self.tolerated.lock().unwrap_or_else(PoisonError::into_inner);
+        let right = tolerated.upgrade().unwrap_or_else(|| Arc::new(id));
+        *tolerated = Arc::downgrade(&right);
+        if *right == id {
+            return Some(right);
+        }
+        // Otherwise each further silent bucket would be found only when it has taken the memory.
+        // The pings also notice this bucket's return.
+        self.first.ping();
+        self.lock_added().values().for_each(|bucket| bucket.ping());
+        None
+    }
+
+    /// Runs an upload, unless it must give way because its bucket and another one are silent.
+    pub(super) async fn upload_unless_giving_way(
+        &self,
+        bucket: &NodeBucket,
+        upload: impl Future<Output = S3UploadOutcome>,
+    ) -> S3UploadOutcome {
+        let (mut upload, began_at) = (std::pin::pin!(upload), Instant::now());
+        let url = || bucket.for_uploads.config().url();
+        let mut may_be_sent = false;
+        loop {
+            let is_silent = !bucket.for_uploads.breaker().is_closed();
+            let right = if is_silent { self.tolerate(bucket) } else { None };
+            if is_silent && right.is_none() {
+                return match may_be_sent {
+                    true => S3UploadOutcome::Ambiguous,
+                    false => S3UploadOutcome::Failed(format!("{} doesn't answer", url())),
+                };
+            }
+            may_be_sent = true;
+            if let Ok(outcome) = tokio::time::timeout(SILENCE_CHECK_INTERVAL, &mut upload).await {
+                return outcome;
+            }
+            // On a slow link an upload gets no reply for long, but a ping does.
+            if began_at.elapsed() >= SILENCE_MAX && !self.lock_added().is_empty() {
+                bucket.ping();
+            }
+        }
+    }
+
     /// Returns when a fetch must fail, because its bucket is silent and its buffer is needed for
-    /// other buckets. One fetch of each bucket keeps waiting, and so notices the bucket's return.
+    /// other buckets. One fetch of the tolerated bucket keeps waiting, and so notices its return.
     pub(super) async fn wait_until_fetch_must_give_way(&self, bucket: &NodeBucket) {
         let breaker = bucket.for_gets.breaker();
         while breaker.is_closed() || self.lock_added().is_empty() {
@@ -137,11 +217,12 @@ impl NodeBuckets {
             }
             self.ask_for_buckets(BUCKET_LIST_AGE_MAX).await;
             if !self.lock_added().is_empty() {
-                let url = bucket.for_gets.config().url();
-                breaker.record_timeout(&format!("{url} has sent nothing for {SILENCE_MAX:?}"));
+                record_if_silent(&bucket.for_gets);
             }
         }
-        if let Ok(_trial) = bucket.trial_permit.try_acquire() {
+        if let Some(_right) = self.tolerate(bucket)
+            && let Ok(_trial) = bucket.trial_permit.try_acquire()
+        {
             std::future::pending().await
         }
     }

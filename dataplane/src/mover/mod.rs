@@ -128,7 +128,8 @@ async fn execute_s3_request(buckets: &NodeBuckets, job: S3Request<Buf>) -> S3Com
             S3Completion::Fetched { token, buf, result, open_get: None }
         }
         (Some(bucket), work) => {
-            let outcome = work::upload_object_or_part(&bucket, work).await;
+            let upload = Box::pin(work::upload_object_or_part(&bucket, work));
+            let outcome = buckets.upload_unless_giving_way(&bucket, upload).await;
             S3Completion::Stored { token, outcome }
         }
         (None, _) => {

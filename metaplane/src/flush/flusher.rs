@@ -398,7 +398,12 @@ impl Flusher {
         &self,
         inodes: Vec<InodeId>,
     ) -> Vec<(InodeId, FlushResult)> {
-        self.flush_by_size_class(inodes, None, |_, _| {}).await
+        // A batch ends with its slowest upload, so it has only one bucket (R243).
+        let mut batches = Vec::new();
+        for (_, inodes) in self.group_by_bucket(&inodes) {
+            batches.push(self.flush_by_size_class(inodes, None, |_, _| {}));
+        }
+        futures::future::join_all(batches).await.concat()
     }
 
     /// Flushes inodes to S3, with small and large uploads running side by side. If an inode's S3
@@ -527,14 +532,21 @@ impl Flusher {
         result.pop().map_or(FlushResult::Skipped, |(_, r)| r)
     }
 
-    /// Flushes the given inodes to S3 as one batch, and commits the results to the Raft log.
-    /// Returns a result for each inode, in any order.
+    /// Flushes the given inodes to S3 as one batch for each bucket, and commits the results to the
+    /// Raft log. Returns a result for each inode, in any order.
     pub(crate) async fn flush_batch(
         &self,
         inodes: Vec<InodeId>,
         via_temporary: bool,
     ) -> Vec<(InodeId, FlushResult)> {
-        self.upload_planned_batch(self.plan_flush_batch(inodes, via_temporary, None).await).await
+        let mut batches = Vec::new();
+        for (_, inodes) in self.group_by_bucket(&inodes) {
+            batches.push(async move {
+                let planned = self.plan_flush_batch(inodes, via_temporary, None).await;
+                self.upload_planned_batch(planned).await
+            });
+        }
+        futures::future::join_all(batches).await.concat()
     }
 
     /// Runs the steps of a flush before the upload:

@@ -1,10 +1,11 @@
 //! Connections to the cores of data nodes: one per core, opened at first use and after a failure.
+//! The uploads to each added bucket have a further one, so a silent bucket fills only that (R243).
 
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::auth::CoreToCoreHello;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::{
-    CHUNKS_PER_STRIPE, ChunkIndex, ClusterMap, CoreId, CoreRef, NodeId, StripeIndex,
+    BucketId, CHUNKS_PER_STRIPE, ChunkIndex, ClusterMap, CoreId, CoreRef, NodeId, StripeIndex,
 };
 use ebb_rpc::awake::timeout_excluding_stalls;
 use ebb_rpc::{CallerIdentity, Connection, RpcError};
@@ -32,6 +33,8 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 /// A connection carries at most 256 calls at once. Capping the large uploads leaves room for the
 /// short calls that start flushes and upload small files (R146).
 const LARGE_UPLOAD_CALLS_PER_CORE_MAX: usize = 32;
+/// Above this many connections for added buckets, a new one closes those that are idle.
+const ADDED_BUCKET_CONNECTIONS_KEPT_MAX: usize = 256;
 
 /// Maximum number of bytes that one core fetches at once for `ebb warm`: eight long GETs.
 const WARM_BYTES_PER_CORE_MAX: u64 = 64 << 20;
@@ -86,7 +89,7 @@ impl Default for CoreConnection {
 /// The leader's connections to the cores of all data nodes.
 pub(crate) struct CoreConnections {
     identity: CallerIdentity,
-    connections: Mutex<HashMap<CoreRef, Arc<CoreConnection>>>,
+    connections: Mutex<HashMap<(CoreRef, BucketId), Arc<CoreConnection>>>,
 }
 
 impl CoreConnections {
@@ -94,25 +97,42 @@ impl CoreConnections {
         Self { identity, connections: Mutex::new(HashMap::new()) }
     }
 
-    fn connection_entry(&self, map: &ClusterMap, core: CoreRef) -> Arc<CoreConnection> {
+    fn connection_entry(
+        &self,
+        map: &ClusterMap,
+        core: CoreRef,
+        request: &ControlRequest,
+    ) -> Arc<CoreConnection> {
+        // All PUTs of a call go to one bucket.
+        let key = match request {
+            ControlRequest::UploadPart(part) => Some(&part.s3_key),
+            ControlRequest::PutObjects(items) => items.first().map(|item| &item.s3_key),
+            _ => None,
+        };
+        let bucket = key.map_or(BucketId::FIRST, |key| BucketId::of_key(key));
         let mut slots = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
-        if !slots.contains_key(&core) {
+        if !slots.contains_key(&(core, bucket)) {
+            let added = slots.keys().filter(|(_, bucket)| *bucket != BucketId::FIRST).count();
+            let has_room = added < ADDED_BUCKET_CONNECTIONS_KEPT_MAX;
             // Drop the connections to data nodes that aren't in `map`, unless a call is using the
             // connection. `map` may be outdated and lack newly joined nodes, because a long upload
             // keeps the map that it began with.
-            slots.retain(|s, slot| map.node(s.node).is_some() || Arc::strong_count(slot) > 1);
+            slots.retain(|(core, bucket), slot| {
+                let may_idle = has_room || *bucket == BucketId::FIRST;
+                may_idle && map.node(core.node).is_some() || Arc::strong_count(slot) > 1
+            });
         }
-        Arc::clone(slots.entry(core).or_default())
+        Arc::clone(slots.entry((core, bucket)).or_default())
     }
 
     async fn connection(
         &self,
         map: &ClusterMap,
         core: CoreRef,
+        slot: &CoreConnection,
     ) -> Result<Connection, DataNodeCallError> {
         let (host, port) = map.address(core).ok_or(DataNodeCallError::Unknown(core))?;
         let address = format!("{host}:{port}");
-        let slot = self.connection_entry(map, core);
         let locking = slot.address_and_connection.lock();
         let Ok(mut slot) = timeout_excluding_stalls(CONNECT_QUEUE_TIMEOUT, locking).await else {
             let why = format!("cannot connect to {address}: earlier attempts get no reply");
@@ -149,7 +169,19 @@ impl CoreConnections {
         request: &ControlRequest,
         timeout: Duration,
     ) -> Result<ControlReply, DataNodeCallError> {
-        let connection = self.connection(map, core).await?;
+        let slot = self.connection_entry(map, core, request);
+        self.call_on(map, core, &slot, request, timeout).await
+    }
+
+    async fn call_on(
+        &self,
+        map: &ClusterMap,
+        core: CoreRef,
+        slot: &CoreConnection,
+        request: &ControlRequest,
+        timeout: Duration,
+    ) -> Result<ControlReply, DataNodeCallError> {
+        let connection = self.connection(map, core, slot).await?;
         let result = connection.send_control_request(request, timeout).await;
         if let Err(RpcError::Timeout { .. }) = &result {
             // The core may be stuck: the next request uses a new connection.
@@ -169,7 +201,7 @@ impl CoreConnections {
         core: CoreRef,
         request: &ControlRequest,
     ) -> Result<ControlReply, DataNodeCallError> {
-        let slot = self.connection_entry(map, core);
+        let slot = self.connection_entry(map, core, request);
         let _permit = match request {
             ControlRequest::UploadPart(_) => slot.part_upload_permits.acquire().await.ok(),
             ControlRequest::PutObjects(items)
@@ -189,11 +221,11 @@ impl CoreConnections {
                 tokio::time::sleep(UPLOAD_PING_INTERVAL).await;
                 // The ping's result isn't needed: a timeout closes the connection, which makes the
                 // upload call fail.
-                let _ = self.call(map, core, &ControlRequest::Stats, PING_TIMEOUT).await;
+                let _ = self.call_on(map, core, &slot, &ControlRequest::Stats, PING_TIMEOUT).await;
             }
         };
         tokio::select! {
-            reply = self.call(map, core, request, UPLOAD_TIMEOUT) => reply,
+            reply = self.call_on(map, core, &slot, request, UPLOAD_TIMEOUT) => reply,
             never = pings => never,
         }
     }

@@ -1,11 +1,12 @@
 //! A second bucket: its addition and removal, and its independence from the first (R241 to R243).
 
-use super::client::errno;
+use super::client::{Client, errno};
 use super::rig::{
-    MINUTE, Rig, only_if, plan, plan_with_flushes_after, random_bytes, run, wait_for,
+    MIB, MINUTE, Rig, only_if, plan, plan_with_flushes_after, random_bytes, run, wait_for,
 };
 use crate::common::SECOND;
 use ebb_bucket::{BucketConfig, Operation};
+use ebb_client::InodeId;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
 use ebb_metaplane_protocol::buckets::BucketCall;
@@ -156,6 +157,67 @@ fn a_silent_second_bucket_does_not_hold_up_the_flushes_of_the_first() {
 #[test]
 fn a_silent_first_bucket_does_not_hold_up_the_flushes_of_the_second() {
     flush_beside_silent_bucket(true);
+}
+
+/// Adds a bucket for the directory `name`, with that name as its prefix in `store`.
+async fn add_with_prefix(rig: &Rig, store: &S3Server, name: &str) {
+    let config = BucketConfig { prefix: name.into(), ..store.bucket_config() };
+    rig.admin(AdminCall::Bucket(SimCluster::addition_of(name, &config))).await;
+}
+
+async fn write_sparse_file(client: &Client, path: &str, size: usize) -> InodeId {
+    let file = client.create(path).await;
+    client.write_at(file, size - 1, b"x").await;
+    client.close(file).await;
+    client.stat(path).await.inode
+}
+
+/// Four of these uploads fill all memory of the node, and the others wait for it.
+#[test]
+fn many_silent_buckets_delay_the_flushes_of_another_only_for_seconds() {
+    run(async |rig| {
+        let store = &start_with_second_store(rig, plan()).await.store;
+        let (client, mut inodes) = (rig.library().await, Vec::new());
+        for name in (0..24).map(|number| format!("silent{number}")).chain(["healthy".into()]) {
+            add_with_prefix(rig, store, &name).await;
+            inodes.push(write_sparse_file(&client, &format!("{name}/file"), 15 * MIB).await);
+        }
+        store.choose_faults_with(|r| only_if(r.key.starts_with("silent"), FaultKind::Hold));
+        rig.begin_flush().await;
+        sleep(SECOND).await;
+        timeout(12 * SECOND, rig.flush_path(inodes[24])).await.expect("a short delay");
+        assert!(store.get("healthy/file").is_some() && store.get("silent0/file").is_none());
+
+        let inode = write_sparse_file(&client, "first", 15 * MIB).await;
+        timeout(3 * SECOND, rig.flush_path(inode)).await.expect("no further delay");
+        store.choose_faults_with(|_| None);
+        let is_stored = async || rig.try_flush().await.dirty_inode_count == 0;
+        wait_for("the files that waited", 4 * MINUTE, is_stored).await;
+        assert!((0..24).all(|number| store.get(&format!("silent{number}/file")).is_some()));
+    });
+}
+
+/// The leader has at most 32 calls for large PUTs on one connection.
+#[test]
+fn many_uploads_to_a_silent_bucket_leave_the_leader_calls_for_another() {
+    run(async |rig| {
+        let second = start_with_second_store(rig, plan()).await;
+        add(rig).await;
+        let (client, mut inodes) = (rig.library().await, Vec::new());
+        for number in 0..33 {
+            let path = format!("{}/file{number}", second.directory);
+            inodes.push(write_sparse_file(&client, &path, MIB + 1).await);
+        }
+        second.store.choose_faults_with(|r| only_if(r.key.starts_with("file"), FaultKind::Hold));
+        for inode in inodes {
+            rig.admin(AdminCall::Flush { inode, wait: false }).await;
+        }
+        sleep(SECOND).await;
+        let inode = write_sparse_file(&client, "first", MIB + 1).await;
+        timeout(3 * SECOND, rig.flush_path(inode)).await.expect("no delay");
+        second.store.choose_faults_with(|_| None);
+        rig.flush().await;
+    });
 }
 
 /// The sole voter is killed while the first bucket has `fault` for each request.
