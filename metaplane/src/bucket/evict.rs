@@ -170,6 +170,10 @@ impl BucketManager {
         self.inode_count().is_ok_and(|count| count >= limit - limit / 8)
     }
 
+    fn is_above_inode_limit(&self) -> bool {
+        self.inode_count().is_ok_and(|count| count > self.inodes_max())
+    }
+
     /// Files that were just looked up don't count: a request that waited for their eviction would
     /// keep them itself.
     fn is_far_above_inode_limit(&self) -> bool {
@@ -225,8 +229,19 @@ impl BucketManager {
         let evictor = &self.inode_evictor;
         let permits = name_count.min(NAMES_BEING_IMPORTED_MAX as usize) as u32;
         let permit = evictor.import_permits.acquire_many(permits).await.ok();
-        let begun = Instant::now();
-        while self.is_far_above_inode_limit() && self.voter.leading_term().is_some() {
+        self.wait_for_evictions_while(Self::is_far_above_inode_limit).await;
+        permit
+    }
+
+    /// Waits until the state is within its limit. Returns `false` if evictions can't achieve that.
+    pub(super) async fn wait_until_within_inode_limit(&self) -> bool {
+        self.wait_for_evictions_while(Self::is_above_inode_limit).await;
+        !self.is_above_inode_limit()
+    }
+
+    async fn wait_for_evictions_while(&self, is_full: fn(&Self) -> bool) {
+        let (evictor, begun) = (&self.inode_evictor, Instant::now());
+        while is_full(self) && self.voter.leading_term().is_some() {
             evictor.pass_due.notify_one();
             let wait_max = match evictor.has_no_backlog.load(Relaxed) {
                 true => EVICTION_WAIT_WITHOUT_BACKLOG,
@@ -237,7 +252,6 @@ impl BucketManager {
             }
             tokio::time::sleep(EVICTION_POLL_INTERVAL).await;
         }
-        permit
     }
 
     /// Returns the warnings for `ebb status` about this metadata shard's inodes.
@@ -262,7 +276,7 @@ impl BucketManager {
     pub(crate) async fn run_inode_eviction(&self, stop: StopSignal) {
         let tick = self.config.timings.idle_loop_interval();
         while !stop.is_stopped_after_wakeup(&self.inode_evictor.pass_due, tick).await {
-            while !stop.is_set() && self.inode_count().is_ok_and(|n| n > self.inodes_max()) {
+            while !stop.is_set() && self.is_above_inode_limit() {
                 let pause = self.run_eviction_pass(&stop).await.unwrap_or_else(|e| {
                     tracing::debug!(error = %e, "evicting inodes failed; retrying");
                     tick

@@ -207,7 +207,7 @@ impl BucketManager {
         let page = page.and_then(|page| page).map_err(|e| super::fs_error(&e))?;
         let (entries, last) =
             dir_entries_from_listing_page(self.bucket_of(&prefix).config(), &page, &prefix);
-        self.check_room_for_imported_dirs(dir, &entries)?;
+        self.check_room_for_imports(dir, &entries).await?;
         let next = page.next_continuation_token.is_some().then_some(last);
         if let Some(imports) = imports {
             let unknown = self.read_state(|r| {
@@ -269,24 +269,35 @@ impl BucketManager {
         is_overfilled == Ok(true)
     }
 
-    /// Fails with EDQUOT if `entries` has a new directory of an added bucket, for which the state
-    /// has no room. Unlike files, directories are never evicted.
-    pub(super) fn check_room_for_imported_dirs(
+    /// Fails with EDQUOT if `entries` has a new name of an added bucket, for which the state has no
+    /// room (R259). Directories are never evicted. Most files are, but a listing doesn't show
+    /// which: a link stays, for example.
+    pub(super) async fn check_room_for_imports(
         &self,
         dir: InodeId,
         entries: &[DirEntryFromS3],
     ) -> FsResult<()> {
+        if self.read_state(|r| Ok(r.has_too_many_invalid_names(dir, entries)))? {
+            return Err(FsError::QuotaExceeded);
+        }
         let is_over_quota = self.is_near_inode_limit() && self.is_added_bucket_over_quota(dir);
         if !is_over_quota && !self.has_added_bucket_overfilled_state(dir) {
             return Ok(());
         }
-        self.read_state(|r| {
-            let mut dirs = entries.iter().filter(|e| e.attrs.kind == FileKind::Directory);
-            match dirs.any(|e| r.lookup_raw_dir_entry(dir, &e.name) == Ok(None)) {
-                true => Err(FsError::QuotaExceeded),
-                false => Ok(()),
-            }
-        })
+        let new_kinds: Vec<FileKind> = self.read_state(|r| {
+            let new = entries.iter().filter(|e| r.lookup_raw_dir_entry(dir, &e.name) == Ok(None));
+            Ok(new.map(|e| e.attrs.kind).collect())
+        })?;
+        let has_room = if new_kinds.is_empty() {
+            true
+        } else if new_kinds.contains(&FileKind::Directory) {
+            false
+        } else if is_over_quota {
+            self.wait_until_within_inode_limit().await
+        } else {
+            self.read_state(|r| r.has_entry_quota(r.volume_of_inode(dir)?))?
+        };
+        if has_room { Ok(()) } else { Err(FsError::QuotaExceeded) }
     }
 
     /// Sends the LIST for the page that begins after the key `after`.

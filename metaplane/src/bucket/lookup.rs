@@ -289,7 +289,7 @@ impl BucketManager {
     ) -> FsResult<bool> {
         self.check_disk_has_space()?;
         let entries = vec![entry];
-        self.check_room_for_imported_dirs(dir, &entries)?;
+        self.check_room_for_imports(dir, &entries).await?;
         match self
             .submit_server_command(Command::Ingest {
                 dir,

@@ -357,8 +357,11 @@ impl BucketManager {
         }
         let mut outdated_dirs = Vec::new();
         for (dir, mut entries) in new {
-            if self.check_room_for_imported_dirs(dir, &entries).is_err() {
+            if self.check_room_for_imports(dir, &entries).await.is_err() {
                 entries.retain(|e| e.attrs.kind != ebb_metaplane_protocol::FileKind::Directory);
+                if self.check_room_for_imports(dir, &entries).await.is_err() {
+                    continue;
+                }
             }
             self.load_directory_attrs(dir).await?;
             match self

@@ -15,14 +15,36 @@ use crate::state::tables::{
     CommandContext, INODE_BY_S3_KEY_TABLE, S3_KEY_STATE_TABLE, UNMAPPABLE_S3_KEY_TABLE,
     corrupt_record_error, key,
 };
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::FsResult;
+use ebb_metaplane_protocol::flush::DirEntryFromS3;
 
 /// Maximum number of unmappable keys (S3 keys that are no valid path) to read when checking whether
 /// a directory may be removed or renamed. Usually the first key already blocks the operation.
 const UNMAPPABLE_KEYS_SCANNED_PER_DIR_MAX: usize = 1_000;
+/// An added bucket with this many recorded keys imports no further invalid names.
+const UNMAPPABLE_KEYS_PER_ADDED_BUCKET_MAX: usize = 10_000;
 
 impl StateReader<'_> {
+    /// Whether `entries` has a new invalid name, for which an added bucket has no room (R259). Such
+    /// a name gets no inode, so no quota counts it. Dots and the empty name always have room.
+    pub fn has_too_many_invalid_names(&self, dir: InodeId, entries: &[DirEntryFromS3]) -> bool {
+        let record = |s3_key: &str| key(UNMAPPABLE_S3_KEY_TABLE, &[s3_key.as_bytes()]);
+        let is_invalid = |name: &[u8]| {
+            !matches!(name, b"" | b"." | b"..")
+                && self.check_name(dir, name).is_err()
+                && !self.is_reserved_name(dir, name)
+        };
+        let invalid = entries.iter().filter(|e| is_invalid(&e.name));
+        let mut objects = invalid.filter_map(|e| e.s3_object.as_ref());
+        let Some(new) = objects.find(|o| self.0.get(&record(&o.key)).is_none()) else {
+            return false;
+        };
+        let (bucket, limit) = (BucketId::of_key(&new.key), UNMAPPABLE_KEYS_PER_ADDED_BUCKET_MAX);
+        bucket != BucketId::FIRST
+            && self.scan_prefix(&record(&bucket.key_root()), None, limit).len() == limit
+    }
+
     /// Checks whether a rename or rmdir of `dir` would leave hidden objects behind in S3. An object
     /// is hidden if its key is no valid path, such as `dir//x`. If such a key is recorded below
     /// `dir`, returns `Again` with that key. The leader then checks whether the key still exists in

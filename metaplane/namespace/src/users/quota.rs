@@ -210,6 +210,11 @@ impl StateReader<'_> {
         Ok(self.quota_account(volume)?.is_some_and(|a| a.used.dir_entry_count > a.limits.names))
     }
 
+    /// Whether a quota limits the directory entries of a volume.
+    pub fn has_entry_quota(&self, volume: VolumeId) -> FsResult<bool> {
+        Ok(self.quota_account(volume)?.is_some_and(|a| a.limits.names < u64::MAX))
+    }
+
     /// Whether a quota limits the bytes in a volume.
     pub(crate) fn has_byte_quota(&self, volume: VolumeId) -> bool {
         self.charged_quota_accounts(volume)
