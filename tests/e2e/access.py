@@ -3,6 +3,7 @@
 import base64
 import errno
 import http.server
+import importlib.util
 import json
 import os
 import subprocess
@@ -10,8 +11,9 @@ import threading
 import time
 from pathlib import Path
 
+from emulators import pose_as
 from front import refuse
-from harness import Cluster, Failure, check, cluster, slow, time_limit, wait_for
+from harness import Cluster, Failure, Skipped, check, cluster, slow, time_limit, wait_for
 
 PAGE = Path(__file__).parents[2] / "docs/run/BUCKETS.md"
 PREFIX = "some/prefix/"
@@ -327,6 +329,20 @@ def test_a_self_signed_certificate_is_trusted_if_it_is_in_the_bundle_and_names_t
         c.ebb("evict", "/")
         c.ebb("cp", "ebb:/big", d / "back")
         check((d / "back").read_bytes() == big == c.s3.get("big"), "data goes both ways")
+
+
+@slow
+def test_s3_is_reached_through_a_proxy_with_the_machines_certificates():
+    if not importlib.util.find_spec("cryptography"):
+        raise Skipped("cryptography is not installed")
+    with cluster(start=False, s3="minio", nodes=1) as c:
+        c.s3.put("a", b"text")
+        c.extra_env |= pose_as(c.s3, "s3.example") | {"AWS_CA_BUNDLE": ""}
+        c.up(s3_endpoint="https://s3.example")
+        check(c.ebb("cat", "/a").stdout == "text", "the data node doesn't read")
+        (c.mount() / "b").write_bytes(data := os.urandom(3 * MIB))
+        c.ebb("flush", "--wait")
+        check(c.s3.get("b") == data, "the object differs")
 
 
 def goes_on_after(c, renew):

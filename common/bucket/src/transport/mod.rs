@@ -269,8 +269,16 @@ impl Transport {
             true => self.signature_expires_at(ask_server_time).await,
             false => None,
         };
-        let with_body =
-            || call(body.clone().into_byte_stream(limiter.progress_counter(), deadline));
+        let with_body = || {
+            let request = call(body.clone().into_byte_stream(limiter.progress_counter(), deadline));
+            async move {
+                let Some(deadline) = deadline else { return request.await };
+                // Dropping the request discards the bytes that its socket still has (R219).
+                let time_left = deadline.saturating_duration_since(Instant::now());
+                let reply = tokio::time::timeout(time_left, request).await;
+                reply.unwrap_or_else(|_| Err(classify::no_reply_error(op, key)))
+            }
+        };
         let result = self.send(op, key, reservation.transfer_time_allowance(), with_body).await;
         if !result.as_ref().is_err_and(|e| e.kind == ErrorKind::Late) {
             reservation.record_upload_result(result.as_ref().err());

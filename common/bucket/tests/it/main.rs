@@ -2,4 +2,5 @@
 
 mod bounds;
 mod empty_pages;
+mod given_up;
 mod hostile_bytes;

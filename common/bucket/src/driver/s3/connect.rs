@@ -1,8 +1,8 @@
 //! Builds the SDK's client from a [`BucketConfig`] and the environment.
 //!
 //! SDK retries are off. Checksums are sent only where S3 requires them, because some servers do not
-//! know trailing checksums. TLS is rustls on ring. A plain-http endpoint gets a connector without
-//! TLS, which needs no root certificates on the machine.
+//! know trailing checksums. TLS is rustls on ring. A plain-http endpoint needs no root certificates
+//! on the machine.
 
 use aws_config::{
     BehaviorVersion, Region,
@@ -31,7 +31,10 @@ use aws_smithy_runtime_api::client::{
 use aws_smithy_types::{retry::RetryConfig, timeout::TimeoutConfig};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use super::{blank::UnescapeKeyInterceptor, credentials::RenewingCredentialsProvider, self_signed};
+use super::{
+    blank::UnescapeKeyInterceptor, credentials::RenewingCredentialsProvider,
+    http::build_s3_http_client, tls::tls_config,
+};
 use crate::{HttpClient, config::BucketConfig, driver::env_variable};
 
 const REGION_DEFAULT: &str = "us-east-1";
@@ -59,7 +62,7 @@ pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
         Ok(trusted) => (trusted, None),
         Err(why) => (Default::default(), Some(why)),
     };
-    let http = http_client(Some(tls));
+    let http = general_http_client(tls);
     let region = RegionProviderChain::first_try(config.region.clone().map(Region::new))
         .or_else(EnvironmentVariableRegionProvider::new())
         .or_else(ProfileFileRegionProvider::new())
@@ -78,16 +81,8 @@ pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
     let endpoint = config.endpoint.clone().or_else(|| env_variable("AWS_ENDPOINT_URL_S3"));
     let endpoint = endpoint.or_else(|| shared.endpoint_url().map(str::to_owned));
     let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
-    let s3_http = match &endpoint {
-        _ if plain => Some(http_client(None)),
-        Some(url) if !bundle.is_empty() => self_signed::build_self_signed_tls_client(
-            url,
-            bundle,
-            config.timeouts.connect_timeout(),
-        ),
-        _ => None,
-    };
-    let s3_http = s3_http.unwrap_or_else(|| http.clone());
+    let s3_http =
+        build_s3_http_client(tls_config(bundle, plain), config.timeouts.connect_timeout());
     let sdk = aws_sdk_s3::config::Builder::from(&shared)
         .http_client(s3_http.clone())
         .force_path_style(endpoint.is_some());
@@ -211,21 +206,16 @@ async fn load_trusted_certificates() -> Result<(TlsContext, Vec<CertificateDer<'
     Ok((TlsContext::builder().with_trust_store(store).build().map_err(|e| bad(&e))?, bundle))
 }
 
-/// Builds an HTTP client for the SDK. With `tls` it speaks HTTPS, and otherwise only plain HTTP.
-fn http_client(tls: Option<TlsContext>) -> SharedHttpClient {
+/// Builds the HTTP client for the services that give credentials.
+fn general_http_client(tls: TlsContext) -> SharedHttpClient {
     Builder::new().build_with_connector_fn(move |settings, components| {
         let mut builder = Connector::builder();
         builder.set_connector_settings(settings.cloned());
         builder.set_sleep_impl(components.and_then(|c| c.sleep_impl()));
-        match &tls {
-            Some(tls) => builder
-                .proxy_config(ProxyConfig::from_env())
-                .tls_provider(Provider::Rustls(CryptoMode::Ring))
-                .tls_context(tls.clone())
-                .build(),
-            // Plain HTTP ignores the proxy settings. Such an endpoint is assumed to be the user's
-            // own S3 server, which can be reached directly.
-            None => builder.build_http(),
-        }
+        builder
+            .proxy_config(ProxyConfig::from_env())
+            .tls_provider(Provider::Rustls(CryptoMode::Ring))
+            .tls_context(tls.clone())
+            .build()
     })
 }

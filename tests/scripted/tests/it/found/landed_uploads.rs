@@ -131,3 +131,20 @@ fn an_upload_whose_reply_is_lost_gets_its_checksums() {
         assert!(cluster.s3().get(".ebb/sums/file").is_some());
     });
 }
+
+/// A request that stays open could still send the bytes in its socket (R219).
+#[test]
+fn a_put_is_given_up_when_its_signature_expires() {
+    ebb_sim::test(|| async {
+        let s3 = ebb_sim::s3::S3Server::start();
+        let http = Some(s3.http_client());
+        let bucket = ebb_bucket::Bucket::connect_through(s3.bucket_config(), http).await;
+        bucket.check_access().await.expect("S3 tells its time");
+        let bucket = bucket.with_signature_expiry(bucket.server_time_s().map(|now| now + 40));
+        s3.add_rule(FaultRule::for_every_request(Operation::Put, FaultKind::Hold));
+        let (metadata, always) = (Default::default(), ebb_bucket::WritePrecondition::None);
+        let put = bucket.put("file", vec![1; 1 << 20], &metadata, &always);
+        let put = tokio::time::timeout(41 * SECOND, put).await.expect("given up in time");
+        assert!(put.expect_err("no reply").is_ambiguous());
+    });
+}
