@@ -12,7 +12,6 @@ use ebb_dataplane_protocol::{BucketId, FILE_BYTES_MAX, InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::buckets::AddedBucket;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{BucketRecord, StateReader};
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -81,7 +80,6 @@ pub(crate) struct OpenBucket {
     ownership: Mutex<AddedBucketOwnership>,
     /// Held while an added bucket's owner object is read and then written.
     pub(super) owner_object_lock: tokio::sync::Mutex<()>,
-    checksum_deletes_in_doubt: Mutex<BTreeMap<String, Instant>>,
     /// A key of the first bucket that this bucket's directory hides (R239).
     pub(crate) hidden_key: Mutex<Option<String>>,
     /// One permit for each stripe of the old objects from which running multipart uploads copy.
@@ -124,7 +122,6 @@ impl OpenBucket {
             removal: RemovalProgress { last_call_at, has_queued_changes: false }.into(),
             ownership: Mutex::default(),
             owner_object_lock: Default::default(),
-            checksum_deletes_in_doubt: Mutex::default(),
             hidden_key: Mutex::default(),
             copied_stripe_permits: Semaphore::new(COPIED_STRIPES_MAX),
             write_through_permits: Arc::new(Semaphore::new(WRITE_THROUGH_FLUSHES_MAX)),
@@ -135,11 +132,6 @@ impl OpenBucket {
     /// reports none, which is the safe assumption.
     pub(crate) fn probed_capabilities(&self) -> S3Capabilities {
         self.capabilities.get().copied().unwrap_or_default()
-    }
-
-    /// The keys whose checksums a DELETE without a condition may still hit, and until when (R80).
-    pub(crate) fn checksum_deletes_in_doubt(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
-        self.checksum_deletes_in_doubt.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn ranges(&self) -> MutexGuard<'_, RangeTable> {

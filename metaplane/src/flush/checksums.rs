@@ -6,8 +6,11 @@
 //! object, whose checksums must stay. So a task that has lost the key sends a HEAD first.
 //!
 //! S3 may carry a request out long after that check. So each request names the checksum object that
-//! was there before the check, as its condition. If the server ignores the condition of a
-//! DELETE, that request is short-lived, and the key's next checksums wait for its end.
+//! was there before the check, as its condition.
+//!
+//! If the server ignores the condition of a DELETE, that request is short-lived. Only the task that
+//! has the key sends one, and only for checksums that exist. So while a DELETE may still come, the
+//! bucket shows checksums without a large object. The key's next large upload then waits.
 //!
 //! Checksums that stay too long do no harm, because readers ignore those of another etag.
 
@@ -17,13 +20,56 @@ use ebb_bucket::{Etag, S3Error, SHORT_LIVED_SIGNATURE_TTL, WritePrecondition};
 use ebb_dataplane_protocol::STRIPE_BYTES;
 use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_metaplane_protocol::flush::{ObjectUploadPlan, S3MutationResult};
-use std::time::Instant;
+use std::time::Duration;
 
 /// The first PUT expects no checksum object. The second replaces the old object's, and the third
 /// those of a late PUT.
 const CHECKSUM_PUT_ATTEMPTS: usize = 3;
 
+/// Whether the object that a request replaces may have checksums. An upload of one part is small
+/// (R79).
+fn replaces_large_object(precondition: &PutPrecondition) -> bool {
+    let PutPrecondition::IfMatch(etag) = precondition else { return false };
+    let etag = Etag::new(etag);
+    etag.is_multipart() && !etag.as_str().ends_with("-1")
+}
+
+/// Whether the `result` of a request says that a large object was deleted, or replaced by a small
+/// one.
+pub(super) fn are_checksums_obsolete(
+    precondition: &PutPrecondition,
+    result: &S3MutationResult,
+) -> bool {
+    replaces_large_object(precondition)
+        && match result {
+            S3MutationResult::Deleted => true,
+            S3MutationResult::Stored { length, .. } => *length <= STRIPE_BYTES,
+            S3MutationResult::LateObject(late) => late.size <= STRIPE_BYTES,
+            _ => false,
+        }
+}
+
 impl Flusher {
+    /// For how long a DELETE of the checksums of `key` may hit newer ones. `None`: it has a
+    /// condition, or the server has no short-lived requests.
+    pub(super) fn checksum_delete_lifetime(&self, key: &str) -> Option<Duration> {
+        let capabilities = self.capabilities_at(key);
+        (!capabilities.delete_if_match && capabilities.short_lived_requests)
+            .then_some(SHORT_LIVED_SIGNATURE_TTL + GRACE_AFTER_SIGNATURE_EXPIRY)
+    }
+
+    /// Waits until no DELETE of any leader can hit the checksums that this upload will store.
+    pub(super) async fn wait_for_late_checksum_delete(&self, plan: &ObjectUploadPlan) {
+        let Some(lifetime) = self.checksum_delete_lifetime(&plan.key) else { return };
+        if plan.attr.size <= STRIPE_BYTES || replaces_large_object(&plan.precondition) {
+            return;
+        }
+        let found = self.bucket_of(&plan.key).etag_of_checksums(&plan.key).await;
+        if found.map_or_else(|error| error.is_transient(), |etag| etag.is_some()) {
+            tokio::time::sleep(lifetime).await;
+        }
+    }
+
     /// Stores the checksums of a completed multipart upload, unless its object is gone again.
     ///
     /// If the object's delete overtakes the PUT, the checksums stay. A DELETE after the PUT could
@@ -51,10 +97,6 @@ impl Flusher {
         let (key, bucket) = (&plan.key, self.bucket_of(&plan.key));
         let capabilities = bucket.probed_capabilities();
         let has_conditions = capabilities.put_if_absent && capabilities.put_if_match;
-        let delete_ends_at = bucket.checksum_deletes_in_doubt().get(key).copied();
-        if let Some(ends_at) = delete_ends_at {
-            tokio::time::sleep(ends_at.saturating_duration_since(Instant::now())).await;
-        }
         let (mut stored, mut attempt) = (None, 1);
         loop {
             if self.confirm_s3_request_still_in_flight(key, plan.request_nonce).await.is_err() {
@@ -77,9 +119,8 @@ impl Flusher {
         }
     }
 
-    /// Deletes the checksums of a key's old object, if the `result` of the request `nonce` says
-    /// that the object was deleted, or replaced by a small one. Only objects from multipart uploads
-    /// have such checksums. Call this before `result` is logged, which frees the key.
+    /// Deletes the checksums of a key's old object, if the `result` of the request `nonce` makes
+    /// them obsolete. Call this before `result` is logged, which frees the key.
     pub(super) async fn delete_obsolete_checksums(
         &self,
         key: &str,
@@ -87,15 +128,7 @@ impl Flusher {
         old_precondition: &PutPrecondition,
         result: &S3MutationResult,
     ) {
-        let had_checksums =
-            matches!(old_precondition, PutPrecondition::IfMatch(e) if Etag::new(e).is_multipart());
-        let are_obsolete = match result {
-            S3MutationResult::Deleted => true,
-            S3MutationResult::Stored { length, .. } => *length <= STRIPE_BYTES,
-            S3MutationResult::LateObject(late) => late.size <= STRIPE_BYTES,
-            _ => false,
-        };
-        if !had_checksums || !are_obsolete {
+        if !are_checksums_obsolete(old_precondition, result) {
             return;
         }
         if let Err(e) = self.delete_checksums_unless_replaced(key, nonce).await {
@@ -109,15 +142,14 @@ impl Flusher {
         nonce: u128,
     ) -> Result<(), S3Error> {
         let bucket = self.bucket_of(key);
-        let capabilities = bucket.probed_capabilities();
-        let (mut stored, mut short_lived) = (None, None);
-        if capabilities.delete_if_match {
-            stored = bucket.etag_of_checksums(key).await?;
-            if stored.is_none() {
-                return Ok(());
-            }
-        } else if capabilities.short_lived_requests {
-            short_lived = bucket.with_short_lived_signatures();
+        let Some(stored) = bucket.etag_of_checksums(key).await? else { return Ok(()) };
+        if self.checksum_delete_lifetime(key).is_some() {
+            // The signature's time is taken before the check, as for each such request (R32).
+            let Some(short_lived) = bucket.with_short_lived_signatures() else { return Ok(()) };
+            return match self.voter.read(|_, r| r.is_s3_key_held_by(key, nonce)).await {
+                Ok(Ok(true)) => short_lived.delete_checksums(key, None).await,
+                _ => Ok(()),
+            };
         }
         if self.confirm_s3_request_still_in_flight(key, nonce).await.is_err() {
             let found = self.bucket_manager.head_object_confirming_404(key).await?;
@@ -125,17 +157,7 @@ impl Flusher {
                 return Ok(());
             }
         }
-        let Some(short_lived) = short_lived else {
-            return bucket.delete_checksums(key, stored.as_ref()).await;
-        };
-        let now = Instant::now();
-        let ends_at = now + SHORT_LIVED_SIGNATURE_TTL + GRACE_AFTER_SIGNATURE_EXPIRY;
-        bucket.checksum_deletes_in_doubt().retain(|_, ends_at| *ends_at > now);
-        let earlier = bucket.checksum_deletes_in_doubt().insert(key.to_owned(), ends_at);
-        let deleted = short_lived.delete_checksums(key, None).await;
-        if earlier.is_none() && !deleted.as_ref().is_err_and(S3Error::is_ambiguous) {
-            bucket.checksum_deletes_in_doubt().remove(key);
-        }
-        deleted
+        let if_match = bucket.probed_capabilities().delete_if_match.then_some(&stored);
+        bucket.delete_checksums(key, if_match).await
     }
 }

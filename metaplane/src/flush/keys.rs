@@ -14,6 +14,7 @@
 //! time to the Raft log, so that a new leader needn't start the wait over.
 
 use super::Flusher;
+use super::checksums::are_checksums_obsolete;
 use super::failures::FailureCause;
 use super::flusher::FlushResult;
 use super::pace::DeleteThrottle;
@@ -569,7 +570,13 @@ impl Flusher {
             Err(FsError::S3Refused(_)) => Ok(S3MutationResult::Ambiguous),
             found => found,
         };
-        let result = match (found, lands_for) {
+        // The previous leader may have sent a DELETE for the old checksums. A second one must wait
+        // for its end, because only the checksums show that it may still come (R80).
+        let checksum_wait = self
+            .checksum_delete_lifetime(&w.key)
+            .filter(|_| found.as_ref().is_ok_and(|r| are_checksums_obsolete(&w.precondition, r)))
+            .and_then(|lifetime| lifetime.checked_sub(waited));
+        let result = match (found, lands_for.max(checksum_wait)) {
             (Err(e), _) => {
                 let why = format!("a request is in doubt: {e}");
                 // A new leader has no failure of this upload yet, and needs one for R258.
@@ -579,7 +586,7 @@ impl Flusher {
                 self.record_key_failure(&w.key, FailureCause::Transient, why);
                 return None;
             }
-            (Ok(stored @ S3MutationResult::Stored { .. }), _) => stored,
+            (Ok(stored @ S3MutationResult::Stored { .. }), _) if checksum_wait.is_none() => stored,
             // S3 may still apply the unanswered request, and no precondition would stop it from
             // undoing a newer change. So no other write or delete of this key may be sent until the
             // request's signature has expired.

@@ -458,8 +458,12 @@ impl Flusher {
             self.confirm_s3_request_still_in_flight(&plan.key, plan.request_nonce)
                 .await
                 .map_err(S3UploadOutcome::Failed)?;
-            let parts =
-                self.upload_parts(&MultipartUploadSource::new(plan, sealed, map), &upload).await?;
+            let source = MultipartUploadSource::new(plan, sealed, map);
+            let wait = async {
+                self.wait_for_late_checksum_delete(plan).await;
+                Ok::<(), S3UploadOutcome>(())
+            };
+            let (parts, ()) = tokio::try_join!(self.upload_parts(&source, &upload), wait)?;
             Ok((parts, WritePrecondition::from(&self.prepare_upload_precondition(plan).await?)))
         };
         let ready = tokio::select! {

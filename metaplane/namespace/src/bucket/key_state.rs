@@ -350,6 +350,13 @@ impl StateReader<'_> {
         Ok(attempt.is_some_and(|a| a.request_nonce == nonce && !a.is_outcome_unknown))
     }
 
+    /// Whether the request with this nonce still keeps other requests away from `s3_key`, even if
+    /// its outcome is unknown.
+    pub fn is_s3_key_held_by(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
+        let attempt = self.stored_s3_key_state(s3_key)?.and_then(|state| state.in_flight_request);
+        Ok(attempt.is_some_and(|a| a.request_nonce == nonce))
+    }
+
     /// Returns the sequence number of the command that recorded the last delete of an S3 key, if
     /// that delete is still remembered.
     pub(crate) fn tombstone_command_sequence(&self, s3_key: &str) -> FsResult<Option<u64>> {

@@ -11,8 +11,8 @@ use tokio::time::{sleep, timeout};
 
 /// Replaces or removes a large file. The reply to `operation` is lost, and HEADs fail for
 /// `outage_s` seconds from then on.
-async fn check_checksums_after_lost_reply(operation: Operation, outage_s: u32) {
-    let cluster = SimCluster::start(ClusterPlan::default()).await;
+async fn check_checksums_after_lost_reply(plan: ClusterPlan, operation: Operation, outage_s: u32) {
+    let cluster = SimCluster::start(plan).await;
     let (fs, s3, owner) = (connect(&cluster).await, cluster.s3(), FileOwner::default());
     fs.write_file(b"/file", &vec![1; 17 << 20], 0o644, owner).await.expect("written");
     cluster.admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true }).await.expect("flushed");
@@ -38,17 +38,19 @@ async fn check_checksums_after_lost_reply(operation: Operation, outage_s: u32) {
 
 #[test]
 fn a_small_put_without_a_reply_leaves_no_old_checksums() {
-    ebb_sim::test(|| check_checksums_after_lost_reply(Operation::Put, 0));
+    ebb_sim::test(|| check_checksums_after_lost_reply(ClusterPlan::default(), Operation::Put, 0));
 }
 
 #[test]
 fn a_small_put_whose_outcome_is_found_late_leaves_no_old_checksums() {
-    ebb_sim::test(|| check_checksums_after_lost_reply(Operation::Put, 30));
+    ebb_sim::test(|| check_checksums_after_lost_reply(ClusterPlan::default(), Operation::Put, 30));
 }
 
 #[test]
 fn a_delete_whose_outcome_is_found_late_leaves_no_checksums() {
-    ebb_sim::test(|| check_checksums_after_lost_reply(Operation::Delete, 30));
+    ebb_sim::test(|| {
+        check_checksums_after_lost_reply(ClusterPlan::default(), Operation::Delete, 30)
+    });
 }
 
 const SLOW_REPLY: FaultKind = FaultKind::DelayReply { ms: 50_000 };
@@ -170,6 +172,43 @@ fn a_late_delete_of_checksums_spares_the_next_ones_on_a_server_without_its_condi
         let mut plan = ClusterPlan::default();
         plan.s3_features.capabilities.delete_if_match = false;
         check_checksums_after_late_request(plan, Operation::Delete, 20_000)
+    });
+}
+
+/// The DELETE of a large file's checksums is 20 s late. The leader dies meanwhile: after the DELETE
+/// has failed, or while it waits for the reply.
+#[test]
+fn a_late_delete_of_checksums_spares_the_next_ones_after_a_change_of_leader() {
+    for fault in [FaultKind::Late { ms: 20_000 }, FaultKind::Delay { ms: 20_000 }] {
+        ebb_sim::test(move || async move {
+            let mut plan = ClusterPlan { servers: 3, ..ClusterPlan::default() };
+            plan.s3_features.capabilities.delete_if_match = false;
+            let cluster = SimCluster::start(plan).await;
+            let (fs, s3, owner) = (connect(&cluster).await, cluster.s3(), FileOwner::default());
+            let flush = || cluster.admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
+            fs.write_file(b"/file", &vec![1; 17 << 20], 0o644, owner).await.expect("written");
+            flush().await.expect("flushed");
+            let late = FaultRule::for_next_requests(Operation::Delete, 1, fault.clone());
+            s3.add_rule(late.with_key_containing(".ebb/sums/"));
+            fs.write_file(b"/file", b"x", 0o644, owner).await.expect("written");
+            flush_until(&cluster, || s3.rule_hit_count() == 1).await;
+            sleep(SECOND).await;
+            cluster.leader(0).await.kill();
+
+            fs.write_file(b"/file", &vec![1; 19 << 20], 0o644, owner).await.expect("written");
+            flush().await.expect("flushed");
+            sleep(90 * SECOND).await;
+            assert!(has_checksums(&cluster, 19 << 20), "{fault:?}");
+        });
+    }
+}
+
+#[test]
+fn a_delete_whose_outcome_is_found_late_leaves_no_checksums_without_its_condition() {
+    ebb_sim::test(|| {
+        let mut plan = ClusterPlan::default();
+        plan.s3_features.capabilities.delete_if_match = false;
+        check_checksums_after_lost_reply(plan, Operation::Delete, 30)
     });
 }
 
