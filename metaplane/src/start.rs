@@ -529,9 +529,9 @@ async fn is_sole_voter_awake(service: &MetadataShardService) -> Result<bool, Met
     }
 }
 
-/// Confirms that the cluster still owns its bucket, and fails if another one has taken it. If the
-/// bucket fails, this is left to the leader's loop, as after an election (R266). So it is if the
-/// cluster knows of its loss: users must still be able to copy their dirty files out.
+/// Confirms that the cluster still owns its bucket. If another one has taken it, logs the loss and
+/// fails. If the bucket fails, this is left to the leader's loop, as after an election (R266). So
+/// it is if the log has the loss: users must still be able to copy their dirty files out.
 async fn restart_sole_voter(
     service: &Arc<MetadataShardService>,
     stop: CancellationToken,
@@ -550,6 +550,10 @@ async fn restart_sole_voter(
         biased;
         acquired = acquire => match acquired {
             Err(error) if error.is_failure_of_store() => {}
+            Err(error @ (MetaError::Owned { .. } | MetaError::OtherCluster { .. })) => {
+                service.bucket_manager.record_bucket_loss(true).await;
+                return Err(error);
+            }
             acquired => return acquired,
         },
         () = wait_until_bucket_fails_or_is_slow(bucket) => {}

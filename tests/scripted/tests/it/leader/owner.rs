@@ -241,3 +241,26 @@ fn each_shard_refuses_new_files_after_a_theft_also_after_a_restart() {
         }
     });
 }
+
+#[test]
+fn a_sole_voter_remembers_a_theft_that_it_finds_at_its_start() {
+    ebb_sim::test(|| async {
+        let world = World::new().await;
+        let meta = world.start(7, "meta").await;
+        meta.session().await.touch(ROOT, "unflushed").await;
+        meta.kill();
+        let mut config = world.config(8, "thief");
+        config.steal_bucket = true;
+        world.start_with(config).await.kill();
+        let refused = world.refusal(world.config(7, "meta")).await;
+        assert!(matches!(refused, MetaError::Owned { .. }), "{refused}");
+
+        world.bucket.delete(".ebb/owner", None).await.expect("deleted");
+        let meta = world.start(7, "meta").await;
+        let c = Client::open(meta.client.clone(), 2).await;
+        c.resolve("/unflushed").await.expect("it can be copied out");
+        assert!(matches!(c.mkdir(ROOT, "late").await, Err(FsError::NotPermitted(_))));
+        sleep(30 * SECOND).await;
+        assert!(world.s3.get(".ebb/owner").is_none(), "the bucket was taken back");
+    });
+}
