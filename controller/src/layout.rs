@@ -76,6 +76,9 @@ pub struct ClusterConfig {
     /// The next start may take the bucket over from another cluster that didn't release it.
     #[serde(default)]
     pub steal_bucket: bool,
+    /// The next start may take users from the bucket that this cluster's key hasn't signed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_users: bool,
     /// The cluster writes nothing to the bucket.
     #[serde(default)]
     pub read_only: bool,
@@ -415,6 +418,7 @@ mod tests {
             page_port: 0,
             replicas: 1,
             steal_bucket: false,
+            trust_users: false,
             read_only: false,
             at_unix_ms: None,
             new_objects: S3UploadSettings {

@@ -170,6 +170,8 @@ impl<L: ServerLauncher> LocalCluster<L> {
             // `steal_bucket` allowed it to take the bucket from another cluster. Clear that
             // permission, so that later starts don't use it again.
             self.config.steal_bucket = false;
+            // A read-only cluster signs nothing, and goes on reading the bucket's users.
+            self.config.trust_users &= self.config.read_only;
         }
         self.track_released_gateways();
         if !self.config.tuning.gateway.is_empty() && !self.config.meta_addresses().is_empty() {

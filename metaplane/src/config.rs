@@ -120,6 +120,9 @@ pub struct MetaConfig {
     /// Take ownership of a bucket even if its last cluster was not shut down.
     #[serde(default)]
     pub steal_bucket: bool,
+    /// Take the bucket's users and volumes even if this cluster's key hasn't signed them (R119).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_users: bool,
     /// If set, files get their size and time from S3's listing, and no HEAD is sent for their
     /// attributes. A directory can override this (R108).
     #[serde(default)]
@@ -291,6 +294,7 @@ impl MetaConfig {
             nodes: 0,
             planner: None,
             steal_bucket: false,
+            trust_users: false,
             listing_is_enough: false,
             outside_lists_per_s: outside_lists_per_s_default(),
             leases_max: 0,

@@ -212,7 +212,7 @@ def test_a_quota_limits_the_names_and_bytes_of_a_directory():
         check(quota()["bytes"] <= 96 << 20, f"{quota()}")
         (team / "large").unlink()
         (team / "small").write_bytes(b"x" * 1000)
-        c.forget_all_but_the_bucket()
+        c.forget_all_but_the_bucket(trust_users=True)
         m = c.mount()
         check(len(list((m / "team").iterdir())) == 30, "the directory has its files")
         wait_for(

@@ -359,6 +359,7 @@ class Cluster:
                     "s3_endpoint",
                     "address",
                     "steal_bucket",
+                    "trust_users",
                     "read_only",
                     "at",
                     "sse",
@@ -382,14 +383,14 @@ class Cluster:
         for path in self.dir.glob("users-*"):
             path.unlink()
 
-    def forget_all_but_the_bucket(self):
+    def forget_all_but_the_bucket(self, **up):
         """Deletes everything except the bucket, after a flush. The cluster begins again from
         there."""
         self.down()
         for entry in self.dir.iterdir():
             if entry.name != "s3":
                 shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
-        self.up()
+        self.up(**up)
 
     def down(self, *args, **kw):
         self.umount_all()

@@ -245,9 +245,9 @@ def test_keys_of_the_first_bucket_below_the_directory_are_hidden_reported_and_ke
         check(hidden.read_bytes() == b"theirs", "the removal shows the key")
 
 
-def check_closed_until_added_again(c, store, forged_front):
+def check_closed_until_added_again(c, store, forged_front, **up):
     forged_front.forget()
-    c.up()
+    c.up(**up)
     error = wait_for_state(c, "data", "closed")["error"]
     check("wasn't signed" in error and "ebb bucket add /data" in error, error)
     d = c.mount() / "data"
@@ -280,4 +280,4 @@ def test_a_forged_user_table_opens_no_bucket():
         check_closed_until_added_again(c, data, thief)
         # For a cluster with a new key, the true table is a forged one.
         with another_cluster(c, c.s3) as other:
-            check_closed_until_added_again(other, data, data.front)
+            check_closed_until_added_again(other, data, data.front, trust_users=True)

@@ -229,7 +229,7 @@ def test_a_revoked_token_is_dead_at_once_and_in_the_next_cluster():
             f"after a restart: {refused.stderr}",
         )
         ada.ebb("mkdir", "/users/ada/hers")
-        c.forget_all_but_the_bucket()
+        c.forget_all_but_the_bucket(trust_users=True)
         wait_for(
             "the volume to be counted", lambda: volumes(c)["/users/bob"]["bytes"] == (8 << 20) + 3
         )
@@ -305,7 +305,7 @@ def test_the_bill_has_the_cached_bytes_and_outlives_the_cluster():
         )
         wait_for("an empty cache on the bill", lambda: cached() == 0, 30)
         before = usage(c)["/users/ada"]
-        c.forget_all_but_the_bucket()
+        c.forget_all_but_the_bucket(trust_users=True)
         after = usage(c, "--user", "ada")["/users/ada"]
         check(
             after["stored"] > before["stored"]

@@ -164,17 +164,58 @@ def test_a_forged_or_removed_user_table_changes_no_right():
         ada, _ = team(c)
         forged = json.loads(c.s3.get(".ebb/users"))
         forged["users"][0]["is_admin"] = True
-        for version_step in 0, 1:
+        version = forged["version"]
+        for version_step in -1, 0, 1:
             c.down()
-            forged["version"] += version_step
+            forged["version"] = version + version_step
             c.s3.put(".ebb/users", json.dumps(forged).encode())
-            if version_step:
-                refused(c.up(ok=False), 1, "wasn't signed", "Remove that object")
-                check(json.loads(c.s3.get(".ebb/users")) == forged, "the table is overwritten")
-                c.s3.boto.delete_object(Bucket=c.s3.bucket, Key=".ebb/users")
+            refused(c.up(ok=False), 1, "wasn't signed", "Remove that object")
+            check(json.loads(c.s3.get(".ebb/users")) == forged, "the table is overwritten")
+            c.s3.boto.delete_object(Bucket=c.s3.bucket, Key=".ebb/users")
             c.up()
             check(read_as(ada, c, "/secret").returncode != 0, "the forged right counts")
             check(read_as(ada, c, "/users/ada/f").stdout == "x", "she has lost her volume")
+
+
+@slow
+def test_a_cluster_without_a_local_copy_takes_unsigned_users_only_when_it_is_told_to():
+    with cluster(s3="minio", nodes=1) as c:
+        c.s3.put("secret")
+        ada, _ = team(c)
+        c.down()
+        c.remove_local_user_table()
+        forged, owner = json.loads(c.s3.get(".ebb/users")), c.s3.get(".ebb/owner")
+        forged["users"][0]["is_admin"] = True
+        as_of_0_1_0 = {k: v for k, v in forged.items() if k != "signature"} | {"cluster_version": 1}
+        for table in forged, as_of_0_1_0:
+            c.s3.put(".ebb/users", json.dumps(table).encode())
+            refused(c.up(ok=False), 1, "wasn't signed", "--trust-users")
+            check(c.s3.get(".ebb/owner") == owner, "a refused start has taken the bucket")
+        with reader_of(c, read_only=True) as reader:
+            wait_for("a warning", lambda: "--trust-users" in str(reader.status()["warnings"]))
+            check(read_as(ada, reader, "/secret").returncode != 0, "the forged right counts")
+            reader.down()
+            reader.up(trust_users=True)
+            wait_for("the trusted right", lambda: read_as(ada, reader, "/secret").stdout == "x")
+        c.up(trust_users=True)
+        check(read_as(ada, c, "/secret").stdout == "x", "the trusted right doesn't count")
+        c.down()
+        c.remove_local_user_table()
+        c.s3.put(".ebb/users", json.dumps(forged).encode())
+        refused(c.up(ok=False), 1, "wasn't signed")
+
+
+@slow
+def test_a_cluster_with_another_key_that_changes_no_user_stops_no_start():
+    with cluster(s3="minio", nodes=1) as c:
+        c.s3.put("users/ada/f")
+        ada, _ = team(c)
+        c.down()
+        with another_cluster(c, c.s3) as other:
+            other.up(trust_users=True)
+            other.down()
+        c.up()
+        check(read_as(ada, c, "/users/ada/f").stdout == "x", "she has lost her volume")
 
 
 @slow

@@ -293,6 +293,12 @@ impl BucketManager {
                 Some(etag)
             }
         };
+        // A cluster that will refuse the user table must leave the bucket to its last owner.
+        if ours.is_none()
+            && let Err(refusal @ MetaError::Config(_)) = self.read_user_table().await
+        {
+            return Ok(Err(refusal));
+        }
         let incarnation = Incarnation(next.incarnation);
         match self.first_bucket.compare_and_swap_owner_object(etag, next).await? {
             Some((content, etag)) => {

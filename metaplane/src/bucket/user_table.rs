@@ -5,13 +5,13 @@
 //! with `ebb down` and `ebb up` would forget which tokens were revoked. A cluster that never had a
 //! user, a volume or an added bucket has no such object.
 //!
-//! A table with added buckets is signed with the cluster key. Otherwise a writer of the first
-//! bucket could have the servers send their credentials to his own endpoint, or share another
-//! user's bucket with himself (R244). From cluster version 2 on, each table is signed.
+//! The table is signed with the cluster key. Otherwise a writer of the first bucket could make
+//! himself an admin, or have the servers send their credentials to his own endpoint (R244). A
+//! forged table looks like one of release 0.1.0, or of another key. So only the operator can say
+//! that the users of a table without this key's signature count: with the setting `trust_users`.
 //!
 //! A signature doesn't show that a table is the newest one. So the leader also keeps a *local copy*
-//! beside the cluster key, which outlives `ebb down`. That copy also shows whether the table must
-//! have a signature. Without it, a forged table looks like one of release 0.1.0, or of another key.
+//! beside the cluster key, which outlives `ebb down`.
 
 use super::BucketManager;
 use super::open::OpenBucket;
@@ -59,6 +59,21 @@ pub(crate) struct FoundUserTable {
 }
 
 impl FoundUserTable {
+    /// Whether the table has users or volumes that may be forged.
+    pub(crate) fn has_unverified_users(&self) -> bool {
+        !(self.is_signed || self.table.users.is_empty() && self.table.volumes.is_empty())
+    }
+
+    /// Whether the tables differ at most in which buckets are closed.
+    fn has_same_entries(&self, other: &Self) -> bool {
+        let [ours, theirs] = [self, other].map(|found| {
+            let mut table = found.table.clone();
+            table.buckets.iter_mut().for_each(|bucket| bucket.is_unverified = true);
+            table
+        });
+        ours == theirs
+    }
+
     /// Whether this local copy counts in place of the bucket's table. From cluster version 2 on,
     /// no cluster with this key writes a table without its signature.
     fn overrules(&self, in_bucket: &Self) -> bool {
@@ -73,8 +88,7 @@ fn encode_user_table(
     cluster_version: ProtocolVersion,
 ) -> serde_json::Result<Vec<u8>> {
     let mac = key.sign(&[SIGNATURE_CONTEXT, &serde_json::to_vec(table)?]);
-    let is_signed = !table.buckets.is_empty() || cluster_version >= ProtocolVersion(2);
-    let signature = is_signed.then(|| hex::encode(mac));
+    let signature = Some(hex::encode(mac));
     serde_json::to_vec_pretty(&StoredUserTable { cluster_version, table: table.clone(), signature })
 }
 
@@ -109,21 +123,19 @@ impl BucketManager {
     ) -> Result<Option<(UserTable, ProtocolVersion)>, MetaError> {
         let mut found = self.read_user_table_of(&self.first_bucket).await?;
         // A view begins with the table of its time.
-        if self.config.bucket.at_unix_ms.is_none()
-            && let Some(local) = self.read_local_user_table().await
+        let local = match self.config.bucket.at_unix_ms {
+            None => self.read_local_user_table().await,
+            Some(_) => None,
+        };
+        // A read-only cluster overwrites no table, and checks it before it serves a token (R260).
+        if let Some(found) =
+            found.as_ref().filter(|f| !f.is_signed && !self.config.bucket.read_only)
+        {
+            self.check_unsigned_user_table(found, local.as_ref()).map_err(MetaError::Config)?;
+        }
+        if let Some(local) = local
             && found.as_ref().is_none_or(|found| local.overrules(found))
         {
-            // Either choice may be wrong, and a writer would overwrite the other table.
-            if !self.config.bucket.read_only
-                && found.is_some_and(|found| found.table.version > local.table.version)
-            {
-                return Err(MetaError::Config(format!(
-                    "{USER_TABLE_KEY} in the bucket has changed, and wasn't signed with this \
-                     cluster's key. Remove that object to go on with this cluster's own users. \
-                     Only if a cluster of yours with another key has changed it, remove {} instead",
-                    self.local_user_table_path().unwrap_or_default().display()
-                )));
-            }
             tracing::warn!(
                 "{USER_TABLE_KEY} is missing, older than its local copy, or not signed with this \
                  cluster's key: using the local copy"
@@ -131,6 +143,30 @@ impl BucketManager {
             found = Some(local);
         }
         Ok(found.map(|found| (found.table, found.cluster_version)))
+    }
+
+    /// Fails if the operator must say whether the bucket's table is forged, or is that of another
+    /// cluster. To take it could give a stranger rights, and to overwrite it could lose users.
+    fn check_unsigned_user_table(
+        &self,
+        found: &FoundUserTable,
+        local: Option<&FoundUserTable>,
+    ) -> Result<(), String> {
+        match local {
+            Some(local) if !local.has_same_entries(found) => Err(format!(
+                "{USER_TABLE_KEY} in the bucket has changed, and wasn't signed with this \
+                 cluster's key. Remove that object to go on with this cluster's own users. Only if \
+                 a cluster of yours has changed it, remove {} instead, and add --trust-users",
+                self.local_user_table_path().unwrap_or_default().display()
+            )),
+            None if found.has_unverified_users() && !self.config.trust_users => Err(format!(
+                "{USER_TABLE_KEY} in the bucket wasn't signed with this cluster's key, so it may \
+                 be forged. If release 0.1.0 or a cluster with another key has written it, check \
+                 its users and volumes, and start with --trust-users (in meta.toml: trust_users = \
+                 true). Or remove that object to begin without users"
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// Fails if the local copy shows that a table which a read-only cluster has read is forged or
@@ -338,17 +374,12 @@ mod tests {
     }
 
     #[test]
-    fn from_version_2_on_each_table_is_signed() {
-        let stored = encode_user_table(&table_with_user(), &key(1), ProtocolVersion(2));
-        let stored = stored.expect("encoded");
-        let is_signed_by = |key| parse_user_table(&stored, &key).expect("a valid table").is_signed;
-        assert!(is_signed_by(key(1)) && !is_signed_by(key(2)));
-    }
-
-    #[test]
-    fn a_table_without_buckets_needs_no_signature() {
-        let stored = stored_json(&table_with_user());
-        assert!(stored.get("signature").is_none() && stored.get("buckets").is_none(), "{stored}");
-        assert_eq!(parse(&stored, &key(2)), table_with_user());
+    fn each_table_is_signed() {
+        for version in [ProtocolVersion::FIRST, ProtocolVersion(2)] {
+            let stored = encode_user_table(&table_with_user(), &key(1), version).expect("encoded");
+            let is_signed_by =
+                |key| parse_user_table(&stored, &key).expect("a valid table").is_signed;
+            assert!(is_signed_by(key(1)) && !is_signed_by(key(2)));
+        }
     }
 }

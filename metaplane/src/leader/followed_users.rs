@@ -102,6 +102,11 @@ impl MetadataShardService {
             *last_read = Some((etag, found));
         }
         let (_, present) = last_read.as_ref().ok_or("it was removed")?;
+        if present.has_unverified_users() && !self.config.trust_users {
+            return Err("it wasn't signed with this cluster's key; if release 0.1.0 or a cluster \
+                        with another key writes it, start this one with --trust-users"
+                .into());
+        }
         *has_seen_signature |= present.is_signed;
         let own = self.user_table().map_err(|e| e.to_string())?;
         if present.table.version == own.version {

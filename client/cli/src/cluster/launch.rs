@@ -184,6 +184,7 @@ fn meta_config_toml(
     meta.ready_file = Some(ready);
     meta.s3_start_timeout_s = S3_START_TIMEOUT_S;
     meta.steal_bucket = config.steal_bucket;
+    meta.trust_users = config.trust_users;
     if config.read_only {
         let saved = super::read_only::SavedUpgradeState::load(cluster_dir);
         meta.initial_cluster_version = Some(saved.cluster_version);

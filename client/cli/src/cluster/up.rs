@@ -74,6 +74,9 @@ pub(crate) struct UpArgs {
     /// Take the bucket of a cluster that is gone; its unflushed data is lost
     #[arg(long)]
     pub steal_bucket: bool,
+    /// Take the bucket's users even if this cluster's key hasn't signed them
+    #[arg(long, hide = true)]
+    pub trust_users: bool,
     #[command(flatten)]
     pub bucket_options: crate::cluster::bucket_options::BucketOptions,
     /// Hides the global option of this name from the help, because `ebb up` refuses it.
@@ -214,6 +217,7 @@ fn load_or_create_config(
     let mut config = ClusterConfig {
         replicas: args.replicas.unwrap_or(before.replicas),
         steal_bucket: before.steal_bucket || args.steal_bucket,
+        trust_users: before.trust_users || args.trust_users,
         tuning: tuning.unwrap_or_else(|| before.tuning.clone()),
         nodes: args.nodes.unwrap_or(before.nodes),
         automatic: before.automatic && args.nodes.is_none(),
@@ -337,6 +341,7 @@ fn create_cluster_dir(
         page_port,
         replicas,
         steal_bucket: args.steal_bucket,
+        trust_users: args.trust_users,
         read_only: false,
         at_unix_ms: None,
         new_objects: Default::default(),
