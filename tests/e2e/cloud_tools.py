@@ -7,6 +7,7 @@ import os
 import random
 import shutil
 import stat
+import subprocess
 
 from emulators import Azure, Google, cloud_cluster
 from harness import check, slow, wait_for
@@ -336,7 +337,18 @@ def test_a_blob_keeps_its_content_md5_until_its_bytes_change():
         check(md5_of("large.new") == md5, "a large blob has lost its MD5")
         check(md5_of("small.new") == hashlib.md5(data[:300_000]).digest(), "a small one has")
         check(blob_of(store, "small.new").get_blob_tags() == {"team": "vision"}, "tags are lost")
-        with open(m / "large.new", "r+b") as file:
-            file.write(b"ours")
-        c.ebb("flush", "--wait")
-        check(md5_of("large.new") != md5, "the MD5 is that of the old bytes")
+        changes = {
+            "overwritten": "printf ours | dd of=$0 conv=notrunc",
+            "appended": "printf ours >> $0",
+            "shortened": "truncate -s 17M $0",
+            "refilled": "truncate -s 17M $0 && truncate -s 20M $0",
+            "moved": "printf ours | dd of=$0 conv=notrunc && mv $0 $0.new",
+            "replaced": "head -c 20M /dev/zero > new && mv new $0",
+        }
+        for name, command in changes.items():
+            store.container.upload_blob(name, data, content_settings=settings)
+            wait_for("the blob", (m / name).exists)
+            subprocess.run(["sh", "-c", command, name], cwd=m, check=True, capture_output=True)
+            c.ebb("flush", "--wait")
+            key = "moved.new" if name == "moved" else name
+            check(not md5_of(key), f"{name}: the MD5 is that of the old bytes")
