@@ -161,11 +161,13 @@ impl NodeBuckets {
     }
 
     /// Returns the right to keep waiting for a silent bucket, unless another one has it. A core has
-    /// the memory to upload beside one silent bucket, but not beside any number of them.
+    /// the memory to upload beside one silent bucket, but not beside any number of them. The first
+    /// bucket takes the right over, so that no user's bucket can end its slow requests.
     fn tolerate(&self, bucket: &NodeBucket) -> Option<Arc<BucketId>> {
         let id = bucket.for_gets.id();
         let mut tolerated = self.tolerated.lock().unwrap_or_else(PoisonError::into_inner);
-        let right = tolerated.upgrade().unwrap_or_else(|| Arc::new(id));
+        let held = tolerated.upgrade().filter(|held| **held == id || id != BucketId::FIRST);
+        let right = held.unwrap_or_else(|| Arc::new(id));
         *tolerated = Arc::downgrade(&right);
         if *right == id {
             return Some(right);
