@@ -50,6 +50,8 @@ pub(crate) struct S3WriteFailure {
     pub(crate) last_failed_at: Instant,
     /// When the next attempt is due. With `None`, the work is retried only when a user asks.
     retry_at: Option<Instant>,
+    /// Whether the work could only not begin. Such a failure ends as soon as it can.
+    is_held_up: bool,
 }
 
 impl S3WriteFailure {
@@ -120,6 +122,7 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
                 first_failed_at: since,
                 last_failed_at: now,
                 retry_at: next,
+                is_held_up: false,
             },
         );
     }
@@ -154,6 +157,20 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
 
     pub(crate) fn forget(&self, key: &K) {
         self.lock_table().remove(key);
+    }
+
+    /// Records that the last failure of `key` was no attempt: the work could not begin.
+    pub(crate) fn mark_as_held_up(&self, key: &K) {
+        if let Some(failure) = self.lock_table().get_mut(key) {
+            failure.is_held_up = true;
+        }
+    }
+
+    pub(crate) fn forget_if_held_up(&self, key: &K) {
+        let mut all = self.lock_table();
+        if all.get(key).is_some_and(|failure| failure.is_held_up) {
+            all.remove(key);
+        }
     }
 
     pub(crate) fn retain(&self, keeps: impl Fn(&K) -> bool) {

@@ -196,7 +196,10 @@ impl Flusher {
                 Ok(is_at_end)
             });
             let is_at_end = is_at_end.await.map_err(fs_error)??;
-            self.record_flush_results(&std::mem::take(&mut scan.new_failures));
+            self.record_flush_results(&scan.new_failures);
+            for (inode, _) in scan.new_failures.drain(..) {
+                self.flush_tracker.flush_failures.mark_as_held_up(&inode);
+            }
             if is_at_end {
                 self.add_young_failed_inodes(bucket, scan, urgency, older_than, &mut due).await?;
                 break;
@@ -279,6 +282,8 @@ impl Flusher {
             }
             return;
         }
+        // A long upload may follow, during which the file must not count as stuck.
+        self.flush_tracker.flush_failures.forget_if_held_up(&inode);
         let mut is_reupload = false;
         if matches!(urgency, FlushUrgency::Usual(_)) {
             // An error means a damaged record. It is ignored, because the flush itself reports it.

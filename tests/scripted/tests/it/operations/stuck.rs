@@ -398,8 +398,12 @@ fn a_file_whose_truncate_waits_for_a_node_counts_as_stuck() {
         let size = SetAttr { size: Some(MIB as u64), ..SetAttr::default() };
         Box::pin(client.fs.setattr(inode, size)).await.expect("truncated");
         wait_until_stuck(rig).await;
+        rig.choose_faults(|request| only_if(request.key == "f", FaultKind::Hold));
         node.resume();
-        wait_for("the file", 2 * MINUTE, async || rig.has("f", &data[..MIB])).await;
+        let is_uploading = async || !rig.has_warning("a data node doesn't answer").await;
+        wait_for("the warning's end during the upload", 20 * SECOND, is_uploading).await;
+        rig.serve_all();
+        wait_for("the file", 10 * MINUTE, async || rig.has("f", &data[..MIB])).await;
     });
 }
 
