@@ -42,6 +42,9 @@ pub(crate) const FLUSH_BATCH_INODES_MAX: usize = 200;
 /// Maximum number of flush batches that one bucket's flush loop runs at once. A batch stops
 /// counting when its small uploads have ended, even if large uploads still run.
 pub(super) const CONCURRENT_FLUSH_BATCHES_MAX: usize = 4;
+/// Maximum number of requested flushes that read a point-in-time view. While a view is open, the
+/// state's file can't use its freed pages again.
+const TREE_VIEWS_MAX: usize = 4;
 /// While a data node is running out of space, dirty data is flushed once it is this many ms old, if
 /// the normal delay is longer. The delay isn't zero, because very new data is likely to be
 /// overwritten and uploaded again.
@@ -98,6 +101,8 @@ pub(crate) struct FlushTracker {
     pub(super) short_lived_put_bytes_max: AtomicU64,
     /// Limits the temporary objects from which parts of very large files are copied.
     pub(super) temporary_object_permits: Semaphore,
+    /// Limits the point-in-time views from which requested flushes read their trees.
+    pub(crate) tree_view_permits: Semaphore,
     /// While this is set, every dirty inode is flushed, whatever its age.
     pub(crate) is_flushing_everything: AtomicBool,
 }
@@ -119,6 +124,7 @@ impl FlushTracker {
             recent_s3_write_conflicts: Mutex::default(),
             short_lived_put_bytes_max: AtomicU64::new(u64::MAX),
             temporary_object_permits: Semaphore::new(super::parts::TEMPORARY_OBJECTS_MAX),
+            tree_view_permits: Semaphore::new(TREE_VIEWS_MAX),
             is_flushing_everything: AtomicBool::new(false),
         }
     }

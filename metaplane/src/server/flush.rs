@@ -227,6 +227,7 @@ impl MetadataShardService {
             return Ok(found);
         }
         found.clear();
+        let _permit = self.flusher.flush_tracker.tree_view_permits.acquire().await;
         let view = self.voter.point_in_time_view().await.map_err(fs_error)?;
         let mut walk = SubtreeWalkCursor::at_start_of_dir(root);
         while !walk.is_done() {
