@@ -176,10 +176,14 @@ impl BucketManager {
 
     /// Files that were just looked up don't count: a request that waited for their eviction would
     /// keep them itself.
+    fn has_more_inodes_than(&self, limit: u64) -> bool {
+        let kept = lock(&self.inode_evictor.looked_up_files).count();
+        self.inode_count().is_ok_and(|count| count > limit + kept)
+    }
+
     fn is_far_above_inode_limit(&self) -> bool {
         let limit = self.inodes_max();
-        let kept = lock(&self.inode_evictor.looked_up_files).count();
-        self.inode_count().is_ok_and(|count| count > limit + limit / 8 + kept)
+        self.has_more_inodes_than(limit + limit / 8)
     }
 
     /// Records that a file was opened or warmed. Such files are evicted only while they take more
@@ -235,8 +239,9 @@ impl BucketManager {
 
     /// Waits until the state is within its limit. Returns `false` if evictions can't achieve that.
     pub(super) async fn wait_until_within_inode_limit(&self) -> bool {
-        self.wait_for_evictions_while(Self::is_above_inode_limit).await;
-        !self.is_above_inode_limit()
+        let is_full = |this: &Self| this.has_more_inodes_than(this.inodes_max());
+        self.wait_for_evictions_while(is_full).await;
+        !is_full(self)
     }
 
     async fn wait_for_evictions_while(&self, is_full: fn(&Self) -> bool) {

@@ -358,8 +358,11 @@ impl BucketManager {
         let mut outdated_dirs = Vec::new();
         for (dir, mut entries) in new {
             if self.check_room_for_imports(dir, &entries).await.is_err() {
+                let refused_count = entries.len();
                 entries.retain(|e| e.attrs.kind != ebb_metaplane_protocol::FileKind::Directory);
-                if self.check_room_for_imports(dir, &entries).await.is_err() {
+                if entries.len() == refused_count
+                    || self.check_room_for_imports(dir, &entries).await.is_err()
+                {
                     continue;
                 }
             }
