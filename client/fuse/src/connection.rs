@@ -14,12 +14,14 @@ use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use ebb_client::{ClientError, Syscall};
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 /// After the kernel has interrupted a request, the calling thread's pending signals are read from
 /// /proc at this interval.
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which the threads that wait in O_DIRECT reads and writes are checked for signals.
+const DIRECT_IO_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// SIGINT, SIGTERM, SIGHUP or SIGQUIT that the program handles makes an ordinary system call fail
 /// only after the call has run for this long. Faster calls complete normally.
 const EINTR_DELAY_FOR_TERMINATION_SIGNAL: Duration = Duration::from_millis(100);
@@ -53,6 +55,10 @@ enum SyscallKind {
     /// give a program that maps the file a memory fault. The exception is a signal that the mount
     /// can't identify: see `EINTR_DELAY_IF_SIGNALS_UNREADABLE`.
     PageCacheRead,
+    /// A read or write with O_DIRECT. If release 0.1.0 has made the mount, the kernel sends no FUSE
+    /// interrupt for such a request, and the calling thread waits for the reply even after SIGKILL.
+    /// So the mount itself polls the thread for signals.
+    DirectIo,
     Other,
 }
 
@@ -105,9 +111,12 @@ impl Connection {
         let syscall_kind = match request.operation {
             Operation::Setlk { waits: true, .. } => SyscallKind::Lock,
             Operation::Flush(..) => SyscallKind::Close,
-            Operation::Read(io)
-                if io.open_flags & libc::O_DIRECT == 0 && fopen_reply_flags(io.open_flags) == 0 =>
+            Operation::Read(io) | Operation::Write(io, _)
+                if io.open_flags & libc::O_DIRECT != 0 =>
             {
+                SyscallKind::DirectIo
+            }
+            Operation::Read(io) if fopen_reply_flags(io.open_flags) == 0 => {
                 SyscallKind::PageCacheRead
             }
             _ => SyscallKind::Other,
@@ -133,6 +142,34 @@ impl Connection {
             .iter()
             .map(|(unique, p)| (*unique, Arc::clone(&p.syscall)))
             .collect()
+    }
+
+    /// Interrupts an O_DIRECT read or write if its calling thread gets a signal. Runs as long as
+    /// the connection exists. See [`SyscallKind::DirectIo`].
+    pub(crate) async fn poll_signals_for_direct_io(connection: Weak<Self>) {
+        loop {
+            tokio::time::sleep(DIRECT_IO_SIGNAL_POLL_INTERVAL).await;
+            let Some(own) = connection.upgrade() else { return };
+            let waits = |p: &PendingRequest| {
+                p.syscall_kind == SyscallKind::DirectIo
+                    && p.began_at.elapsed() >= EINTR_DELAY_FOR_TERMINATION_SIGNAL
+            };
+            let waiting: Vec<_> = own
+                .lock_pending_requests()
+                .iter()
+                .filter(|(_, p)| waits(p))
+                .map(|(n, p)| (*n, p.caller_thread_id))
+                .collect();
+            for (unique, thread) in waiting {
+                let signals = pending_signals(thread);
+                if signals.is_some() && delay_before_eintr(signals, SyscallKind::Other).is_some() {
+                    own.lock_pending_requests()
+                        .entry(unique)
+                        .and_modify(|p| p.syscall_kind = SyscallKind::Other);
+                    own.handle_interrupt(unique).map(tokio::spawn);
+                }
+            }
+        }
     }
 
     /// Handles the kernel's interrupt of the request with the id `unique`. Returns a future that

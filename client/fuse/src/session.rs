@@ -98,6 +98,9 @@ impl FuseSession {
             last_journaled_request_id: 0.into(),
             unanswered_requests_takeover_note: Mutex::new(note),
         });
+        tokio::spawn(Connection::poll_signals_for_direct_io(Arc::downgrade(
+            &dispatcher.connection,
+        )));
         let device = &dispatcher.connection.device;
         // A server that takes over gets no INIT. The resend is the newer one of the two features.
         dispatcher.connection.has_coherent_direct_io.store(can_resend, Relaxed);
