@@ -165,6 +165,10 @@ impl ClusterClientState {
         request.files.retain(|file| files.contains_key(&file.inode));
         let mut acknowledged = Vec::new();
         loop {
+            // A replacement would make the file's descriptors stale.
+            if !silent_nodes.is_empty() && self.metadata_cache.is_any_open(files.keys().copied()) {
+                silent_nodes.clear();
+            }
             request.silent_nodes.clone_from(silent_nodes);
             let (OpReply::Staged(grants), epoch) =
                 self.send_until_answered(&Op::Stage(request.clone()), &[]).await?
@@ -182,7 +186,7 @@ impl ClusterClientState {
             let results = tokio::select! {
                 biased;
                 results = futures::future::join_all(writes) => results,
-                nodes = self.wait_for_silent_nodes(&in_flight, &request.silent_nodes) => {
+                nodes = self.wait_for_silent_nodes(files, &in_flight, &request.silent_nodes) => {
                     tracing::warn!(?nodes, "closed files go to other nodes than these silent ones");
                     self.request_counters.has_avoided_node.store(true, Ordering::Relaxed);
                     *silent_nodes = nodes;
@@ -215,9 +219,11 @@ impl ClusterClientState {
     }
 
     /// Waits until a node has stopped acknowledging the writes `in_flight`, while another node
-    /// could take them. Returns all silent nodes, also the `known` ones.
+    /// could take them, and none of the `files` is open. Returns all silent nodes, also the `known`
+    /// ones.
     async fn wait_for_silent_nodes(
         &self,
+        files: &StagedFiles,
         in_flight: &WritesInFlight,
         known: &[NodeId],
     ) -> Vec<NodeId> {
@@ -241,7 +247,10 @@ impl ClusterClientState {
                 let node = group.primary().map(|primary| primary.node);
                 node.is_some_and(|node| !silent.contains(&node) && !map.is_memory_node(node))
             };
-            if silent.len() > known.len() && map.pgs_in_use().any(|pg| can_take_files(pg.1)) {
+            if silent.len() > known.len()
+                && map.pgs_in_use().any(|pg| can_take_files(pg.1))
+                && !self.metadata_cache.is_any_open(files.keys().copied())
+            {
                 return silent;
             }
         }

@@ -98,6 +98,9 @@ pub(crate) trait OpenFileTable: Send + Sync {
     /// `file`. Opens under a lease or in a delegated directory have none at first. Does nothing if
     /// the file isn't open.
     fn acquire_leader_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>>;
+
+    /// Whether `file` has an open of which the metadata leader doesn't know.
+    fn has_unregistered_open(&self, file: InodeId) -> bool;
 }
 
 /// The cache entries that this client has dropped before sending a metadata mutation. The
@@ -554,6 +557,12 @@ impl MetadataCache {
         let mut all = self.open_file_tables.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|files| files.strong_count() > 0);
         all.clone()
+    }
+
+    /// Whether one of the queued `files` is still open, in any `FileSystem` that shares this cache.
+    pub(crate) fn is_any_open(&self, mut files: impl Iterator<Item = InodeId>) -> bool {
+        let tables: Vec<_> = self.open_file_tables().iter().filter_map(Weak::upgrade).collect();
+        files.any(|file| tables.iter().any(|table| table.has_unregistered_open(file)))
     }
 
     /// Makes sure that the metadata leader has a durable record (a handle) of each local open of

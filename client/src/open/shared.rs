@@ -343,4 +343,10 @@ impl OpenFileTable for FileSystemState {
             open.acquire_leader_handles(self.cluster.new_call_deadline()).await
         })
     }
+
+    fn has_unregistered_open(&self, file: InodeId) -> bool {
+        let Some(open) = self.find_open_inode(file) else { return false };
+        let state = open.state();
+        state.registrations_by_file_handle.values().any(|open| open.is_unknown_to_leader())
+    }
 }

@@ -8,7 +8,7 @@ use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
 use crate::service::users::SessionCountBound;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
-use ebb_dataplane_protocol::{BucketId, ClusterMap, InodeId, SessionId, UserId, VolumeId};
+use ebb_dataplane_protocol::{BucketId, InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Request, SessionCall};
 use ebb_namespace::{
     InlineDataSpaceWarning, QUOTA_OVERRUN_BYTES_MAX, SessionRecordCounts, limiting_quota_account_id,
@@ -25,12 +25,6 @@ const DELEGATION_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// examines at most this many open handles. One Raft command names at most this many files.
 const GRANT_REVOCATION_BATCH_FILES: usize = 1_000;
 const USER_LIMIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Whether one node is the primary of all placement groups that are on devices.
-fn has_one_serving_node(map: &ClusterMap) -> bool {
-    let primaries = map.pgs_in_use().filter_map(|(_, group)| Some(group.primary()?.node));
-    primaries.filter(|node| !map.is_memory_node(*node)).collect::<HashSet<_>>().len() == 1
-}
 
 impl MetadataShardService {
     /// Records how many dirty bytes the data nodes hold of each volume, to enforce quotas.
@@ -221,9 +215,9 @@ impl MetadataShardService {
             recalled
                 .keys()
                 .for_each(|(holder, dir)| _ = self.voter.leases().recall_delegation(*holder, *dir));
-            // A return is behind the holder's staged files. If the only node is silent, these have
+            // A return is behind the holder's staged files. While a node is silent, these may have
             // nowhere to go, and the holder is not to blame (R254).
-            if is_node_silent && r.cluster_map().is_ok_and(|map| has_one_serving_node(&map)) {
+            if is_node_silent {
                 for ((holder, _), (_, since)) in recalled.iter_mut() {
                     if r.has_staged_files(*holder) {
                         *since = Instant::now();

@@ -232,6 +232,25 @@ fn a_silent_node_holds_up_a_queue_only_briefly_and_ends_no_session() {
     });
 }
 
+/// As after `exec 3>log; command >&3`, each close of a copy of the descriptor queues the file.
+#[test]
+fn a_file_that_is_still_open_waits_for_its_silent_node_and_loses_no_later_write() {
+    ebb_sim::test(|| async {
+        let mut team = Team::of(TestCluster::start(2).await).await;
+        let ((fs, dir), map) = (users_held_dir(&team).await, team.cluster.status().await.map);
+        let (log, data) = (open_manifest(&fs, &dir).await, bytes(0, 2 * SIZE));
+        let mut node = team.cluster.lose_node(node_of(&map, log.attr.inode)).await;
+        fs.write(log.handle, 0, &data[..SIZE]).await.expect("buffered");
+        assert!(at_once(fs.flush(log.handle)).await.1, "the close joins the queue");
+        sleep(Duration::from_secs(25)).await;
+        drop(node.start());
+        fs.write(log.handle, SIZE as u64, &data[SIZE..]).await.expect("written");
+        close(&fs, &log).await;
+        fs.sync_queued_changes().await.expect("no change is lost");
+        check(&team.cluster.fs("other").await, "shared/d", 1, 2 * SIZE).await;
+    });
+}
+
 #[test]
 fn a_queue_that_waits_for_the_only_node_keeps_its_session_and_its_inodes() {
     ebb_sim::test(|| async {
