@@ -387,13 +387,18 @@ impl BucketManager {
         let (lock, imports) = &*listing;
         let Ok(_listing) = lock.try_lock() else {
             let (before, why) = (imports.load(Ordering::Relaxed), "the directory is being listed");
+            let is_too_large = || imports.load(Ordering::Relaxed) > DIR_RENAME_S3_IMPORTS_MAX;
             while tokio::time::timeout(RENAME_PROGRESS_CHECK_INTERVAL, lock.lock()).await.is_err() {
-                if imports.load(Ordering::Relaxed) > before {
+                if !is_too_large() && imports.load(Ordering::Relaxed) > before {
                     let retry_after_ms = RETRY_AFTER_PROGRESS_MS;
                     return Err(FsError::Again { retry_after_ms, why: why.into() });
                 }
             }
-            return Err(crate::base::retry_later_error(why));
+            // The client no longer waits for the first attempt's answer.
+            return Err(match is_too_large() {
+                true => FsError::CrossDevice,
+                false => crate::base::retry_later_error(why),
+            });
         };
         imports.store(0, Ordering::Relaxed);
         loop {
