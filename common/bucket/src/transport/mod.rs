@@ -273,6 +273,10 @@ impl Transport {
             let request = call(body.clone().into_byte_stream(limiter.progress_counter(), deadline));
             async move {
                 let Some(deadline) = deadline else { return request.await };
+                // After the deadline the body sends nothing, and the request's own error says more.
+                if deadline <= Instant::now() {
+                    return request.await;
+                }
                 // Dropping the request discards the bytes that its socket still has (R219).
                 let time_left = deadline.saturating_duration_since(Instant::now());
                 let reply = tokio::time::timeout(time_left, request).await;
