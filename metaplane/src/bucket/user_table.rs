@@ -155,8 +155,9 @@ impl BucketManager {
         match local {
             Some(local) if !local.has_same_entries(found) => Err(format!(
                 "{USER_TABLE_KEY} in the bucket has changed, and wasn't signed with this \
-                 cluster's key. Remove that object to go on with this cluster's own users. Only if \
-                 a cluster of yours has changed it, remove {} instead, and add --trust-users",
+                 cluster's key. If release 0.1.0 or a cluster of yours with another key has \
+                 changed it, check it, remove {}, and add --trust-users. Otherwise remove that \
+                 object to go on with this cluster's own users",
                 self.local_user_table_path().unwrap_or_default().display()
             )),
             None if found.has_unverified_users() && !self.config.trust_users => Err(format!(

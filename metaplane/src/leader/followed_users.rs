@@ -104,7 +104,7 @@ impl MetadataShardService {
         let (_, present) = last_read.as_ref().ok_or("it was removed")?;
         if present.has_unverified_users() && !self.config.trust_users {
             return Err("it wasn't signed with this cluster's key; if release 0.1.0 or a cluster \
-                        with another key writes it, start this one with --trust-users"
+                        with another key writes it, stop this one, and start it with --trust-users"
                 .into());
         }
         *has_seen_signature |= present.is_signed;

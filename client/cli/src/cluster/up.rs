@@ -217,7 +217,7 @@ fn load_or_create_config(
     let mut config = ClusterConfig {
         replicas: args.replicas.unwrap_or(before.replicas),
         steal_bucket: before.steal_bucket || args.steal_bucket,
-        trust_users: before.trust_users || args.trust_users,
+        trust_users: args.trust_users || before.trust_users && before.read_only,
         tuning: tuning.unwrap_or_else(|| before.tuning.clone()),
         nodes: args.nodes.unwrap_or(before.nodes),
         automatic: before.automatic && args.nodes.is_none(),
