@@ -28,7 +28,10 @@ use aws_smithy_runtime_api::client::{
     http::http_client_fn, interceptors::context::BeforeSerializationInterceptorContextRef,
     orchestrator::Metadata,
 };
-use aws_smithy_types::{retry::RetryConfig, timeout::TimeoutConfig};
+use aws_smithy_types::{
+    retry::{ReconnectMode, RetryConfig},
+    timeout::TimeoutConfig,
+};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use super::{
@@ -87,6 +90,9 @@ pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
         .http_client(s3_http.clone())
         .force_path_style(endpoint.is_some());
     let mut sdk = apply_bucket_config(sdk, config, tls_config_error.filter(|_| !plain));
+    // Our HTTP client closes bad connections by itself. The SDK would try to, and log an error.
+    let reconnect_mode = ReconnectMode::ReuseAllConnections;
+    sdk = sdk.retry_config(RetryConfig::disabled().with_reconnect_mode(reconnect_mode));
     if config.credentials.is_none() {
         let settings = AwsConnectionSettings {
             region,
