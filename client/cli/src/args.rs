@@ -1,5 +1,6 @@
 //! The list of commands. Each command's arguments are defined beside its function.
 
+use crate::cluster::bucket_options::HIDDEN_OPTIONS_HINT;
 use crate::{bench, cluster, files, jobs, mount, observe, restore, serve, users};
 use clap::{Parser, Subcommand};
 use ebb_cli::target::{GlobalOptions, version};
@@ -58,7 +59,7 @@ impl Cli {
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     /// Start a cluster on this machine, or take over a running one
-    #[command(after_help = cluster::bucket_options::HIDDEN_OPTIONS_HINT)]
+    #[command(after_help = format!("{HIDDEN_OPTIONS_HINT}; docs/run/USERS.md has --trust-users"))]
     Up(Box<cluster::up::UpArgs>),
     /// Flush everything to S3, then stop; refuses to drop dirty data
     Down(cluster::down::DownArgs),

@@ -16,7 +16,7 @@ const SSE_NONE: &str = "none";
 /// The last line of `ebb up --help`. It names the options that are hidden, so that the help fits on
 /// a screen.
 pub(crate) const HIDDEN_OPTIONS_HINT: &str = "docs/run/BUCKETS.md has --sse, --sse-kms-key-id, --storage-class, --uid, \
-    --gid, --file-mode, --dir-mode; docs/use/UNDO.md has --at TIME, for the bucket as it was";
+    --gid, --file-mode, --dir-mode; docs/use/UNDO.md has --at TIME";
 
 /// How the cluster uses its bucket.
 #[derive(Args, Debug)]
