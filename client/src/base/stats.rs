@@ -4,7 +4,7 @@
 //! map, are not counted.
 
 use serde::{Deserialize, Serialize};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
 /// The totals of a client's requests of one kind: number, latency and bytes.
@@ -196,5 +196,5 @@ pub(crate) struct ClientStatsCounters {
     pub(crate) s3_reads: ClientRequestCounters,
     pub(crate) write_through_s3_flushes: ClientRequestCounters,
     pub(crate) delegation_recalls: AtomicU64,
-    pub(crate) has_avoided_node: AtomicBool,
+    pub(crate) replacing_batches: AtomicU64,
 }

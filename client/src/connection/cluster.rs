@@ -237,9 +237,9 @@ impl Cluster {
         self.state.session.id_and_epoch().0
     }
 
-    /// Whether closed files have ever got new inode numbers because their data node was silent.
-    pub fn has_avoided_node(&self) -> bool {
-        self.state.request_counters.has_avoided_node.load(std::sync::atomic::Ordering::Relaxed)
+    /// How many batches have given closed files new inode numbers, on other data nodes.
+    pub fn replacing_batches(&self) -> u64 {
+        self.state.request_counters.replacing_batches.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Whether `inode` is a synthetic directory. An access token opens only certain directory trees

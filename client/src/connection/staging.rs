@@ -145,6 +145,7 @@ impl ClusterClientState {
                         // The leader recalls nothing from a batch's sender, so the cache may still
                         // have the old inodes under these names.
                         self.metadata_cache.reset();
+                        self.request_counters.replacing_batches.fetch_add(1, Ordering::Relaxed);
                     }
                     return Ok(*reply);
                 }
@@ -165,9 +166,12 @@ impl ClusterClientState {
         request.files.retain(|file| files.contains_key(&file.inode));
         let mut acknowledged = Vec::new();
         loop {
-            // A replacement would make the file's descriptors stale.
-            if !silent_nodes.is_empty() && self.metadata_cache.is_any_open(files.keys().copied()) {
-                silent_nodes.clear();
+            if !silent_nodes.is_empty() {
+                // A replacement would make the file's descriptors stale.
+                self.lock_change_queue().delegations.forbid_reopening(files.keys().copied());
+                if self.metadata_cache.is_any_open(files.keys().copied()) {
+                    silent_nodes.clear();
+                }
             }
             request.silent_nodes.clone_from(silent_nodes);
             let (OpReply::Staged(grants), epoch) =
@@ -188,7 +192,6 @@ impl ClusterClientState {
                 results = futures::future::join_all(writes) => results,
                 nodes = self.wait_for_silent_nodes(files, &in_flight, &request.silent_nodes) => {
                     tracing::warn!(?nodes, "closed files go to other nodes than these silent ones");
-                    self.request_counters.has_avoided_node.store(true, Ordering::Relaxed);
                     *silent_nodes = nodes;
                     continue;
                 }

@@ -600,6 +600,16 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         Some((cached.parent_dir, attr))
     }
 
+    /// Makes later opens of `files` go to the leader, because these files may get replacements
+    /// (R254). An open that the leader doesn't know would then have a stale inode.
+    pub fn forbid_reopening(&mut self, files: impl Iterator<Item = InodeId>) {
+        for file in files {
+            if let Some(cached) = self.cached_inodes.get_mut(&file) {
+                cached.name_if_new = None;
+            }
+        }
+    }
+
     /// Removes `file` from the list of files in `dir` that are open without the metadata leader's
     /// knowledge. Call this when the file was closed, or was opened at the leader. The delegation
     /// of `dir` can be given back only when that list is empty.

@@ -6,7 +6,7 @@
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
-use crate::service::users::SessionCountBound;
+use crate::service::users::{DelegationRecall, SessionCountBound};
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{BucketId, InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Request, SessionCall};
@@ -21,6 +21,8 @@ use std::time::Duration;
 /// time the client's session is ended. Applies only to clients that authenticated with a user's
 /// token.
 const DELEGATION_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
+/// For this long after a recall, a silent node excuses a holder that has staged files (R254).
+const SILENT_NODE_EXCUSE_MAX: Duration = Duration::from_secs(300);
 /// Batch size for revoking clients' permission to write files. One read of the state machine
 /// examines at most this many open handles. One Raft command names at most this many files.
 const GRANT_REVOCATION_BATCH_FILES: usize = 1_000;
@@ -147,12 +149,14 @@ impl MetadataShardService {
     /// are trusted, so only sessions that authenticated with a user's token get a timer.
     pub(crate) fn start_delegation_recall_timer(&self, holder: SessionId, dir: InodeId) {
         if holder.is_token_authenticated()
-            && let Ok(Ok(Some(delegation_epoch))) =
+            && let Ok(Ok(Some(epoch))) =
                 self.voter.read_local_state(|_, r| r.delegation_epoch_if_held(holder, dir))
         {
-            let recalled = &mut self.user_limiter.state().epoch_and_recalled_at_by_delegation;
-            if recalled.get(&(holder, dir)).is_none_or(|(known, _)| *known != delegation_epoch) {
-                recalled.insert((holder, dir), (delegation_epoch, Instant::now()));
+            let recalled = &mut self.user_limiter.state().recalls;
+            if recalled.get(&(holder, dir)).is_none_or(|known| known.epoch != epoch) {
+                let now = Instant::now();
+                let recall = DelegationRecall { epoch, began_at: now, excused_until: now };
+                recalled.insert((holder, dir), recall);
             }
         }
     }
@@ -206,9 +210,9 @@ impl MetadataShardService {
         let is_node_silent =
             self.flusher.may_writes_wait() && !self.nodes.liveness.has_space_pressure();
         let read = self.voter.read_local_state(|_, r| {
-            let recalled = &mut self.user_limiter.state().epoch_and_recalled_at_by_delegation;
-            recalled.retain(|(holder, dir), (delegation_epoch, _)| {
-                r.delegation_epoch_if_held(*holder, *dir) == Ok(Some(*delegation_epoch))
+            let recalled = &mut self.user_limiter.state().recalls;
+            recalled.retain(|(holder, dir), recall| {
+                r.delegation_epoch_if_held(*holder, *dir) == Ok(Some(recall.epoch))
             });
             // Queue each delegation recall again. Recalls reach a client in the reply to its
             // long-polling watch call, and that reply may have been lost.
@@ -218,15 +222,17 @@ impl MetadataShardService {
             // A return is behind the holder's staged files. While a node is silent, these may have
             // nowhere to go, and the holder is not to blame (R254).
             if is_node_silent {
-                for ((holder, _), (_, since)) in recalled.iter_mut() {
-                    if r.has_staged_files(*holder) {
-                        *since = Instant::now();
+                for ((holder, _), recall) in recalled.iter_mut() {
+                    if recall.began_at.elapsed() < SILENT_NODE_EXCUSE_MAX
+                        && r.has_staged_files(*holder)
+                    {
+                        recall.excused_until = Instant::now();
                     }
                 }
             }
             let late = recalled
                 .iter()
-                .filter(|(_, (_, since))| since.elapsed() >= DELEGATION_RETURN_TIMEOUT);
+                .filter(|(_, recall)| recall.excused_until.elapsed() >= DELEGATION_RETURN_TIMEOUT);
             late.map(|((holder, _), _)| *holder).collect()
         });
         read.map_err(fs_error)

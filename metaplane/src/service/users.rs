@@ -98,9 +98,17 @@ pub(crate) struct UserLimiterState {
     /// must be stopped, too.
     pub(crate) volumes_over_dirty_quota: HashMap<VolumeId, bool>,
     /// The directory delegations that are being recalled from token-authenticated clients, keyed by
-    /// session and directory. The value has the delegation epoch, which tells this delegation from
-    /// later ones, and the time of the first recall.
-    pub(crate) epoch_and_recalled_at_by_delegation: HashMap<(SessionId, InodeId), (u64, Instant)>,
+    /// session and directory.
+    pub(crate) recalls: HashMap<(SessionId, InodeId), DelegationRecall>,
+}
+
+/// The recall of a delegation that its holder hasn't returned yet.
+pub(crate) struct DelegationRecall {
+    /// Tells this delegation from later ones.
+    pub(crate) epoch: u64,
+    pub(crate) began_at: Instant,
+    /// Until this time the holder may have waited for a silent node.
+    pub(crate) excused_until: Instant,
 }
 
 /// Tracks and limits each user's use of the leader: concurrent requests, open files, locks, stored

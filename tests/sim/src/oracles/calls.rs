@@ -61,8 +61,9 @@ pub struct Circumstances {
     pub had_faults: bool,
     pub has_session_ended: bool,
     pub has_lost_data: bool,
-    /// Whether closed files of the client have got new inode numbers on another node (R254).
-    pub has_avoided_node: bool,
+    /// Whether closed files of the client have got new inode numbers meanwhile (R254). A call then
+    /// may have used a number that it had looked up before.
+    pub has_replaced_files: bool,
     pub has_token: bool,
     /// Whether `clients_max` is so low that the run may reach it.
     pub has_few_sessions: bool,
@@ -87,7 +88,7 @@ pub fn is_error_allowed(error: &ClientError, around: Circumstances) -> bool {
         _ if around.has_removal_begun && is_error_of_absent_bucket(error) => true,
         Fs(FsError::Io(_)) if around.has_lost_data => true,
         Stale | Fs(FsError::Stale) => {
-            around.has_session_ended || around.has_lost_data || around.has_avoided_node
+            around.has_session_ended || around.has_lost_data || around.has_replaced_files
         }
         Fs(FsError::TooManyClients(_)) => around.has_few_sessions || around.has_few_connections,
         _ if !around.had_faults => false,

@@ -47,6 +47,14 @@ pub(super) fn is_stale(error: &ClientError) -> bool {
     matches!(error, ClientError::Stale | ClientError::Fs(FsError::Stale))
 }
 
+/// The state of a client when a round of calls begins.
+#[derive(Clone, Copy)]
+struct RoundStart {
+    began: Duration,
+    session: SessionId,
+    replacing_batches: u64,
+}
+
 impl Client {
     /// Opens a session for the running process.
     pub(super) async fn connect(
@@ -204,15 +212,16 @@ impl Client {
         }
     }
 
-    /// Returns what has happened since `began`, when the client had `session`.
-    pub(super) fn circumstances(&self, began: Duration, session: SessionId) -> Circumstances {
+    /// Returns what has happened since the start of a round.
+    fn circumstances(&self, start: RoundStart) -> Circumstances {
+        let RoundStart { began, session, replacing_batches } = start;
         let second = self.shared.cluster.second_bucket();
         Circumstances {
             took: os::now() - began,
             had_faults: !self.shared.was_mild_since(began),
             has_session_ended: self.session() != session,
             has_lost_data: self.shared.cluster.may_have_lost_data(),
-            has_avoided_node: self.fs.cluster().has_avoided_node(),
+            has_replaced_files: self.fs.cluster().replacing_batches() != replacing_batches,
             has_token: self.plan.user.is_some(),
             has_few_sessions: self.shared.cluster.plan().limits.clients_max < 100,
             has_few_connections: self.shared.cluster.plan().limits.has_few_connections(),
@@ -222,7 +231,11 @@ impl Client {
 
     /// Runs a round of calls that ends at its first error, and checks that the error is allowed.
     pub(super) async fn run_round(&self, what: &str, round: impl Future<Output = Result<()>>) {
-        let (began, session) = (os::now(), self.session());
+        let start = RoundStart {
+            began: os::now(),
+            session: self.session(),
+            replacing_batches: self.fs.cluster().replacing_batches(),
+        };
         let _open = self.shared.open_calls.begin(what);
         let result = Box::pin(round).await;
         if self.exit_if_changes_are_lost() {
@@ -232,12 +245,12 @@ impl Client {
             if matches!(error, ClientError::Fs(FsError::TooManyClients(_))) {
                 os::count("refused sessions and connections", 1);
             }
-            let around = self.circumstances(began, session);
+            let around = self.circumstances(start);
             if !is_error_allowed(&error, around) {
                 os::fail(format!("{what} may not fail with {error:?}, in {around:?}"));
             }
         }
-        if self.shared.cluster.has_only_mild_faults() && self.session() != session {
+        if self.shared.cluster.has_only_mild_faults() && self.session() != start.session {
             os::fail("under mild faults, the session of a running client has expired");
         }
     }
