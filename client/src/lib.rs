@@ -15,12 +15,15 @@
 //! 3. `open` copies the bytes into the inode's buffer, sends them to a data node, and commits the
 //!    new size at the close.
 //! 4. `connection` carries these requests, and has the session and the cluster map.
-//! 5. `known` caches the attributes in the replies, under leases. Beside it, `local_cache` keeps
-//!    clean file data on this machine's disk. No write touches that cache.
-//! 6. `journal` keeps a copy of all unacknowledged work, in case a mount's server dies.
-//! 7. `base` has the errors, limits and counters that all steps use.
-//! 8. `delegated` and `lease` decide, without I/O, what the client may do without a request. They
-//!    are public so that simulations can drive them.
+//! 5. `queue` has the changes that need no request at once, because their directory is delegated to
+//!    this client. The bytes of a small new file go there at its close.
+//! 6. `metadata_cache` keeps the attributes in the replies, under leases. Beside it, `local_cache`
+//!    keeps clean file data on this machine's disk. No write touches that cache.
+//! 7. `journal` keeps a copy of all unacknowledged work, in case a mount's server dies.
+//! 8. `base` has the errors, limits and counters that all steps use.
+//!
+//! [`delegations`] and [`lease`] are the parts of the queue and of the metadata cache that decide,
+//! without I/O. They are public so that simulations can drive them.
 //!
 //! The invariants that this crate keeps:
 //!
@@ -36,13 +39,12 @@
 mod base;
 mod calls;
 mod connection;
-pub mod delegated;
 mod journal;
-mod known;
-pub mod lease;
 mod local_cache;
+mod metadata_cache;
 mod open;
 mod paths;
+mod queue;
 
 pub use base::begin::{poll_inline_then_spawn, run_in_background};
 pub use base::budget::BufferReservation;
@@ -67,15 +69,17 @@ pub use ebb_rpc::Credential;
 pub use journal::call::Syscall;
 pub use journal::file::{InheritedJournal, Journal, TakeoverNote};
 pub use journal::sequence::first_unused_id_since_boot;
-pub use known::leased::{CacheInvalidationCause, InvalidationCallback};
-pub use lease::MetadataCacheStats as LeaseCounts;
 pub use local_cache::{check_local_cache, clear_local_cache};
+pub use metadata_cache::lease;
+pub use metadata_cache::lease::MetadataCacheStats as LeaseCounts;
+pub use metadata_cache::shared::{CacheInvalidationCause, InvalidationCallback};
 pub use open::append::AppendResult;
 pub use open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
 pub use open::refresh::DataInvalidationCallback;
 pub use open::writer::{UnsentWriteSegments, UserWriteBudget};
 pub use paths::copy::CopyStats;
 pub use paths::path::{self, WalkEntry};
+pub use queue::delegations;
 
 /// Result of a file-system call.
 pub type Result<T> = std::result::Result<T, ClientError>;

@@ -453,12 +453,11 @@ fn the_folders_are_where_the_architecture_says() {
 #[test]
 fn the_clients_folders_import_one_way() {
     let order = [
-        "lease",
-        "delegated",
         "base",
         "journal",
         "local_cache",
-        "known",
+        "metadata_cache",
+        "queue",
         "connection",
         "open",
         "calls",

@@ -6,10 +6,10 @@ use crate::base::budget::BufferReservation;
 use crate::base::error::ClientError;
 use crate::base::stats::ClientStats;
 use crate::connection::cluster::Cluster;
-use crate::delegated::{NewInodeSpec, QueuedContentKind};
 use crate::open::file::{FileHandle, FileOwner};
 use crate::open::inode::OpenInode;
 use crate::open::shared::{FileSystemState, missing_attr_error};
+use crate::queue::delegations::{NewInodeSpec, QueuedContentKind};
 use ebb_dataplane_protocol::{InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, format_device_number};
 use ebb_metaplane_protocol::query::{DirEntry, StatFs};
@@ -164,7 +164,10 @@ impl FileSystem {
     /// - returns the time until which the outer cache may still use directory entries of these
     ///   inodes;
     /// - must not call this file system.
-    pub fn set_invalidation_callback(&self, forget: crate::known::leased::InvalidationCallback) {
+    pub fn set_invalidation_callback(
+        &self,
+        forget: crate::metadata_cache::shared::InvalidationCallback,
+    ) {
         self.state.cluster.metadata_cache.add_invalidation_callback(forget);
     }
 

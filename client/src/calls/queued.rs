@@ -8,7 +8,6 @@
 use crate::Result;
 use crate::calls::fs::FileSystem;
 use crate::connection::queue::ClientDelegationTable;
-use crate::delegated::{MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome};
 use crate::journal::call::{
     check_interrupt_before_modifying_fs, inode_changed_by_resent_syscall,
     run_cancel_safe_interruptible,
@@ -16,6 +15,7 @@ use crate::journal::call::{
 use crate::open::file::{FileOwner, OpenFlags, OpenResult};
 use crate::open::inode::OpenInode;
 use crate::open::phase::OpenFileStateAtLeader;
+use crate::queue::delegations::{MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;

@@ -16,7 +16,6 @@ use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::connection::cluster::{Cluster, MountRecoveryContext};
 use crate::connection::sender::check_leader_applied_all_changes;
-use crate::journal::batches::{JournaledBatch, JournaledStagedFile};
 use crate::journal::call::Syscall;
 use crate::journal::file::{DATA_LOSS_NOTE, InheritedJournal, JournalRecordGuard};
 use crate::journal::saved::{
@@ -29,6 +28,7 @@ use crate::open::file::FileHandle;
 use crate::open::inode::{InodeState, OpenInode, ServerSideFileHandle};
 use crate::open::owners::LockHolder;
 use crate::open::phase::OpenFileStateAtLeader;
+use crate::queue::journal::{JournaledBatch, JournaledStagedFile};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{HandleId, InodeId, Sequence};
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;

@@ -8,7 +8,7 @@ use crate::journal::call::{
 };
 use crate::journal::saved::MutationOrigin;
 use crate::journal::sequence::UnansweredRequestGuard;
-use crate::known::leased::MutationCacheInvalidations;
+use crate::metadata_cache::shared::MutationCacheInvalidations;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{InodeId, RequestId, Sequence, SessionId};
 use ebb_metaplane_protocol::batch::RETRY_REASON_DIR_DELEGATED;

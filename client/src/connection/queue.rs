@@ -15,16 +15,18 @@ use crate::base::budget::BufferMemory;
 use crate::base::error::ClientError;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::staging::StagedFiles;
-use crate::delegated::{
-    ChangeBatchQueue, ChangedItems, DelegationTable, KERNEL_CACHE_TTL, MonotonicAndWallTime,
-    QueueChangeOutcome, QueueSnapshot, QueuedChangeObserver, StagedBytes,
-};
-use crate::journal::batches::{JournaledBatch, JournaledStagedFile};
 use crate::journal::call::{Syscall, run_interruptible};
 use crate::journal::file::{DATA_LOSS_NOTE, Journal, JournalRecordGuard, TakeoverNote};
 use crate::journal::saved::ClientJournalRecord;
 use crate::journal::sequence::first_unused_id_since_boot;
-use crate::known::leased::{InodesOfChangedDirEntries, MetadataCache, MutationCacheInvalidations};
+use crate::metadata_cache::shared::{
+    InodesOfChangedDirEntries, MetadataCache, MutationCacheInvalidations,
+};
+use crate::queue::delegations::{
+    ChangeBatchQueue, ChangedItems, DelegationTable, KERNEL_CACHE_TTL, MonotonicAndWallTime,
+    QueueChangeOutcome, QueueSnapshot, QueuedChangeObserver, StagedBytes,
+};
+use crate::queue::journal::{JournaledBatch, JournaledStagedFile};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, CHANGE_BATCH_BYTES_MAX,

@@ -9,7 +9,7 @@ use crate::connection::change::MutationSendOptions;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::queue::{ChangeQueueState, IS_BATCH_SENDER_TASK};
 use crate::journal::saved::MutationOrigin;
-use crate::known::leased::MutationCacheInvalidations;
+use crate::metadata_cache::shared::MutationCacheInvalidations;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BatchReply, ChangeBatch, DelegatedChange,

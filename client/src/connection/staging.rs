@@ -11,7 +11,7 @@ use crate::connection::cluster::ClusterClientState;
 use crate::connection::grant::{CachedAccessGrant, TransferredFile};
 use crate::connection::sender::BATCH_RETRY_DELAY;
 use crate::connection::transfer::write_chunk_range;
-use crate::delegated::{QueuedContentKind, StagedBytes};
+use crate::queue::delegations::{QueuedContentKind, StagedBytes};
 use ebb_dataplane_protocol::{
     ChunkIndex, ClusterMap, InlineData, InodeId, NodeId, PgEntry, SignedGrant,
 };

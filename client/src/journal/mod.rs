@@ -6,11 +6,10 @@
 //! 1. `call.rs` tracks the system call, and whether the call has begun to take effect.
 //! 2. Before the request is sent, `sequence.rs` gives it a sequence number, and writes a record
 //!    (`saved.rs`) into the journal (`file.rs`, `slots.rs`). In a delegated directory there is no
-//!    request: `batches.rs` journals the queued change instead.
+//!    request: `queue/journal.rs` journals the queued change instead.
 //! 3. The record stays until the kernel has the reply. If the process dies earlier, the kernel
 //!    repeats the call, and the record tells the new process whether the directory was made.
 
-pub(crate) mod batches;
 pub(crate) mod call;
 pub(crate) mod file;
 pub(crate) mod saved;

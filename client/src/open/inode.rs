@@ -11,7 +11,7 @@ use crate::connection::grant::CachedAccessGrant;
 use crate::journal::call::Syscall;
 use crate::journal::file::{Journal, JournalRecordGuard};
 use crate::journal::saved::{ClientJournalRecord, OpenInodeRecord};
-use crate::known::contents::CachedFileContent;
+use crate::metadata_cache::contents::CachedFileContent;
 use crate::open::append::AppendLock;
 use crate::open::buffer::WriteBuffer;
 use crate::open::cached_read::VersionCheck;

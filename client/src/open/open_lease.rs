@@ -9,7 +9,7 @@
 //!   cache was reset, or the mount's server process has died.
 
 use crate::Result;
-use crate::known::leased::{OpenFileLease, PLACEHOLDER_LEASE_AFTER_CRASH};
+use crate::metadata_cache::shared::{OpenFileLease, PLACEHOLDER_LEASE_AFTER_CRASH};
 use crate::open::file::OpenFile;
 use crate::open::inode::OpenInode;
 use crate::open::phase::OpenFileStateAtLeader;

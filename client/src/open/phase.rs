@@ -21,7 +21,7 @@
 //! reads it under a lease. The signed access grant, the write buffer and the cached bytes are
 //! shared by all opens of an inode, and so are kept elsewhere.
 
-use crate::known::leased::OpenFileLease;
+use crate::metadata_cache::shared::OpenFileLease;
 use crate::open::inode::ServerSideFileHandle;
 
 /// How one open of a file is registered at the metadata leader, so that an unlink doesn't delete

@@ -16,8 +16,8 @@ use crate::connection::request::{
     SMALL_READ_CONNECTION_INDEX, build_data_request_context, send_request_with_access_grant,
     verify_read_reply,
 };
-use crate::known::contents::ContentFetchGuard;
 use crate::local_cache::{CacheKey, LocalCache};
+use crate::metadata_cache::contents::ContentFetchGuard;
 use bytes::Bytes;
 use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::header::{FLAG_CACHE_MISS, FLAG_CLEAN_DATA};

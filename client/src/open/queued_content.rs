@@ -7,10 +7,10 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::delegated::{QueueChangeOutcome, QueuedContentKind};
 use crate::journal::call::run_cancel_safe_interruptible;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::OpenFileStateAtLeader;
+use crate::queue::delegations::{QueueChangeOutcome, QueuedContentKind};
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
 use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 

@@ -13,7 +13,7 @@ use crate::Result;
 use crate::base::config::READAHEAD_DATA_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::connection::transfer;
-use crate::known::contents::CachedFileContent;
+use crate::metadata_cache::contents::CachedFileContent;
 use crate::open::inode::{InodeState, OpenInode, ReadaheadFuture};
 use crate::open::readahead::{ReadPatternDetector, apply_buffered_writes};
 use async_recursion::async_recursion as boxed;

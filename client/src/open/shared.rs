@@ -7,7 +7,7 @@ use crate::base::config::READAHEAD_DATA_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::base::turns::ReadTurns;
 use crate::connection::cluster::{self};
-use crate::known::leased::OpenFileTable;
+use crate::metadata_cache::shared::OpenFileTable;
 use crate::open::file::{FileHandle, OpenFile};
 use crate::open::inode::{OpenInode, ServerSideFileHandle};
 use crate::open::owners::FileLockTracker;

@@ -11,7 +11,7 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::connection::grant::CachedAccessGrant;
-use crate::known::leased::OpenFileLease;
+use crate::metadata_cache::shared::OpenFileLease;
 use crate::open::prefetch::prefetch_small_files;
 use crate::paths::path::components;
 use bytes::Bytes;

@@ -1,6 +1,6 @@
 //! Change batches: a client makes changes locally in directories that are delegated to it, and
 //! later sends them to the metadata leader in batches (docs/change/PROTOCOL.md, R143).
-//! `client/src/delegated` builds the batches.
+//! `client/src/queue/delegations` builds the batches.
 
 use crate::attr::{Attr, FileKind, UnixNanos};
 use crate::op::EntryName;

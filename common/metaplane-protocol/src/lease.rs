@@ -1,9 +1,10 @@
 //! Leases on the inodes in clients' caches (docs/change/PROTOCOL.md, R52 to R55): the messages, and
 //! the time limits on which clients and the leader agree.
 //!
-//! A client answers from its cache (`client/src/lease`) without a request, and never with outdated
-//! data. The leader (`metaplane/voter/src/leases`) records which inodes each client has cached.
-//! When a command changes such an inode, the leader recalls the inode from these clients.
+//! A client answers from its cache (`client/src/metadata_cache/lease`) without a request, and never
+//! with outdated data. The leader (`metaplane/voter/src/leases`) records which inodes each client
+//! has cached. When a command changes such an inode, the leader recalls the inode from these
+//! clients.
 //!
 //! No reply shows the change until each of these clients has dropped the inode, or the client's
 //! whole cache has expired. A cache expires [`CACHE_LEASE_DURATION`] after the client's last

@@ -1,7 +1,7 @@
 //! Delegated directories, and files that get their names later (PROTOCOL R49, R50).
 
 use crate::common::*;
-use ebb_client::delegated::{
+use ebb_client::delegations::{
     ChangeBatchQueue, DelegationTable, MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome,
 };
 use ebb_dataplane_protocol::*;

@@ -1,7 +1,7 @@
 //! A client: its programs, and the edge around [`DelegationTable`], as in `client/src/connection`.
 
 use super::*;
-use ebb_client::delegated::{
+use ebb_client::delegations::{
     ChangeBatchQueue, DelegationTable, MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome,
     QueuedContentKind,
 };

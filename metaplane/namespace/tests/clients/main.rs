@@ -14,7 +14,7 @@ mod model;
 
 use crate::common::{OpenFile, World, seeds_by_form};
 use client::Client;
-use ebb_client::delegated::DELEGATION_IDLE_TIMER_PAUSE_MAX;
+use ebb_client::delegations::DELEGATION_IDLE_TIMER_PAUSE_MAX;
 use ebb_dataplane_protocol::{
     BackingObject, HandleId, InlineData, InodeId, Sequence, SessionId, VolumeId,
 };

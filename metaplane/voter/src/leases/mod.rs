@@ -13,8 +13,8 @@
 //! client has returned its lease (R171). `open_leases` lists the files that clients have opened for
 //! reading without a Raft log entry (R59).
 //!
-//! These modules have no I/O and no clock, so `client/src/lease` can simulate them together with
-//! the client's cache. This file adds the lock, the clock and the waiting.
+//! These modules have no I/O and no clock, so `client/src/metadata_cache/lease` can simulate them
+//! together with the client's cache. This file adds the lock, the clock and the waiting.
 
 mod contended;
 mod grace;

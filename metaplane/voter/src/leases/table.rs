@@ -687,7 +687,7 @@ impl CacheLeaseTable {
     }
 
     /// Returns the ids of the pending cache invalidations that concern any of these inodes. Only
-    /// the simulation in `client/src/lease` uses this.
+    /// the simulation in `client/src/metadata_cache/lease` uses this.
     pub fn pending_invalidation_ids_of(&self, inodes: &[InodeId]) -> Vec<u64> {
         self.invalidations.ids_hiding(inodes).into_iter().collect()
     }

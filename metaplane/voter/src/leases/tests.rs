@@ -1,5 +1,5 @@
-//! The leader's tables with crowds of clients (R172 to R176). `client/src/lease` checks that no
-//! client's cache is ever outdated.
+//! The leader's tables with crowds of clients (R172 to R176). `client/src/metadata_cache/lease`
+//! checks that no client's cache is ever outdated.
 
 use super::contended::CONTENDED_QUIET_TIME;
 use super::table::UNAWAITED_RECALL_TIMEOUT;

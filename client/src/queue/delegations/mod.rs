@@ -3,7 +3,7 @@
 //!
 //! A *delegation* lets one client change a directory without asking the metadata leader. That
 //! client knows all names in the directory. The client creates, changes and removes names locally
-//! (`decide`, `rename`), and sends the changes to the leader later, in change batches (`queue`).
+//! (`decide`, `rename`), and sends the changes to the leader later, in change batches (`batches`).
 //! `policy` says when the client asks for a delegation, and when it gives one back.
 //!
 //! The user of [`DelegationTable`] must:
@@ -17,20 +17,20 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod batches;
 mod changed;
 mod decide;
 mod policy;
-mod queue;
 mod rename;
 #[cfg(test)]
 mod tests;
 
+pub use batches::ChangeBatchQueue;
 pub(crate) use changed::{ChangedItems, QueueSnapshot};
 pub use decide::{NewInodeSpec, QueueChangeOutcome, QueuedContentKind};
 pub use policy::{DELEGATION_IDLE_TIMEOUT, DELEGATION_IDLE_TIMER_PAUSE_MAX};
-pub use queue::ChangeBatchQueue;
 
-use crate::lease::NeighbourFiles;
+use crate::metadata_cache::lease::NeighbourFiles;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{BucketId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, UnixNanos};

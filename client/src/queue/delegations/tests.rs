@@ -20,7 +20,11 @@ fn dir_in(shard: u8) -> InodeId {
 fn ask(core: &mut DelegationTable, dir: InodeId, now: Instant) -> Option<()> {
     core.set_session(SessionId(1), 2);
     (0..999).find_map(|_| core.request_delegation_if_busy_dir(dir, now))?;
-    let attr = Attr { inode: dir, kind: FileKind::Directory, ..crate::lease::tests::attr(0, 0) };
+    let attr = Attr {
+        inode: dir,
+        kind: FileKind::Directory,
+        ..crate::metadata_cache::lease::tests::attr(0, 0)
+    };
     let reserved_inodes = ReservedInodeRanges(vec![(100, 200)]);
     let outcome =
         BatchOutcome { delegated_dirs: vec![dir], reserved_inodes, ..BatchOutcome::default() };
@@ -103,7 +107,7 @@ fn a_directory_that_is_recalled_during_a_request_is_returned_at_once() {
         ask(&mut core, dir, now).expect("it asks");
         let mut inodes = BTreeSet::from([dir]);
         for n in 0..files {
-            let attr = crate::lease::tests::attr(1_000 + n, 0);
+            let attr = crate::metadata_cache::lease::tests::attr(1_000 + n, 0);
             inodes.insert(attr.inode);
             let valid_attr_fields = AttrCompleteness::Attrs;
             core.cache_inode(CachedInode {

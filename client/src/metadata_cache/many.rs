@@ -1,7 +1,7 @@
 //! The cache's part in a request that opens many paths (docs/change/PROTOCOL-CLIENTS.md, R222).
 
-use crate::known::leased::MetadataCache;
-use crate::lease::CacheStateAtRequestStart;
+use crate::metadata_cache::lease::CacheStateAtRequestStart;
+use crate::metadata_cache::shared::MetadataCache;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::query::FetchPathsReply;
 use std::time::{Duration, Instant};

@@ -3,9 +3,9 @@
 //! reading that are only in the leader's memory, not in the Raft log (R59).
 
 use crate::Result;
-use crate::known::activity::CacheActivity;
-use crate::known::contents::{CachedFileContent, SmallFileCache};
-use crate::lease::{
+use crate::metadata_cache::activity::CacheActivity;
+use crate::metadata_cache::contents::{CachedFileContent, SmallFileCache};
+use crate::metadata_cache::lease::{
     CacheStateAtRequestStart, FileOpenedUnderLease, LeasedMetadataCache, MetadataCacheStats,
     NeighbourFiles,
 };

@@ -5,12 +5,12 @@
 //! Each change batch has one journal record, and one payload slot: a 1 MiB area of the journal to
 //! which the batch's changes are appended. Each staged file has a record and a slot of its own.
 
-use crate::delegated::StagedBytes;
 use crate::journal::call::Syscall;
 use crate::journal::file::{Journal, JournalPayloadSlot, JournalRecordGuard, PAYLOAD_SLOT_BYTES};
 use crate::journal::saved::{
     ChangeBatchRecord, ClientJournalRecord, QueuedChangeRecord, StagedFileRecord,
 };
+use crate::queue::delegations::StagedBytes;
 use ebb_dataplane_protocol::{InodeId, codec};
 use ebb_metaplane_protocol::batch::{CHANGE_BATCH_BYTES_MAX, ChangeBatch, DelegatedChange};
 use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;

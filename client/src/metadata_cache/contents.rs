@@ -6,7 +6,7 @@
 //! R170).
 
 use crate::base::config::READAHEAD_DATA_AGE_MAX;
-use crate::lease::TwoGenerationCache;
+use crate::metadata_cache::lease::TwoGenerationCache;
 use bytes::Bytes;
 use ebb_metaplane_protocol::attr::Attr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
