@@ -6,9 +6,11 @@
 //! - `budget.rs`: the limits on the memory of buffers.
 //! - `turns.rs`: the order of concurrent reads of many files.
 //! - `deadline.rs`: locks a mutex with a deadline.
+//! - `backoff.rs`: the pause after the metadata plane has refused inline data.
 //! - `stats.rs`: counts the requests that the client sends.
 //! - `error.rs`: the errors of the client's calls, each with its errno.
 
+pub(crate) mod backoff;
 pub(crate) mod begin;
 pub(crate) mod budget;
 pub(crate) mod config;

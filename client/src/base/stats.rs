@@ -196,5 +196,4 @@ pub(crate) struct ClientStatsCounters {
     pub(crate) s3_reads: ClientRequestCounters,
     pub(crate) write_through_s3_flushes: ClientRequestCounters,
     pub(crate) delegation_recalls: AtomicU64,
-    pub(crate) replacing_batches: AtomicU64,
 }

@@ -521,7 +521,7 @@ impl FileSystem {
         // No program gets the result of a mount's release.
         let record_loss_if = |is_lost: bool| {
             if is_lost && file.is_open_for_write {
-                self.state.cluster.lock_change_queue().record_data_loss();
+                self.state.cluster.queue().lock().losses.record_data_loss();
             }
         };
         record_loss_if(file.peek_write_failure().is_err());

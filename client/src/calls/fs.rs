@@ -80,6 +80,7 @@ impl FileSystem {
             return Err(FsError::NameTooLong.into());
         }
         cluster
+            .queue()
             .request_delegation(|delegations, now| {
                 delegations
                     .is_dir_delegated(parent)
@@ -123,12 +124,12 @@ impl FileSystem {
         if cluster.synthetic_dir_path(inode).is_some() {
             Some(crate::connection::synthetic_dirs::TOKEN_RIGHTS_CACHE_TTL)
         } else if self.state.find_open_inode(inode).is_some() {
-            cluster.kernel_cache_ttl_if_delegated(inode, |delegations, _| {
+            cluster.queue().kernel_cache_ttl_if_delegated(inode, |delegations, _| {
                 delegations.awaits_content(inode)
             })
         } else {
             let held = || {
-                cluster.kernel_cache_ttl_if_delegated(inode, |delegations, now| {
+                cluster.queue().kernel_cache_ttl_if_delegated(inode, |delegations, now| {
                     delegations.attr(inode, now) == Some(attr)
                 })
             };
@@ -145,9 +146,12 @@ impl FileSystem {
             None => {
                 self.state.cluster.metadata_cache.name_lease_remaining(dir, name, inode).or_else(
                     || {
-                        self.state.cluster.kernel_cache_ttl_if_delegated(dir, |delegations, now| {
-                            delegations.lookup_if_known(dir, name, now) == Some(Some(inode))
-                        })
+                        self.state.cluster.queue().kernel_cache_ttl_if_delegated(
+                            dir,
+                            |delegations, now| {
+                                delegations.lookup_if_known(dir, name, now) == Some(Some(inode))
+                            },
+                        )
                     },
                 )
             }
@@ -257,6 +261,7 @@ impl FileSystem {
     async fn query_dir_page(&self, dir: InodeId, query: Query) -> Result<(Vec<DirEntry>, bool)> {
         self.state
             .cluster
+            .queue()
             .request_delegation(|delegations, now| {
                 delegations.request_delegations_ahead_of_rm(dir, now)
             })
@@ -289,7 +294,7 @@ impl FileSystem {
         }
         let op = Op::Mkdir { parent, name: name.to_vec(), mode: mode & 0o7777, uid, gid };
         let made = self.state.mutate_returning_attr(op).await?;
-        self.state.cluster.lock_change_queue().delegations.inherit_consecutive_change_count(
+        self.state.cluster.queue().lock().delegations.inherit_consecutive_change_count(
             parent,
             made.inode,
             Instant::now(),
@@ -443,10 +448,11 @@ impl FileSystem {
             state.registrations_by_file_handle.keys().any(|id| FileHandle(*id).is_for_writing())
         };
         let files_open_for_writing = open.iter().filter(has_writer).count() as u64;
-        let ((queued_batches, has_lost_changes), has_ever_lost_data) = {
-            let queue = cluster.lock_change_queue();
-            (queue.pending_batch_count_and_has_error(), queue.has_ever_lost_data)
-        };
+        let queue = cluster.queue().lock();
+        let queued_batches = queue.unanswered_batch_count() as u64;
+        let has_lost_changes = queue.losses.has_lost_changes();
+        let has_ever_lost_data = queue.losses.has_ever_lost_data();
+        drop(queue);
         ClientStats {
             leader_queries: counters.leader_queries.snapshot(),
             leader_changes: counters.metadata_mutations.snapshot(),

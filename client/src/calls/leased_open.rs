@@ -57,7 +57,7 @@ impl FileSystem {
         // - Only the leader's reply has the bytes of a small new file (its inline data).
         // - The leader may find during this open that the file's S3 object was replaced.
         let neighbours = {
-            let delegations = &mut cluster.lock_change_queue().delegations;
+            let delegations = &mut cluster.queue().lock().delegations;
             let neighbours = delegations.neighbour_files(inode);
             delegations.invalidate_cached_inode(inode);
             neighbours

@@ -1,9 +1,9 @@
 //! The calls of [`crate::FileSystem`], by inode and by handle.
 //!
 //! A create begins in `files.rs`, and is normally sent to the metadata leader. If the leader has
-//! delegated the directory to this client for exclusive use, `queued.rs` makes the change locally
-//! and queues it instead. Either way `files.rs` registers the open file, and passes its writes and
-//! its close on to [`crate::open`].
+//! delegated the directory to this client for exclusive use, `queued.rs` hands the change to
+//! [the queue](crate::queue) instead. Either way `files.rs` registers the open file, and passes its
+//! writes and its close on to [`crate::open`].
 //!
 //! - `fs.rs`: look-ups, attributes and directories. `xattr.rs`: extended attributes.
 //! - `leased_open.rs`: opens for reading that need no Raft log entry. `advise.rs`: hints about

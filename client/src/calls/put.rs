@@ -17,11 +17,6 @@ use ebb_dataplane_protocol::InlineData;
 use ebb_metaplane_protocol::op::{AtomicFilePublishRequest, NewFileContentSource};
 use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op};
-use std::time::{Duration, Instant};
-
-/// After the metadata plane has refused inline data for lack of space, files go to the data nodes
-/// for this time.
-const INLINE_DATA_NO_SPACE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Closes the tmpfile of a put, also if the put is cancelled.
 struct TmpfileGuard(FileSystem, FileHandle);
@@ -63,7 +58,8 @@ impl FileSystem {
         if data.len() > STAGED_FILE_BYTES_MAX {
             return Err(FsError::TooLarge.into());
         }
-        let content_kind = self.state.cluster.choose_content_kind(dir.inode, data.len() as u64);
+        let content_kind =
+            self.state.cluster.queue().choose_content_kind(dir.inode, data.len() as u64);
         // The client can queue a put locally, instead of asking the metadata leader, only if the
         // name is new. A put with the condition `Version` replaces an existing file, so it always
         // goes to the leader.
@@ -73,38 +69,24 @@ impl FileSystem {
         {
             let new =
                 NewInodeSpec { kind: FileKind::File, mode, uid, gid, content: Some((kind, &data)) };
-            let queued = self.queue_change_in_dir(dir.inode, |delegations, now| {
-                delegations.try_queue_create(dir.inode, name, new, now)
-            });
-            if let Some(attr) = queued.await? {
+            if let Some(attr) = self.try_create_locally(dir.inode, name, new, true).await? {
                 return Ok(attr);
             }
         }
         let mode = mode & 0o7777;
-        let (cluster, kind) = (&self.state.cluster, usize::from(dir.is_in_job_dir));
-        let inline_table_full_until = cluster.lock_change_queue().inline_data_disabled_until[kind];
-        if content_kind == Some(QueuedContentKind::Inline)
-            && inline_table_full_until.is_none_or(|until| until <= Instant::now())
-        {
-            let (parent_dir, name, content_source) = (
-                dir.inode,
-                name.to_vec(),
-                NewFileContentSource::InlineData(InlineData(data.clone())),
-            );
+        let backoff = &self.state.cluster.inline_data_backoff;
+        if content_kind == Some(QueuedContentKind::Inline) && !backoff.is_active(dir) {
             let op = Op::Publish(AtomicFilePublishRequest {
                 replace_condition,
-                parent_dir,
-                name,
+                parent_dir: dir.inode,
+                name: name.to_vec(),
                 mode,
                 uid,
                 gid,
-                content_source,
+                content_source: NewFileContentSource::InlineData(InlineData(data.clone())),
             });
             match self.state.mutate_returning_attr(op).await {
-                Err(ClientError::Fs(FsError::TooLarge)) => {
-                    cluster.lock_change_queue().inline_data_disabled_until[kind] =
-                        Some(Instant::now() + INLINE_DATA_NO_SPACE_BACKOFF);
-                }
+                Err(ClientError::Fs(FsError::TooLarge)) => backoff.begin(dir),
                 result => return result,
             }
         }

@@ -1,21 +1,18 @@
 //! Metadata changes in delegated directories, which the metadata leader has given to this client
 //! for exclusive use.
 //!
-//! The client checks and applies such a change locally, and queues it for a later change batch,
-//! instead of waiting for the leader (docs/change/PROTOCOL-CLIENTS.md, R143). Each function returns
-//! `None` or `false` if its change can't be queued, and must be sent to the leader directly.
+//! Each call here hands its change to [the queue](crate::queue), and keeps the affected open file
+//! up to date while the queue is locked. It returns `None` or `false` if its change can't be
+//! queued, and must be sent to the leader directly (docs/change/PROTOCOL-CLIENTS.md, R143).
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
-use crate::connection::queue::ClientDelegationTable;
-use crate::journal::call::{
-    check_interrupt_before_modifying_fs, inode_changed_by_resent_syscall,
-    run_cancel_safe_interruptible,
-};
+use crate::journal::call::{check_interrupt_before_modifying_fs, run_cancel_safe_interruptible};
 use crate::open::file::{FileOwner, OpenFlags, OpenResult};
 use crate::open::inode::OpenInode;
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::queue::delegations::{MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome};
+use crate::queue::{ChangeTarget, ClientDelegationTable, Enqueued};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
@@ -24,31 +21,6 @@ use futures::FutureExt;
 use std::time::Instant;
 
 impl FileSystem {
-    /// Tries to make a change to the entries of `dir` locally, and to queue it for the metadata
-    /// leader. That needs a delegation of `dir`, which this function may request first. The closure
-    /// `decide` checks and queues the change. Returns `None` if the caller must send the change to
-    /// the leader directly.
-    pub(crate) async fn queue_change_in_dir(
-        &self,
-        dir: InodeId,
-        mut decide: impl FnMut(&mut ClientDelegationTable, MonotonicAndWallTime) -> QueueChangeOutcome,
-    ) -> Result<Option<Attr>> {
-        let cluster = &self.state.cluster;
-        cluster
-            .request_delegation(|delegations, now| {
-                delegations.request_delegation_if_busy_dir(dir, now)
-            })
-            .await?;
-        let decide = |delegations: &mut ClientDelegationTable, now| match delegations
-            .is_dir_delegated(dir)
-            && check_interrupt_before_modifying_fs().is_ok()
-        {
-            true => decide(delegations, now),
-            false => QueueChangeOutcome::SendToLeader,
-        };
-        cluster.try_queue_change(dir, decide).await
-    }
-
     fn can_queue_metadata_changes(&self) -> bool {
         self.state.cluster.config.queues_metadata_changes
     }
@@ -62,15 +34,26 @@ impl FileSystem {
         name: &[u8],
         new: NewInodeSpec<'_>,
     ) -> Result<Option<Attr>> {
-        match inode_changed_by_resent_syscall() {
-            Some(inode) => self.state.getattr(inode).await.map(Some),
-            None if !self.can_queue_metadata_changes() => Ok(None),
-            None => {
-                self.queue_change_in_dir(parent, |delegations, now| {
-                    delegations.try_queue_create(parent, name, new, now)
-                })
-                .await
-            }
+        self.try_create_locally(parent, name, new, self.can_queue_metadata_changes()).await
+    }
+
+    /// Like [`Self::try_mkdir_or_symlink_locally`], for any inode that is not left open. The caller
+    /// decides whether the change may be queued.
+    pub(crate) async fn try_create_locally(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        new: NewInodeSpec<'_>,
+        may_queue: bool,
+    ) -> Result<Option<Attr>> {
+        let create = |delegations: &mut ClientDelegationTable, now| {
+            delegations.try_queue_create(parent, name, new, now)
+        };
+        let queue = self.state.cluster.queue();
+        match queue.try_enqueue(ChangeTarget::EntryOf(parent), may_queue, create).await? {
+            Enqueued::Now(attr) => Ok(Some(attr)),
+            Enqueued::BeforeCrash(inode) => self.state.getattr(inode).await.map(Some),
+            Enqueued::No => Ok(None),
         }
     }
 
@@ -84,49 +67,54 @@ impl FileSystem {
         mode: u32,
         owner: FileOwner,
     ) -> Result<Option<OpenResult>> {
-        if let Some(inode) = inode_changed_by_resent_syscall() {
-            let flags = OpenFlags { write: true, ..OpenFlags::default() };
-            let file = Box::pin(self.open(inode, flags)).await?;
-            return Ok(Some(OpenResult { created: true, ..file }));
-        } else if !self.can_queue_metadata_changes() {
-            return Ok(None);
-        }
         let FileOwner { uid, gid } = owner;
-        let (new, mut file) =
-            (NewInodeSpec { kind: FileKind::File, mode, uid, gid, content: None }, None);
-        let made = self.queue_change_in_dir(parent, |delegations, now| {
+        let new = NewInodeSpec { kind: FileKind::File, mode, uid, gid, content: None };
+        let mut file = None;
+        let create = |delegations: &mut ClientDelegationTable, now| {
             let decided = delegations.try_queue_create(parent, name, new, now);
             // Register the open file while the change queue is still locked, so that a concurrent
             // return of the directory's delegation can't miss the file. The metadata leader doesn't
             // know of this open yet. The client must tell the leader of all such opens before it
             // returns the delegation.
             if let QueueChangeOutcome::Queued(attr) = &decided {
-                let inode = self.acquire_open_inode_ref(attr, attr.object_lineage);
-                {
-                    let mut state = inode.state();
-                    (state.delegated_dir_of_local_create, state.is_create_uncommitted) =
-                        (Some(parent), true);
-                    state.buffer.disable_early_send_of_first_write();
-                }
-                let phase = OpenFileStateAtLeader::Queued { awaits_content: true };
-                let (handle, attr) = self.add_to_open_file_table(
-                    self.state.allocate_file_handle(true),
-                    inode,
-                    phase,
-                );
-                file = Some(OpenResult { handle, attr, created: true });
+                file = Some(self.open_queued_file(parent, attr));
             }
             decided
-        });
-        made.await?;
-        Ok(file.map(|file| self.record_open_file_in_journal(file)))
+        };
+        let queue = self.state.cluster.queue();
+        let may_queue = self.can_queue_metadata_changes();
+        match queue.try_enqueue(ChangeTarget::EntryOf(parent), may_queue, create).await? {
+            Enqueued::BeforeCrash(inode) => {
+                let flags = OpenFlags { write: true, ..OpenFlags::default() };
+                let file = Box::pin(self.open(inode, flags)).await?;
+                Ok(Some(OpenResult { created: true, ..file }))
+            }
+            Enqueued::Now(_) | Enqueued::No => {
+                Ok(file.map(|file| self.record_open_file_in_journal(file)))
+            }
+        }
+    }
+
+    /// Opens a file for writing whose create in `parent` has just been queued.
+    fn open_queued_file(&self, parent: InodeId, attr: &Attr) -> OpenResult {
+        let inode = self.acquire_open_inode_ref(attr, attr.object_lineage);
+        {
+            let mut state = inode.state();
+            state.delegated_dir_of_local_create = Some(parent);
+            state.is_create_uncommitted = true;
+            state.buffer.disable_early_send_of_first_write();
+        }
+        let phase = OpenFileStateAtLeader::Queued { awaits_content: true };
+        let (handle, attr) =
+            self.add_to_open_file_table(self.state.allocate_file_handle(true), inode, phase);
+        OpenResult { handle, attr, created: true }
     }
 
     /// Opens a file for reading without a request, if this client has just created it in a
     /// delegated directory. rsync opens each new file again, only to change its mode.
     pub(crate) fn try_reopen_new_file(&self, file: InodeId) -> Option<OpenResult> {
         self.can_queue_metadata_changes().then_some(())?;
-        self.state.cluster.with_delegation_of(file, |delegations| {
+        self.state.cluster.queue().with_delegation_of(file, |delegations| {
             let (dir, attr) = delegations.try_reopen_new_file(file, Instant::now())?;
             let inode = self.acquire_open_inode_ref(&attr, attr.object_lineage);
             inode.state().delegated_dir_of_local_create = Some(dir);
@@ -158,7 +146,7 @@ impl FileSystem {
         if inode.state().delegated_dir_of_local_create.is_none() {
             return;
         }
-        let mut queue = self.state.cluster.lock_change_queue();
+        let mut queue = self.state.cluster.queue().lock();
         let is_open = self.state.find_open_inode(inode.id).is_some_and(|open| {
             let state = open.state();
             let mut all = state.registrations_by_file_handle.values();
@@ -182,9 +170,9 @@ impl FileSystem {
         let remove = |delegations: &mut ClientDelegationTable, now| {
             delegations.try_queue_remove(parent, name, is_dir, is_open, now)
         };
-        Ok(inode_changed_by_resent_syscall().is_some()
-            || self.can_queue_metadata_changes()
-                && self.queue_change_in_dir(parent, remove).await?.is_some())
+        let queue = self.state.cluster.queue();
+        let may_queue = self.can_queue_metadata_changes();
+        Ok(queue.try_enqueue(ChangeTarget::EntryOf(parent), may_queue, remove).await?.is_queued())
     }
 
     /// Renames a closed file within or between delegated directories locally, and queues the change
@@ -195,20 +183,6 @@ impl FileSystem {
         to: NameInDir<'_>,
         flags: u32,
     ) -> Result<bool> {
-        if inode_changed_by_resent_syscall().is_some() {
-            return Ok(true);
-        } else if !self.can_queue_metadata_changes() || flags & !RENAME_NOREPLACE != 0 {
-            return Ok(false);
-        }
-        let cluster = &self.state.cluster;
-        if to.dir != from.dir {
-            cluster.lock_change_queue().activate_write_back_error_for_dir(to.dir);
-            let request = |delegations: &mut ClientDelegationTable, now| {
-                delegations.holds_file(from, now).then_some(())?;
-                delegations.request_delegation_if_busy_dir(to.dir, now)
-            };
-            cluster.request_delegation(request).await?;
-        }
         let decide = |delegations: &mut ClientDelegationTable, now| {
             let [source, target] = [from, to]
                 .map(|place| self.state.find_open_inode(delegations.last_known_inode(place)?));
@@ -231,7 +205,9 @@ impl FileSystem {
             }
             decided
         };
-        Ok(cluster.try_queue_change(from.dir, decide).await?.is_some())
+        let target = ChangeTarget::Rename { from, to_dir: to.dir };
+        let may_queue = self.can_queue_metadata_changes() && flags & !RENAME_NOREPLACE == 0;
+        Ok(self.state.cluster.queue().try_enqueue(target, may_queue, decide).await?.is_queued())
     }
 
     /// Changes the mode, owner or times of an inode in a delegated directory locally, and queues
@@ -242,9 +218,6 @@ impl FileSystem {
         inode: InodeId,
         set: &SetAttr,
     ) -> Result<Option<Attr>> {
-        if !self.can_queue_metadata_changes() {
-            return Ok(None);
-        }
         let decide = |delegations: &mut ClientDelegationTable, now: MonotonicAndWallTime| {
             let open = self.state.find_open_inode(inode);
             let state = open.as_ref().map(|open| open.state());
@@ -260,13 +233,18 @@ impl FileSystem {
             }
             decided
         };
-        self.state.cluster.try_queue_change(inode, decide).await
+        let queue = self.state.cluster.queue();
+        let may_queue = self.can_queue_metadata_changes();
+        match queue.try_enqueue(ChangeTarget::Inode(inode), may_queue, decide).await? {
+            Enqueued::Now(attr) => Ok(Some(attr)),
+            Enqueued::BeforeCrash(_) | Enqueued::No => Ok(None),
+        }
     }
 
     /// Makes all queued changes of names and attributes durable. Doesn't wait for writes to open
     /// files.
     pub async fn sync_queued_changes(&self) -> Result<()> {
-        self.state.cluster.sync_queued_changes(self.state.cluster.new_call_deadline()).await
+        self.state.cluster.queue().sync(self.state.cluster.new_call_deadline()).await
     }
 
     /// Handles the fsync of a directory: waits until all metadata changes that this client has
@@ -277,10 +255,10 @@ impl FileSystem {
     /// which other clients would otherwise wait until the session expires.
     pub async fn sync_dir(&self, dir: InodeId) -> Result<()> {
         let cluster = &self.state.cluster;
-        cluster.lock_change_queue().activate_write_back_error_for_dir(dir);
+        cluster.queue().lock().report_loss_in_dir(dir);
         self.sync_queued_changes().await?;
         if dir == InodeId::ROOT {
-            run_cancel_safe_interruptible(cluster.return_all_delegations().map(Ok)).await?;
+            run_cancel_safe_interruptible(cluster.queue().return_all_delegations().map(Ok)).await?;
         }
         Ok(())
     }
@@ -289,17 +267,17 @@ impl FileSystem {
     /// locally. Call this at shutdown, before the last [`Self::sync_all`], so that a concurrent
     /// call can't queue a change after that sync.
     pub fn stop_queueing_changes(&self) {
-        self.state.cluster.lock_change_queue().is_stopping = true;
+        self.state.cluster.queue().stop_queueing();
     }
 
     /// Returns the number of directories that the metadata leader has delegated to this client.
     pub fn delegated_dir_count(&self) -> usize {
-        self.state.cluster.lock_change_queue().delegations.delegated_dir_count()
+        self.state.cluster.queue().lock().delegations.delegated_dir_count()
     }
 
     /// Whether the metadata leader has delegated `dir` to this client, so that the client may
     /// change the directory without asking the leader first.
     pub fn is_delegated(&self, dir: InodeId) -> bool {
-        self.state.cluster.lock_change_queue().delegations.is_dir_delegated(dir)
+        self.state.cluster.queue().lock().delegations.is_dir_delegated(dir)
     }
 }

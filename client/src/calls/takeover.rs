@@ -15,7 +15,6 @@ use crate::base::config::ClientConfig;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::connection::cluster::{Cluster, MountRecoveryContext};
-use crate::connection::sender::check_leader_applied_all_changes;
 use crate::journal::call::Syscall;
 use crate::journal::file::{DATA_LOSS_NOTE, InheritedJournal, JournalRecordGuard};
 use crate::journal::saved::{
@@ -29,6 +28,7 @@ use crate::open::inode::{InodeState, OpenInode, ServerSideFileHandle};
 use crate::open::owners::LockHolder;
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::queue::journal::{JournaledBatch, JournaledStagedFile};
+use crate::queue::{BatchSender, check_leader_applied_all_changes};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{HandleId, InodeId, Sequence};
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
@@ -243,7 +243,7 @@ impl FileSystem {
         };
         let fs = Self::new(&cluster);
         if journal_records.data_loss_note.is_some() {
-            cluster.state.lock_change_queue().record_data_loss();
+            cluster.state.queue().lock().losses.record_data_loss();
         }
         fs.restore_state_from_journal(journal_records, leader, &repeated);
         if session.is_some() {
@@ -251,7 +251,7 @@ impl FileSystem {
                 tokio::time::sleep_until(cached_until.into()).await;
                 let shared = &cluster.state;
                 (0..shared.meta_client.shard_count()).for_each(|shard| {
-                    shared.handle_delegation_recalls(shard, &[ALL_DELEGATED_DIRS_WILDCARD])
+                    shared.queue().handle_recalls(shard, &[ALL_DELEGATED_DIRS_WILDCARD])
                 });
             });
         }
@@ -287,7 +287,7 @@ impl FileSystem {
             {
                 let Some(call) = resent_syscalls_by_id.get(&id) else { continue };
                 call.with_resent_syscall_progress(|earlier| {
-                    earlier.created_or_removed_inode = Some(inode)
+                    earlier.inode_of_queued_change = Some(inode)
                 });
                 copy.pin_in_journal_for_syscall(call);
             }
@@ -602,7 +602,7 @@ async fn resend_journaled_batches(
 ) -> Result<()> {
     let shared = &cluster.state;
     let ended = journal_records.data_loss_markers_by_batch.keys().next_back();
-    let mut silent_nodes = Vec::new();
+    let mut sender = BatchSender::new(shared.queue());
     for copy in journal_records
         .batches_by_number
         .values()
@@ -614,7 +614,7 @@ async fn resend_journaled_batches(
             .collect::<std::io::Result<_>>();
         let sent = match (copy.read_batch_with_syscall_ids(), files) {
             (Ok((batch, _)), Ok(files)) => {
-                match shared.send_batch(&batch, &files, &[], &mut silent_nodes).await? {
+                match sender.send(&batch, &files, &[]).await? {
                     // These queued changes were made in the current session. In that case the
                     // metadata leader discards a change only if it is in the temporary directory of
                     // a job that has ended. That doesn't count as lost data.
@@ -625,12 +625,12 @@ async fn resend_journaled_batches(
             _ => Err(ClientError::UnsyncedLost),
         };
         if let Err(error) = sent {
-            shared.lock_change_queue().record_lost_changes(&error);
+            shared.queue().lock().record_lost_changes(&error);
             return Ok(());
         }
     }
     if ended.is_some() {
-        shared.lock_change_queue().record_lost_changes(&ClientError::UnsyncedLost);
+        shared.queue().lock().record_lost_changes(&ClientError::UnsyncedLost);
     }
     Ok(())
 }

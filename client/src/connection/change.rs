@@ -291,7 +291,7 @@ impl ClusterClientState {
         {
             return Err(refusal.into());
         }
-        let mut pending = self.begin_mutation(op, how.deadline).await?;
+        let mut pending = self.queue().begin_mutation(op, how.deadline).await?;
         let mut unanswered_request = None;
         let sent = self.retry_mutation_until_final_reply(
             sequence_guard,
@@ -339,14 +339,15 @@ impl ClusterClientState {
                     Op::Regrant { .. } => Some(&[][..]),
                     _ => None,
                 };
-                self.wait_for_queued_batches(
-                    Some(shard_of_op(op, self.meta_client.shard_count())),
-                    read_inodes,
-                    deadline,
-                )
-                .await?
+                self.queue()
+                    .wait_for_queued_batches(
+                        Some(shard_of_op(op, self.meta_client.shard_count())),
+                        read_inodes,
+                        deadline,
+                    )
+                    .await?
             }
-            false => self.sync_queued_changes(deadline).await?,
+            false => self.queue().sync(deadline).await?,
         }
         loop {
             let (session, epoch) = self.session.id_and_epoch();

@@ -2,6 +2,7 @@
 //! and the connections to the data nodes.
 
 use crate::Result;
+use crate::base::backoff::InlineDataBackoff;
 use crate::base::budget::BufferMemory;
 use crate::base::config::ClientConfig;
 use crate::base::deadline::lock_with_moving_deadline;
@@ -9,7 +10,6 @@ use crate::base::error::{ClientError, unexpected_reply_error};
 use crate::base::stats::{ClientStatsCounters, LocalCacheStats};
 use crate::connection::map::ClusterMapCache;
 use crate::connection::pool::DataNodeConnectionPool;
-use crate::connection::queue::MetadataChangeQueue;
 use crate::connection::session::Session;
 use crate::connection::synthetic_dirs::SyntheticDirTable;
 use crate::connection::watch::run_lease_renewal_loop;
@@ -20,6 +20,7 @@ use crate::journal::sequence::{RequestSequenceAllocator, first_unused_id_since_b
 use crate::local_cache::LocalCache;
 use crate::metadata_cache::lease::MetadataCacheStats as LeaseCounts;
 use crate::metadata_cache::shared::MetadataCache;
+use crate::queue::{ChangeQueue, ClusterLink, SharedQueue};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
@@ -31,7 +32,6 @@ use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, Credential, MetaClient, QueueProgress};
 use std::sync::{Arc, OnceLock, PoisonError, Weak};
 use std::time::Duration;
-use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 /// A client of a cluster. Clones are cheap, and share the session.
@@ -42,10 +42,6 @@ pub struct Cluster {
 
 /// The state that all clones of a [`Cluster`] share.
 pub(crate) struct ClusterClientState {
-    /// A weak reference to this struct itself. Methods that have only `&self` use it to spawn
-    /// background tasks, such as the task that sends queued metadata changes.
-    pub(crate) weak_self: Weak<Self>,
-    pub(crate) runtime: Handle,
     pub(crate) config: ClientConfig,
     pub(crate) buffer_memory: BufferMemory,
     credential: Credential,
@@ -64,7 +60,9 @@ pub(crate) struct ClusterClientState {
     pub(crate) journal: Option<Arc<Journal>>,
     pub(crate) metadata_request_sequences: RequestSequenceAllocator,
     pub(crate) data_request_sequences: RequestSequenceAllocator,
-    pub(crate) change_queue: MetadataChangeQueue,
+    /// The changes in delegated directories. Use it through [`Self::queue`].
+    pub(super) shared_queue: SharedQueue,
+    pub(crate) inline_data_backoff: InlineDataBackoff,
     /// Attributes and names that are cached under leases.
     pub(crate) metadata_cache: Arc<MetadataCache>,
     pub(crate) local_cache: Option<Arc<LocalCache>>,
@@ -161,12 +159,12 @@ impl Cluster {
         let buffer_memory = BufferMemory::new(config.all_buffers_bytes);
         let new_local_cache = |config| LocalCache::new(config, buffer_memory.clone());
         let local_cache = config.local_cache.clone().map(new_local_cache);
-        let shared = Arc::new_cyclic(|me| ClusterClientState {
-            weak_self: Weak::clone(me),
-            runtime: Handle::current(),
+        let shared = Arc::new_cyclic(|me: &Weak<ClusterClientState>| ClusterClientState {
             local_cache,
             config,
-            change_queue: MetadataChangeQueue::new(
+            inline_data_backoff: InlineDataBackoff::default(),
+            shared_queue: SharedQueue::new(
+                me.clone() as Weak<dyn ClusterLink>,
                 synthetic_dir_table.is_some(),
                 Arc::clone(&metadata_cache),
                 journal.clone(),
@@ -239,7 +237,7 @@ impl Cluster {
 
     /// How many batches have given closed files new inode numbers, on other data nodes.
     pub fn replacing_batches(&self) -> u64 {
-        self.state.request_counters.replacing_batches.load(std::sync::atomic::Ordering::Relaxed)
+        self.state.queue().replacing_batches()
     }
 
     /// Whether `inode` is a synthetic directory. An access token opens only certain directory trees
@@ -266,7 +264,7 @@ impl Cluster {
     /// Sends an administrative request to the leader, after waiting until all queued changes are
     /// durable.
     pub async fn send_admin_call(&self, call: AdminCall, timeout: Duration) -> Result<AdminReply> {
-        self.state.sync_queued_changes(self.state.new_call_deadline()).await?;
+        self.state.queue().sync(self.state.new_call_deadline()).await?;
         match self.state.meta_client.call(&Request::Admin(call), timeout).await? {
             Response::Admin(reply) => Ok(reply?),
             other => Err(unexpected_reply_error(&other)),
@@ -299,6 +297,10 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 const S3_ATTEMPT_DURATION_MAX: Duration = Duration::from_secs(14);
 
 impl ClusterClientState {
+    pub(crate) fn queue(&self) -> ChangeQueue<'_> {
+        ChangeQueue::of(self)
+    }
+
     /// The deadline of a call that begins now.
     pub(crate) fn new_call_deadline(&self) -> Instant {
         Instant::now() + self.config.call_timeout
@@ -347,6 +349,15 @@ impl ClusterClientState {
         self.synthetic_dir_table.as_ref()?.path_of_inode(inode)
     }
 
+    /// Answers a metadata query locally, from the contents of the directories that are delegated to
+    /// this client, or from the metadata cache. Returns `None` if the metadata leader must be
+    /// asked.
+    pub(crate) fn cached_reply(&self, query: &Query) -> Option<Result<QueryReply>> {
+        self.queue()
+            .answer_from_delegated_dirs(query)
+            .or_else(|| self.metadata_cache.cached_reply(query))
+    }
+
     /// Answers a metadata query from the client's cache, or else sends it to the leader, with
     /// retries. Unlike [`Self::query`], this doesn't handle the ancestor directories that the
     /// client makes up locally for a token user.
@@ -363,7 +374,7 @@ impl ClusterClientState {
                     .await?
             {
                 let reply = self.metadata_cache.store_query_reply(asked, &query, reply);
-                self.record_lookup_result(&query, &reply, asked.request_sent_at());
+                self.queue().record_lookup_result(&query, &reply, asked.request_sent_at());
                 return reply;
             }
         }
@@ -396,7 +407,7 @@ impl ClusterClientState {
         query: &Query,
         deadline: Instant,
     ) -> Result<Option<QueryReply>> {
-        if let Some(queued) = self.queue_snapshot()
+        if let Some(queued) = self.queue().snapshot()
             && let Some(passing) = queued.passing_query(query)
         {
             let request = Request::Query { session, query: passing };
@@ -412,12 +423,13 @@ impl ClusterClientState {
         // delegated directories, and the replies to these three queries contain no such entry.
         // These replies are not cached either.
         if !matches!(query, Query::Resolve { .. } | Query::Rights(_) | Query::StatFs) {
-            self.wait_for_queued_batches(
-                Some(shard_of_request(&request, self.meta_client.shard_count())),
-                None,
-                deadline,
-            )
-            .await?;
+            self.queue()
+                .wait_for_queued_batches(
+                    Some(shard_of_request(&request, self.meta_client.shard_count())),
+                    None,
+                    deadline,
+                )
+                .await?;
         }
         self.send_query_request(session, &request, deadline).await
     }

@@ -4,9 +4,8 @@
 //! `cluster.rs` connects, and sends queries. A metadata change, such as an unlink, takes one of two
 //! paths:
 //!
-//! 1. If the directory is delegated to this client, the change is queued locally (`queue.rs`).
-//!    `sender.rs` sends it later in a change batch. Before that, `staging.rs` writes the batch's
-//!    larger files to the data nodes.
+//! 1. If the directory is delegated to this client, the change joins [the queue](crate::queue).
+//!    `queue_link.rs` carries the queue's requests.
 //! 2. Otherwise `change.rs` waits until the queue is sent, and then sends the change exactly once,
 //!    in the session of `session.rs`.
 //!
@@ -26,11 +25,9 @@ pub(crate) mod grant;
 pub(crate) mod job;
 pub(crate) mod map;
 pub(crate) mod pool;
-pub(crate) mod queue;
+mod queue_link;
 pub(crate) mod request;
-pub(crate) mod sender;
 pub(crate) mod session;
-pub(crate) mod staging;
 pub(crate) mod status;
 pub(crate) mod synthetic_dirs;
 pub(crate) mod transfer;

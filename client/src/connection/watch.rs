@@ -74,7 +74,7 @@ async fn renew_leases_and_handle_recalls(
 ) -> bool {
     let activity = &shared.metadata_cache.activity;
     // The leader waits for a client's queued changes only while that client has a lease (R164).
-    if shared.has_delegations_or_queued_changes() {
+    if shared.queue().has_delegations_or_queued_changes() {
         activity.record_use();
     }
     // This future must exist before the call is built, so that it misses no notification.
@@ -131,7 +131,7 @@ async fn renew_leases_and_handle_recalls(
                         .request_counters
                         .delegation_recalls
                         .fetch_add(answer.recalled_delegations.len() as u64, Relaxed);
-                    shared.handle_delegation_recalls(shard, &answer.recalled_delegations);
+                    shared.queue().handle_recalls(shard, &answer.recalled_delegations);
                     shared
                         .metadata_cache
                         .spawn_lease_return_task(&answer.recalled_open_leases, answer.cache_epoch);

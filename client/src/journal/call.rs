@@ -65,9 +65,9 @@ pub(crate) struct ResentSyscallProgress {
     /// For a resent write: the file offset at which the mount's crashed server process had already
     /// written the data.
     pub(crate) write_offset: Option<u64>,
-    /// For a resent create or removal: the inode that the mount's crashed server process had
-    /// already created or removed locally, in a delegated directory.
-    pub(crate) created_or_removed_inode: Option<InodeId>,
+    /// For a resent create, rename or removal: the inode whose change the mount's crashed server
+    /// process had already queued, in a delegated directory.
+    pub(crate) inode_of_queued_change: Option<InodeId>,
 }
 
 impl Syscall {
@@ -166,17 +166,6 @@ pub(crate) fn check_interrupt_before_modifying_fs() -> Result<()> {
 pub(crate) fn resent_syscall_write_offset() -> Option<u64> {
     CURRENT_SYSCALL
         .try_with(|call| call.with_resent_syscall_progress(|earlier| earlier.write_offset))
-        .ok()?
-}
-
-/// Returns the inode that the current system call has already created or removed locally, in a
-/// delegated directory. This is `Some` only if the mount's server process crashed during the call,
-/// and the kernel has resent it.
-pub(crate) fn inode_changed_by_resent_syscall() -> Option<InodeId> {
-    CURRENT_SYSCALL
-        .try_with(|call| {
-            call.with_resent_syscall_progress(|earlier| earlier.created_or_removed_inode)
-        })
         .ok()?
 }
 

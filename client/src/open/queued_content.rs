@@ -1,5 +1,5 @@
 //! Closes a small file that the client has created by itself, in a directory that is delegated to
-//! it. The file's bytes join the client's queue of changes, as inline data (R142) or as a staged
+//! it. The file's bytes join [the queue](crate::queue), as inline data (R142) or as a staged
 //! file (R252). The rules are in docs/change/PROTOCOL-CLIENTS.md.
 //!
 //! The metadata leader doesn't know that such a file is open. If the file needs a data node or a
@@ -10,6 +10,7 @@ use crate::base::error::ClientError;
 use crate::journal::call::run_cancel_safe_interruptible;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::OpenFileStateAtLeader;
+use crate::queue::ChangeTarget;
 use crate::queue::delegations::{QueueChangeOutcome, QueuedContentKind};
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
 use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
@@ -77,12 +78,9 @@ impl OpenInode {
     pub(crate) async fn sync_queued_content(&self) -> Result<()> {
         let cluster = &self.fs_state.cluster;
         let synced =
-            run_cancel_safe_interruptible(cluster.sync_queued_changes(cluster.new_call_deadline()))
-                .await;
-        let (queue, mut state) = (cluster.lock_change_queue(), self.state());
-        let is_lost = |batch: &mut u64| {
-            queue.failed_change_batch_numbers.as_ref().is_some_and(|l| l.contains(batch))
-        };
+            run_cancel_safe_interruptible(cluster.queue().sync(cluster.new_call_deadline())).await;
+        let (queue, mut state) = (cluster.queue().lock(), self.state());
+        let is_lost = |batch: &mut u64| queue.losses.is_batch_lost(*batch);
         if state.batch_number_carrying_content.take_if(is_lost).is_some() {
             state.record_write_failure(ClientError::UnsyncedLost);
         }
@@ -104,12 +102,13 @@ impl OpenInode {
             }
         }
         let size = self.state().size();
-        let kind = match self.fs_state.cluster.choose_content_kind(self.id, size) {
+        let queue = self.fs_state.cluster.queue();
+        let kind = match queue.choose_content_kind(self.id, size) {
             Some(QueuedContentKind::Staged) if call == ContentQueuedAt::Fsync => return Ok(false),
             Some(kind) => kind,
             None => return Ok(false),
         };
-        let queued = self.fs_state.cluster.try_queue_change(self.id, |core, now| {
+        let queued = queue.try_enqueue(ChangeTarget::Inode(self.id), true, |core, now| {
             let mut state = self.state();
             if !state.can_queue_content() || state.size() > kind.bytes_max() as u64 {
                 return QueueChangeOutcome::SendToLeader;
@@ -140,6 +139,6 @@ impl OpenInode {
             }
             decided
         });
-        Ok(queued.await?.is_some())
+        Ok(queued.await?.is_queued())
     }
 }

@@ -183,7 +183,7 @@ impl FileSystem {
         let opened = || reply.files.iter().flatten();
         {
             // As after each open for reading, only the leader knows these files' attributes now.
-            let mut queue = cluster.lock_change_queue();
+            let mut queue = cluster.queue().lock();
             opened().for_each(|file| queue.delegations.invalidate_cached_inode(file.attr.inode));
         }
         prefetch_small_files(&self.state, opened(), session_epoch);

@@ -1,7 +1,71 @@
-//! The queue of changes in delegated directories (docs/change/PROTOCOL-CLIENTS.md, R143).
+//! The queue of changes in delegated directories.
 //!
-//! `delegations/` decides a change, and adds it to a batch. `journal.rs` copies it to the mount's
-//! journal.
+//! The leader can *delegate* a directory to this client (R49). The client then decides changes
+//! there by itself, answers the program at once, and sends the changes later, in order, in
+//! *batches* (R143). The rules are in docs/change/PROTOCOL-CLIENTS.md.
+//!
+//! # The path of a create and a close
+//!
+//! Both calls come from outside: the create from `calls/queued.rs`, and the close, with the file's
+//! bytes, from `open/queued_content.rs`. Those two files only keep the open file up to date.
+//!
+//! 1. **Enter** (`enqueue.rs`). Each change enters through [`ChangeQueue::try_enqueue`]. It asks
+//!    for the delegation if that pays, and takes the queue's lock (`state.rs`).
+//! 2. **Decide** (`delegations/`). If the create is certain to succeed, the file gets its inode
+//!    number here, and the change joins a batch. Otherwise the caller sends it to the leader.
+//! 3. **Keep** (`pending.rs`). The metadata cache drops what the change makes stale. A mount copies
+//!    the change to its journal (`journal.rs`). Now the create returns.
+//! 4. **Close.** The file's size and bytes take steps 1 to 3, too. Up to 16 KiB are *inline data*,
+//!    in the batch itself (R142). Up to 1 MiB are *staged*: they stay beside the batch (R252).
+//! 5. **Send** (`sender.rs`). Within 0.2 s a background task takes the batch. It writes the staged
+//!    files to the data nodes (`staging.rs`), and then sends the batch, which is one log entry. The
+//!    reply frees the copies of step 3, and wakes the calls that wait (`wait.rs`).
+//! 6. **Return** (`returns.rs`). An idle or recalled delegation goes back, behind its changes.
+//!
+//! # What a close waits for
+//!
+//! - If the file's bytes join the queue: for nothing, so the file is not durable yet. Only if the
+//!   queue is full, or a batch has had no reply for 100 ms, does the close wait for that reply.
+//! - If they can't: for the batch with the create, for the data nodes to acknowledge the bytes, and
+//!   for the leader to record the size. That happens to a file above 1 MiB, to one that the leader
+//!   knows to be open, and to one that would be staged while a node is silent or short of space.
+//!
+//! An fsync always waits until all queued changes are durable. `wait.rs` lists all waits.
+//!
+//! # When something dies
+//!
+//! - **The data node of a queued file** (`node_failure.rs`). Nothing is lost, because the client
+//!   has the bytes until the batch has its reply. They go to the node's backup, or after 10 s to
+//!   another node, under a new inode number. Inline data needs no node.
+//! - **The leader, or the session** (`sender.rs`). The batch is sent again, and applied once (I7).
+//!   If the leader has to drop a change, later changes and syncs fail (`loss.rs`).
+//! - **A mount's server process** (`journal.rs`). The next one sends the batches from the journal.
+//!   The kernel resends its unanswered calls, and `enqueue.rs` recognises them.
+//! - **The client's machine.** The unsent changes are lost, but never an earlier one without all
+//!   later ones.
+//!
+//! # Beside the path
+//!
+//! `reads.rs` answers queries from the delegated directories. `direct.rs` prepares for a change
+//! that is sent to the leader instead of being queued. `link.rs` lists all that the queue needs of
+//! the client's connection.
 
 pub mod delegations;
+mod direct;
+mod enqueue;
 pub(crate) mod journal;
+mod link;
+mod loss;
+mod node_failure;
+mod pending;
+mod reads;
+mod returns;
+mod sender;
+mod staging;
+mod state;
+mod wait;
+
+pub(crate) use enqueue::{ChangeTarget, Enqueued};
+pub(crate) use link::{ClusterLink, QueueRequest, StagedWriteInFlight};
+pub(crate) use sender::{BatchSender, check_leader_applied_all_changes};
+pub(crate) use state::{ChangeQueue, ClientDelegationTable, SharedQueue};
