@@ -124,10 +124,11 @@ impl FileSystem {
     /// happens after a crash of the mount's server process: the dead process opened the file but
     /// didn't reply, so the kernel has resent the call.
     pub(crate) fn take_open_result_of_resent_syscall(&self) -> Option<OpenResult> {
-        let (id, created) = Syscall::current()?
-            .with_resent_syscall_progress(|earlier| earlier.open_handle_and_created_flag.take())?;
-        let attr = self.file(FileHandle(id)).ok()?.inode.state().effective_attr();
-        Some(OpenResult { handle: FileHandle(id), attr, created })
+        let open =
+            Syscall::current()?.with_resent_syscall_progress(|earlier| earlier.open.take())?;
+        let handle = FileHandle(open.file_handle);
+        let attr = self.file(handle).ok()?.inode.state().effective_attr();
+        Some(OpenResult { handle, attr, created: open.is_created_by_open })
     }
 
     /// Opens an existing file. The returned attributes are current (close-to-open consistency).

@@ -15,7 +15,7 @@ use crate::base::config::ClientConfig;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::connection::cluster::{Cluster, MountRecoveryContext};
-use crate::journal::call::Syscall;
+use crate::journal::call::{EarlierMutation, EarlierOpen, Syscall};
 use crate::journal::file::{DATA_LOSS_NOTE, InheritedJournal, JournalRecordGuard};
 use crate::journal::saved::{
     ClientJournalRecord, MutationOrigin, OpenFileRecord, OpenInodeRecord, SessionRecord,
@@ -275,19 +275,16 @@ impl FileSystem {
         {
             if let Some(call) = saved.open_syscall_id.and_then(|id| resent_syscalls_by_id.get(&id))
             {
-                call.with_resent_syscall_progress(|earlier| {
-                    earlier.open_handle_and_created_flag =
-                        Some((saved.file_handle, saved.is_created_by_open))
-                });
+                let OpenFileRecord { file_handle, is_created_by_open, .. } = *saved;
+                let open = EarlierOpen { file_handle, is_created_by_open };
+                call.with_resent_syscall_progress(|earlier| earlier.open = Some(open));
             }
         }
         for copy in journal_records.batches_by_number.values() {
-            for (id, inode) in
-                copy.read_batch_with_syscall_ids().map_or(Vec::new(), |(_, made)| made)
-            {
-                let Some(call) = resent_syscalls_by_id.get(&id) else { continue };
+            for queued in copy.read().map_or(Vec::new(), |content| content.syscalls) {
+                let Some(call) = resent_syscalls_by_id.get(&queued.syscall_id) else { continue };
                 call.with_resent_syscall_progress(|earlier| {
-                    earlier.inode_of_queued_change = Some(inode)
+                    earlier.inode_of_queued_change = Some(queued.inode)
                 });
                 copy.pin_in_journal_for_syscall(call);
             }
@@ -320,14 +317,13 @@ impl FileSystem {
                         // mount's server died before it replied to the kernel. The resent call will
                         // get the same handle from the leader. So remove the handle from
                         // `leader.handles`: all handles that remain there are released below.
-                        if let (Some(Some(OpReply::Opened(opened))), None) =
-                            (&made, earlier.open_handle_and_created_flag)
-                        {
+                        if let (Some(Some(OpReply::Opened(opened))), None) = (&made, earlier.open) {
                             leader.handles.remove(&(opened.attr.inode, opened.handle));
                         }
-                        earlier
-                            .mutations_with_sequence_guards
-                            .push((effect, made.map(|_| sequence_guard)));
+                        earlier.mutations.push(EarlierMutation {
+                            modified: effect,
+                            sequence_guard: made.map(|_| sequence_guard),
+                        });
                     });
                 }
                 _ => {}
@@ -612,9 +608,9 @@ async fn resend_journaled_batches(
             .filter(|file| file.record.batch_number == copy.record.batch_number)
             .map(JournaledStagedFile::read)
             .collect::<std::io::Result<_>>();
-        let sent = match (copy.read_batch_with_syscall_ids(), files) {
-            (Ok((batch, _)), Ok(files)) => {
-                match sender.send(&batch, &files, &[]).await? {
+        let sent = match (copy.read(), files) {
+            (Ok(content), Ok(files)) => {
+                match sender.send(&content.batch, &files, &[]).await? {
                     // These queued changes were made in the current session. In that case the
                     // metadata leader discards a change only if it is in the temporary directory of
                     // a job that has ended. That doesn't count as lost data.

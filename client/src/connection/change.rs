@@ -139,11 +139,8 @@ impl ClusterClientState {
         });
         let (session, epoch) = self.session.id_and_epoch();
         let earlier = call.with_resent_syscall_progress(|earlier| {
-            let at = earlier
-                .mutations_with_sequence_guards
-                .iter()
-                .position(|(made, _)| Some(*made) == effect)?;
-            Some(earlier.mutations_with_sequence_guards.remove(at).1)
+            let at = earlier.mutations.iter().position(|made| Some(made.modified) == effect)?;
+            Some(earlier.mutations.remove(at).sequence_guard)
         });
         let mut sequence_guard = match earlier {
             None => {

@@ -10,7 +10,7 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::journal::file::{JournalPayloadSlot, JournalRecordGuard};
+use crate::journal::file::RecordWithPayload;
 use crate::journal::saved::ModifiedMetadataKind;
 use crate::journal::sequence::UnansweredRequestGuard;
 use ebb_dataplane_protocol::InodeId;
@@ -45,7 +45,7 @@ struct SyscallState {
     /// A reference to the batch of queued metadata changes, in the mount's journal, that contains
     /// this system call's change. The reference keeps the batch in the journal until the call is
     /// answered.
-    pinned_journal_batch: Option<Arc<(JournalRecordGuard, JournalPayloadSlot)>>,
+    pinned_journal_batch: Option<Arc<RecordWithPayload>>,
     progress_before_resend: ResentSyscallProgress,
 }
 
@@ -53,21 +53,30 @@ struct SyscallState {
 /// that the kernel now repeats.
 #[derive(Debug, Default)]
 pub(crate) struct ResentSyscallProgress {
-    /// The metadata mutations that a crashed server process had already made for this system call,
-    /// each with its request sequence number. Resending a mutation with the same number returns the
-    /// original reply. The number is `None` if the session has expired, which leaves the mutation's
-    /// outcome unknown.
-    pub(crate) mutations_with_sequence_guards:
-        Vec<(ModifiedMetadataKind, Option<UnansweredRequestGuard>)>,
-    /// The handle number of the file that the call has already opened, and whether the call created
-    /// the file.
-    pub(crate) open_handle_and_created_flag: Option<(u64, bool)>,
+    pub(crate) mutations: Vec<EarlierMutation>,
+    pub(crate) open: Option<EarlierOpen>,
     /// For a resent write: the file offset at which the mount's crashed server process had already
     /// written the data.
     pub(crate) write_offset: Option<u64>,
     /// For a resent create, rename or removal: the inode whose change the mount's crashed server
     /// process had already queued, in a delegated directory.
     pub(crate) inode_of_queued_change: Option<InodeId>,
+}
+
+/// A metadata mutation that a crashed server process had already made for a system call.
+#[derive(Debug)]
+pub(crate) struct EarlierMutation {
+    pub(crate) modified: ModifiedMetadataKind,
+    /// Resending the mutation with this sequence number returns the original reply. `None` if the
+    /// session has expired, which leaves the mutation's outcome unknown.
+    pub(crate) sequence_guard: Option<UnansweredRequestGuard>,
+}
+
+/// A file that a crashed server process had already opened for a system call.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EarlierOpen {
+    pub(crate) file_handle: u64,
+    pub(crate) is_created_by_open: bool,
 }
 
 impl Syscall {
@@ -137,7 +146,7 @@ impl Syscall {
         with(&mut self.state().progress_before_resend)
     }
 
-    pub(crate) fn pin_journal_batch(&self, batch: Arc<(JournalRecordGuard, JournalPayloadSlot)>) {
+    pub(crate) fn pin_journal_batch(&self, batch: Arc<RecordWithPayload>) {
         self.state().pinned_journal_batch = Some(batch);
     }
 

@@ -476,6 +476,14 @@ impl Drop for JournalRecordGuard {
     }
 }
 
+/// A record, and the payload slot to which it refers. The fields are dropped in this order, so the
+/// record is erased before the slot is freed.
+#[derive(Debug)]
+pub(crate) struct RecordWithPayload {
+    pub(crate) record_guard: JournalRecordGuard,
+    pub(crate) payload_slot: JournalPayloadSlot,
+}
+
 /// A 1 MiB area of the mount's journal, for data that is too large for a 1 KiB journal record. A
 /// journal record refers to the area by `slot_index`. Dropping this value frees the area, so first
 /// erase the referring record, by dropping its [`JournalRecordGuard`].

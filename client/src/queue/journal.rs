@@ -6,7 +6,9 @@
 //! which the batch's changes are appended. Each staged file has a record and a slot of its own.
 
 use crate::journal::call::Syscall;
-use crate::journal::file::{Journal, JournalPayloadSlot, JournalRecordGuard, PAYLOAD_SLOT_BYTES};
+use crate::journal::file::{
+    Journal, JournalPayloadSlot, JournalRecordGuard, PAYLOAD_SLOT_BYTES, RecordWithPayload,
+};
 use crate::journal::saved::{
     ChangeBatchRecord, ClientJournalRecord, QueuedChangeRecord, StagedFileRecord,
 };
@@ -60,7 +62,20 @@ impl JournaledStagedFile {
 #[derive(Debug)]
 pub(crate) struct JournaledBatch {
     pub(crate) record: ChangeBatchRecord,
-    record_and_payload_slot: Arc<(JournalRecordGuard, JournalPayloadSlot)>,
+    stored: Arc<RecordWithPayload>,
+}
+
+/// What the journal has of one batch.
+pub(crate) struct JournaledBatchContent {
+    pub(crate) batch: ChangeBatch,
+    pub(crate) syscalls: Vec<QueuedSyscall>,
+}
+
+/// A system call whose change of a name is in a batch.
+pub(crate) struct QueuedSyscall {
+    pub(crate) syscall_id: u64,
+    /// The inode that the call has created, renamed or removed.
+    pub(crate) inode: InodeId,
 }
 
 impl JournaledBatch {
@@ -83,10 +98,10 @@ impl JournaledBatch {
 
     pub(crate) fn from_parts(
         record: ChangeBatchRecord,
-        entry: JournalRecordGuard,
+        record_guard: JournalRecordGuard,
         payload_slot: JournalPayloadSlot,
     ) -> Self {
-        Self { record, record_and_payload_slot: Arc::new((entry, payload_slot)) }
+        Self { record, stored: Arc::new(RecordWithPayload { record_guard, payload_slot }) }
     }
 
     pub(crate) fn append_change(&mut self, change: &DelegatedChange) {
@@ -98,11 +113,11 @@ impl JournaledBatch {
             syscall_id: call.as_ref().map(|c| c.id()),
             change: change.clone(),
         };
-        let bytes = codec::encode(&saved, self.record_and_payload_slot.1.journal.version());
+        let bytes = codec::encode(&saved, self.stored.payload_slot.journal.version());
         let framed = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
-        self.record_and_payload_slot.1.write_at(self.record.payload_bytes as usize, &framed);
+        self.stored.payload_slot.write_at(self.record.payload_bytes as usize, &framed);
         self.record.payload_bytes += framed.len() as u32;
-        self.record_and_payload_slot.0.overwrite(&ClientJournalRecord::Batch(self.record));
+        self.stored.record_guard.overwrite(&ClientJournalRecord::Batch(self.record));
         call.inspect(|call| self.pin_in_journal_for_syscall(call));
     }
 
@@ -110,29 +125,26 @@ impl JournaledBatch {
     /// answered. After a crash, the next server process can then see that the call's change was
     /// already made.
     pub(crate) fn pin_in_journal_for_syscall(&self, call: &Syscall) {
-        call.pin_journal_batch(Arc::clone(&self.record_and_payload_slot));
+        call.pin_journal_batch(Arc::clone(&self.stored));
     }
 
-    /// Reads this batch of metadata changes back from the mount's crash recovery journal. Also
-    /// returns a pair for each create or removal in the batch: the id of the system call that made
-    /// it, and the affected inode.
-    pub(crate) fn read_batch_with_syscall_ids(
-        &self,
-    ) -> io::Result<(ChangeBatch, Vec<(u64, InodeId)>)> {
+    /// Reads this batch back from the mount's journal.
+    pub(crate) fn read(&self) -> io::Result<JournaledBatchContent> {
         let ChangeBatchRecord { session, shard, batch_number, payload_bytes, .. } = self.record;
-        let (mut batch, mut calls) =
-            (ChangeBatch { session, shard, batch_number, ..ChangeBatch::default() }, Vec::new());
-        let all = self.record_and_payload_slot.1.read(payload_bytes as usize)?;
+        let mut batch = ChangeBatch { session, shard, batch_number, ..ChangeBatch::default() };
+        let mut syscalls = Vec::new();
+        let all = self.stored.payload_slot.read(payload_bytes as usize)?;
         let mut rest = &all[..];
         while let Some((len, after)) = rest.split_first_chunk() {
             let split = after.split_at_checked(u32::from_le_bytes(*len) as usize);
             let (bytes, after) = split.ok_or(io::ErrorKind::UnexpectedEof)?;
-            let QueuedChangeRecord { syscall_id: call, change } =
+            let QueuedChangeRecord { syscall_id, change } =
                 codec::decode(bytes).map_err(io::Error::other)?;
-            calls.extend(call.map(|call| (call, change.inode)));
+            let inode = change.inode;
+            syscalls.extend(syscall_id.map(|syscall_id| QueuedSyscall { syscall_id, inode }));
             batch.push(change);
             rest = after;
         }
-        Ok((batch, calls))
+        Ok(JournaledBatchContent { batch, syscalls })
     }
 }
