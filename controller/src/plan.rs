@@ -19,6 +19,21 @@
 //!
 //! The planner repeats each action until the status, or the list of processes, shows its effect.
 //! All actions except the start of a node are idempotent.
+//!
+//! **R100** A node tries a ring and recovers its stores before it registers. It registers with the
+//! id that its store has, and the state machine refuses an id that the map doesn't have for this
+//! store. A refused node without dirty data and pins erases its store, and registers as a new one;
+//! so does one that was removed while other nodes had all its groups. A new node replaces the one
+//! that had its name, which leaves the map when no group waits for it. The old node stops counting
+//! before its lease ends: at once if the controller runs the process, and otherwise when it has
+//! missed a heartbeat. On a machine of `exec`, a new node replaces the older nodes at its address
+//! at once. The new node stays at least until the lease of the old one has ended. The machine stays
+//! until its former nodes have left the map, even if the new node leaves
+//! (`controller/src/machines.rs`). The planner counts only active nodes against other nodes: a node
+//! that isn't needed doesn't join, and dead nodes and nodes without groups leave first. *Prevents*:
+//! A removed node is started again, and gets an id that it can't use. That id counts as a node, so
+//! a live node is drained, which ends and is started again, until none is left. A machine is given
+//! back with a disk that was only unmounted, and has the only copy of some data (I8).
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

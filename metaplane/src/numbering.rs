@@ -1,15 +1,23 @@
-//! Lets a metadata server choose its own Raft voter id (`servers` in the configuration, PROTOCOL
-//! R137).
+//! Lets a metadata server choose its own Raft voter id (`servers` in the configuration).
 //!
 //! An initial voter's id is its position in `servers`, from 1 to 9. A server that has lost its data
 //! directory must join as a new voter. Its new id is its previous id plus 10: the second server has
 //! the ids 2, 12, 22, and so on. It then has the leader remove the old voter at its address.
 //!
-//! A server has the same id in all metadata shards, and joins each shard by itself (R212).
-//!
 //! Raft's safety doesn't depend on this choice. Each data directory has a random identifier, and
 //! peers refuse a voter whose identifier has changed (`ebb_voter::raft::identity`). So a wrongly
 //! chosen id costs no more than a restart.
+//!
+//! **R137** A voter whose directory the group doesn't know takes a new number, has the voter at its
+//! address removed, and joins as a learner. Only a leader can do that, so it needs a majority of
+//! the old voters. *Prevents*: An empty voter votes twice in a term. Two empty voters of three
+//! found a second group.
+//!
+//! **R212** With several metadata shards, a server has one number in all of them, which the first
+//! shard's directory decides. It does R137 with each shard's leader, and is ready when it has
+//! caught up in each. *Prevents*: A replaced server votes only in the first shard, and the next
+//! loss stops another shard. *Checked by*:
+//! `test_servers_that_number_themselves_replace_their_voters_in_all_shards`.
 
 use crate::config::MetaConfig;
 use crate::error::MetaError;

@@ -7,6 +7,10 @@
 //! without waiting for S3. So is a server that is elected in a formatted cluster while it probes.
 //! The sole voter of a cluster that is awake waits only while S3 works (R266).
 //! Each failure has a text that says what to do ([`MetaError`]).
+//!
+//! **R211** The numbers of groups and of shards are fixed when the cluster is formatted. A server
+//! whose configuration has others doesn't start. Each pool but the first has at most 256 groups
+//! (ADR 0013). *Prevents*: An operator raises `pg_count`, and it is ignored.
 
 use crate::background::BackgroundRuntime;
 use crate::base::ShardContext;

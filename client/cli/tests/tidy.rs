@@ -9,6 +9,8 @@ mod imports;
 mod layouts;
 #[path = "tidy/output.rs"]
 mod output;
+#[path = "tidy/rules.rs"]
+mod rules;
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
@@ -48,8 +50,6 @@ const BOUNDS: &str = "docs/change/BOUNDS.md";
 /// The pages with the promises to programs, and the page with their tests.
 const PROMISES: [&str; 2] = ["docs/use/SEMANTICS.md", "docs/use/BUCKET.md"];
 const PROOFS: &str = "docs/change/INVARIANTS.md";
-/// The page whose table of contents leads to each rule.
-const RULES: &str = "docs/change/PROTOCOL.md";
 /// In a row of bounds, this stands in place of a constant. The reason follows it.
 const NO_CONSTANT: &str = "no constant:";
 /// The sections of every decision record, in this order.
@@ -638,35 +638,6 @@ fn each_promised_time_has_a_row_with_its_test_in_a_delegated_directory() {
     }
     offenders.extend(left.iter().map(|promise| format!("no row: {promise:.80}")));
     none(&format!("{PROOFS} has the tests of each time and durability"), &offenders);
-}
-
-#[test]
-fn each_rule_is_stated_once_and_the_contents_lead_to_it() {
-    let sources = sources();
-    let mut listed = Vec::new();
-    let (contents, _) = page(&sources, RULES).split_once("\n## ").expect("a section");
-    for row in contents.lines().filter(|line| line.starts_with("| [")) {
-        let file = links(row).next().and_then(|link| link.split('#').next()).unwrap_or_default();
-        let path = if file.is_empty() { RULES.to_owned() } else { format!("docs/change/{file}") };
-        for range in row.split([' ', ',']) {
-            let ends: Vec<_> = range.split('–').filter_map(rule_number).collect();
-            if let (Some(first), Some(last)) = (ends.first(), ends.last()) {
-                listed.extend((*first..=*last).map(|number| (number, path.clone())));
-            }
-        }
-    }
-    let mut offenders = Vec::new();
-    for s in sources.iter().filter(|s| s.is_markdown()) {
-        let items = s.text.lines().filter_map(|line| line.strip_prefix("- **"));
-        for number in items.filter_map(|item| rule_number(words(item).next()?)) {
-            match listed.iter().position(|(n, path)| *n == number && *path == s.path) {
-                Some(at) => drop(listed.remove(at)),
-                None => offenders.push(format!("{}: R{number} is not listed there", s.path)),
-            }
-        }
-    }
-    offenders.extend(listed.iter().map(|(number, path)| format!("{path} has no R{number}")));
-    none(&format!("the contents of {RULES} lead to each rule"), &offenders);
 }
 
 #[test]

@@ -1,6 +1,11 @@
 //! The CSI `Controller` service: creates an Ebbtide volume for each PersistentVolumeClaim (PVC),
 //! with the PVC's capacity as the quota. The volume's path is its CSI id, so the driver has no
 //! state.
+//!
+//! **R213** A claim whose class names no `path` gets a shard by the hash of its name. Its folder is
+//! that shard's first among `volumes`, `volumes-1`, `volumes-2` and so on. *Prevents*: All claims
+//! are in one top-level folder, and so in one shard. A repeated request makes a second volume.
+//! *Checked by*: `claims_spread_over_all_shards_with_one_folder_in_each`.
 
 use crate::cluster::{ClusterAdminClient, to_grpc_status};
 use crate::grpc::{Result, VolumePathLocks, require_field};

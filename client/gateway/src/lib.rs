@@ -2,7 +2,7 @@
 //!
 //! A gateway is one more client of the cluster, so a cluster can have several. A gateway's only
 //! state is the multipart uploads that it began. Its rules are R126 to R129 of
-//! docs/change/PROTOCOL-GATEWAY.md.
+//! docs/change/PROTOCOL.md.
 //!
 //! The path of a PUT:
 //!

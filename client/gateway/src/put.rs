@@ -1,6 +1,23 @@
 //! Handles PutObject and CopyObject. The bytes go into a tmpfile (a file without a name), which is
 //! linked into the directory tree when the bytes are verified and durable (R128). So no client sees
 //! a partial object, and a request that fails before the link leaves the old object unchanged.
+//!
+//! **R128 A PUT is a tmpfile, which one log entry publishes with its etag and headers**
+//! *(`receive.rs`, `put.rs`, `common/metaplane-protocol/src/object.rs`)*. That entry follows the
+//! checks of signature, length, MD5 and checksum, and the nodes' acknowledgements. For a condition
+//! the gateway looks at the file, and the log refuses the entry if the name no longer has that
+//! inode and ctime; then the gateway looks again. A DELETE names the etag. An inode's etag is the
+//! bucket's or the PUT's. Each commit of bytes and each truncate replaces it by one that ends in
+//! `-1`, which clients don't take for an MD5; a write grant does so to an MD5. A flush leaves the
+//! etag; a new cluster has the bucket's. Headers, user metadata and checksum are one extended
+//! attribute, from the PUT or from a HEAD of the object. What they say of the bytes holds only for
+//! one etag. The flush makes them the object's headers, but never an entry of Ebbtide, an ACL or a
+//! storage class. *Prevents*: a reader sees half of an object; two conditional PUTs both win; a
+//! client compares new bytes with an old MD5 or checksum; a writer forges `ebb-link`, or makes an
+//! object public.
+//!
+//! The log compares inode and ctime, not the etag. One mechanism then serves the library's versions
+//! and all conditions of S3, also `If-Match: *` and `If-None-Match` with an etag.
 
 use crate::access::AccessRight;
 use crate::error::{

@@ -1,5 +1,17 @@
 //! Accesses the file system on behalf of one request's caller: looks up paths, and creates and
 //! removes the parent folders that object keys need (R127). Symbolic links are never followed.
+//!
+//! **R127 It shows what the bucket will have** *(`keys.rs`, `tree.rs`, `list.rs`,
+//! `metaplane/namespace/src/tree/object.rs`)*. The bucket's own name is the whole tree, and any
+//! other name a top-level folder. A key that no path shows is refused, never normalised. A symbolic
+//! link is an object, and is never followed. The folders that a PUT implies are clean and have no
+//! marker, and no request of the gateway makes a folder dirty but the PUT of its marker. The last
+//! DELETE below such a folder removes it. A PUT that loses this race gets `NotFound`, keeps its
+//! file, and makes the folders again. A listing holds the folder `a` back until a name after `a/`
+//! comes. A later page looks for the folders that were held back, and no file gets a HEAD.
+//! *Prevents*: `a/../b` or a link leads to a file that the caller didn't name; the bucket gets keys
+//! that nobody has put, and `rm --recursive` leaves folders; a tool that merges two sorted listings
+//! deletes what it takes for missing.
 
 use crate::access::{AccessRight, Caller};
 use crate::error::{

@@ -7,6 +7,27 @@
 //!   first part. That is normally the part's offset in the finished object.
 //! - The *overflow file* (`misplaced_parts_file`) gets each part that is too long for its place in
 //!   the in-place file, or whose part number was uploaded before. These parts are appended.
+//!
+//! **R129 A multipart upload is one tmpfile, in which no two requests write the same bytes**
+//! *(`uploads.rs`, `complete.rs`, `peers.rs`)*. Part n goes to n − 1 times the length of the first
+//! part. A part that doesn't fit, or is sent again, goes to the end of a second file. Complete
+//! first stops all writers. It then copies only the parts of the second file, or everything if the
+//! first file has bytes that are not in their places. The upload's id names its gateway under a
+//! MAC. Other gateways pass its requests on, within the cluster's TLS. The upload is lost with its
+//! gateway. A listing of uploads asks all gateways, which the labels of the sessions with the
+//! cluster's key name (`upload_lists.rs`). It fails if one doesn't answer, unless its port is
+//! closed. *Prevents*: a client behind a load balancer doesn't find its upload; a late retry
+//! changes the published file; a failed retry spoils the part that it was to replace; a client has
+//! a gateway call an address of its choice.
+//!
+//! A gateway that is told to stop closes its port for clients first. For up to `hand_over_s` it
+//! then serves the requests that other gateways pass on, while any of its uploads is active. A
+//! local controller lets only the two youngest such gateways go on. *Prevents*: each upgrade ends
+//! the running uploads; one user's uploads keep a process of each upgrade alive.
+//!
+//! A second request for a part doesn't stop the first. In S3 the one that ends last counts, and
+//! separate places give that without a race. A part that doesn't fit gets no file of its own:
+//! 10,000 parts would be 10,000 handles.
 
 use crate::access::Caller;
 use crate::keys::ObjectPath;

@@ -4,6 +4,13 @@
 //! holds a lock on that directory. The file `usage` has an upper bound of the space in use. It only
 //! saves scans: if it is missing, damaged or of an earlier boot, a scan replaces it. A file's mtime
 //! is the time of its last use.
+//!
+//! **R250 Space is counted before it is used**, under a lock on the directory that all processes
+//! share. A scan corrects the count after a boot, and when the cache seems full. The scan evicts
+//! whole files, the longest unused first, but none that was used within 10 minutes. Blocks are
+//! stored after the reply to the reader, and are skipped if the queue or the cache is full.
+//! *Prevents*: each of 64 workers takes the whole size. A data set that is larger than the cache
+//! never has a hit.
 
 use super::file::{BLOCK, CacheFile, CacheKey};
 use ebb_dataplane_protocol::checksum::{crc32c, crc32c_append};

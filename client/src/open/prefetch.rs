@@ -7,6 +7,23 @@
 //! that it leaves out, such as those that only S3 has, then get single reads, all at once. Nothing
 //! is retried. If a prefetch fails, the file's first read sends its own request, and reports any
 //! error. Files that the local cache has need no request.
+//!
+//! **R169 An open lease may be cached, and fetched ahead** *(`client/src/lease/ahead_tests.rs`,
+//! `tests/scripted/tests/it/client/ahead.rs`)*. The client's cache keeps an open lease and its
+//! grant beside the file's attributes, until a recall. With a *cached open lease*, an open needs no
+//! request, if the file was compared with its object within the last second. A whole listing is
+//! valid for a second, as a missing name is (R52). An open by path gets its last name and the file
+//! with one request.
+//!
+//! While a program opens files in the order of a listing, each open that needs a request also gets
+//! the next files and listings, depth first, under the same lease. The leader adds only what the
+//! token may read, and what needs neither S3 nor a recall. The client reads the files of at most 64
+//! KiB from the nodes at once. In the same way, lookups in the order of names get the next entries
+//! of their directory, which count as a part of its listing. For files that the client has made in
+//! a delegated directory, the delegation gives the order. If these requests follow each other
+//! within 250 ms, the next one is sent in the background, at the first open of a file that the last
+//! one has brought. *Prevents*: a token names another user's file as the next one. *Costs*: when a
+//! program stops, up to 128 files were read in vain, perhaps from S3.
 
 use crate::base::budget::BufferReservation;
 use crate::connection::cluster::ClusterClientState;

@@ -18,6 +18,13 @@
 //!
 //! Nodes that keep their data in RAM get only the groups for latency-sensitive jobs (R92). The
 //! state machine doesn't use this module, because shares are computed with floating-point numbers.
+//!
+//! **R208** The placement gives each core its exact share of a pool's primaries, and of all its
+//! members. Nodes share by capacity, and equal cores differ by one group at most. Groups keep their
+//! present members as far as the shares allow. No member moves to another core of its node: a core
+//! rather exceeds its share. *Prevents*: By hash alone, 8 % of 1,600 cores lead none of 4,096
+//! groups, and the busiest leads ten. A group waits for ever for a second member on its primary's
+//! node. *Checked by*: `common/metaplane-protocol/src/placement_tests.rs`.
 
 use ebb_dataplane_protocol::{
     ClusterMap, CoreId, CoreRef, NodeId, NodeInfo, PgEntry, PgId, StorageMedium,

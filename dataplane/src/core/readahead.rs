@@ -8,6 +8,24 @@
 //!
 //! Readahead is wasted if its bytes are not cached, or are evicted before they are read. So it
 //! pauses while the core can't cache, and a full core limits the hinted bytes that nobody has read.
+//!
+//! **R214 One GET feeds several cache fills** *(`dataplane/tests/simulation.rs`)*. A sequential
+//! reader's miss fetches the missing bytes of the aligned 8 MiB around it with one GET. The GET is
+//! read in pieces of 1 MiB, each a cache fill with a buffer of its own. A piece is verified, served
+//! and cached before the next has arrived (I10). After a break or a wrong checksum, that piece is
+//! read alone, and the next piece opens a new GET. An open GET that waits for a buffer gets the
+//! next free one, and is closed after a second. A random read fetches 256 KiB. *Prevents*: 100 GB/s
+//! take 95,000 GETs a second. Fills that wait for a connection hold all buffers, while open GETs
+//! that wait for a buffer hold all connections.
+//!
+//! **R215 The client says what comes next.** A core doesn't have a file's next stripe. So the
+//! client of a sequential reader sends a *readahead hint* for each 8 MiB ahead: eight times as far
+//! as it has read in a row, 64 MiB at most. A core checks a hint like a read, and answers at once.
+//! It ignores the hint while it is busy with fills, or can't cache. A full core keeps at most 1/32
+//! of its device for hinted bytes that nobody has read. The first read of such bytes is their first
+//! use. *Prevents*: a reader has one connection to S3. Readahead evicts itself, or hot data.
+//!
+//! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test both rules.
 
 use super::Buffer;
 use super::parts::CacheFiller;

@@ -8,6 +8,15 @@
 //! sixteenth below the limit. A listing that is faster than the passes waits for them.
 //!
 //! This module drops no data from the data nodes' caches: `ebb evict` does that.
+//!
+//! **R207 The limit is soft, but listings don't outrun it.** The pages of all listings enter the
+//! log in turn, with 2,000 names at a time. An eighth above the limit, the page whose turn it is
+//! waits for evictions: a minute at most, or 2 s if all files that may go are evicted. It doesn't
+//! wait if nothing can be evicted; then `ebb status` warns. From an eighth below the limit on, a
+//! lookup lists no neighbours. The exception is a lookup of a missing name in a directory that
+//! lacks about one page at most: otherwise each create there would wait for S3. `ebb warm` and the
+//! count of a volume go page by page. *Prevents*: a thousand clients each find room for one more
+//! page.
 
 use super::BucketManager;
 use super::looked_up::LookedUpFiles;

@@ -4,6 +4,46 @@
 //! Each reply about a file, a missing name or a listing depends on some S3 keys. This file finds
 //! these keys, and tells the table in `ranges/` that they are in use. `scan.rs` then compares them
 //! in the background. A call waits only if the table says so, and for a second at most.
+//!
+//! **R188 The unit is a range of keys.** A reply about a clean file uses its key, for a minute. A
+//! listing uses all keys below its directory, and so does a missing name. In a directory of more
+//! than a page, a missing name uses only its own two keys. Keys that are in no range get a new one.
+//! A listed page becomes one range, and replaces those that it covers. If a range is cut, a part
+//! stays in use only if it lies between the first and the last key that was used. Pages are flat. A
+//! directory with subdirectories tries one flat page, and is listed with a delimiter if that
+//! doesn't cover it. A dirty file uses no range: clients cache its attributes for 4 s, and then ask
+//! again. `user.ebb.outside=never` uses none, and the pages of other ranges leave such files alone.
+//! *Prevents*: A LIST for each directory of a tree. An `ls` of the root keeps the whole bucket in
+//! use. A million new objects behind a file in use are listed.
+//!
+//! The listing that completes a directory only adds names. So the directory is then as old as that
+//! listing's first page, or as the oldest entry that was known before. *Prevents*: A file that
+//! another tool deleted an hour ago counts as fresh, because its directory was just listed.
+//!
+//! A `mkdir` uses its missing name as a lookup does, because the new directory counts as just
+//! listed. *Prevents*: The new directory looks empty, although another tool filled its prefix an
+//! hour ago.
+//!
+//! A later page of a `readdir`, and each page in an incomplete directory, uses the keys of its own
+//! names. In an incomplete directory it is as old as its oldest entry. While it is younger than
+//! half of its maximum age, it uses no range. *Prevents*: A directory that was listed in part an
+//! hour ago shows the names of that time. A program that always begins in the middle never sees a
+//! change.
+//!
+//! If a call finds a range older than its setting allows, the range stays in use until a page has
+//! covered it, also beyond the minute. A page that fails is tried for ten minutes after the last
+//! use. *Prevents*: The budget gives a range an age of two minutes, and the range is dropped after
+//! one. A program that calls every few minutes never sees a change.
+//!
+//! **R190 A call waits only in a volume that is within its share**, and only if its range is too
+//! old. At its first use, a range is too old from three quarters of its maximum age on. The call
+//! waits with all others that need the page, for a second at most. No call waits while a page has
+//! been under way for a second, after its range's page has failed, or while a page that a call in
+//! its volume has waited for in vain is still missing. A call that doesn't wait gets what is known,
+//! and the maximum age counts from that first use. A walk of a tree asks for four more pages at
+//! once: the known keys show where they begin. *Prevents*: A new leader meets a crowd, and each
+//! open waits for S3. A silent S3 slows each call down. A client caches metadata that gets too old
+//! before the next page can come.
 
 use super::BucketManager;
 use super::fair_queue;

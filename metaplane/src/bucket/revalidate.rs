@@ -1,5 +1,9 @@
 //! Compares a clean file with its object in S3, and adopts changes. If S3 doesn't reply in time,
 //! the known metadata stays in use.
+//!
+//! **R193 Only the time after a request was sent counts against S3.** An open that must ask S3
+//! waits for its permit for as long as S3 answers other requests. *Prevents*: Under load, such an
+//! open gets old metadata, and a healthy S3 counts as unavailable.
 
 use super::BucketManager;
 use super::attributes;

@@ -1,4 +1,9 @@
-//! Lets calls that need the same answer from S3 share one request (PROTOCOL R192).
+//! Lets calls that need the same answer from S3 share one request.
+//!
+//! **R192 Calls of one user for the same unknown name, or the same missing attributes, share one
+//! request.** Users don't share, because a request waits in its own user's queue (R150). A HEAD for
+//! `user.ebb.outside=open` is never shared, because it must be sent after the open began.
+//! *Prevents*: A thousand workers start, and send a thousand HEADs for one file.
 
 use super::fair_queue;
 use ebb_dataplane_protocol::UserId;

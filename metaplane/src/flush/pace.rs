@@ -12,6 +12,15 @@
 //! leader begins without any.
 //!
 //! [`DeleteThrottle`] similarly delays S3 deletes while a client is removing files.
+//!
+//! **R107 A file that is still being written waits** *(it concerns cost, not safety)*. The flush
+//! loop leaves out a file with an open handle that got a write grant, and a file whose pause after
+//! its last store isn't over (`metaplane/src/flush/pace.rs`). Neither waits longer than
+//! `flush_after_max_ms`, nor while a node is half full of dirty data. Retries, and all other causes
+//! of a flush, don't wait. In the same way deletes wait while their number grows, 5 s at most. A
+//! file's size makes no difference. One round of the loop takes only a share of each volume, and of
+//! each top-level directory outside of volumes (`flush/round.rs`). *Prevents*: a synced file waits
+//! behind another user's untar.
 
 use crate::config::MetaServerTimings;
 use ebb_dataplane_protocol::InodeId;

@@ -2,7 +2,6 @@
 //!
 //! Normally a part is one 16 MiB stripe of the file. S3 copies an unchanged stripe from the file's
 //! old object. A changed stripe is uploaded by the data node that holds it.
-//! Each primary has a queue of its own, so all primaries of a file upload at once (R216).
 //!
 //! S3 allows 10,000 parts, so above 156 GiB a part has several stripes, which are on different data
 //! nodes. If such a part has changed, the nodes first upload its stripes into a temporary object.
@@ -10,6 +9,15 @@
 //!
 //! If the S3 server can't copy parts, the leader downloads their bytes and uploads them again
 //! (R147). Google Cloud Storage copies only whole objects, so there an unchanged file is one part.
+//!
+//! **R216 Each primary has a queue of its own**, for the parts of a file and for the PUTs of a
+//! flush batch. The limits on large files in a flush are counted for each node. The leader's own
+//! requests follow the setting `concurrency`. A node's part carries a CRC-32C in place of an MD5,
+//! if the probe has seen S3 refuse a wrong one (I10). *Prevents*: eight parts that wait for one
+//! slow node stop all other nodes. A file uploads at the same speed on 2 nodes and on 100. MD5
+//! takes most of a node's processor time.
+//!
+//! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test this rule.
 
 use super::Flusher;
 use super::store::object_length_of;

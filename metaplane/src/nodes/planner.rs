@@ -5,6 +5,12 @@
 //!   the pools change, and then stays while the groups move.
 //! - A *plan* has the next step of each group towards the placement (`members.rs`). After an empty
 //!   plan, no other is made until an input changes.
+//!
+//! **R209** The leader keeps a placement until the nodes or the pools change, or a group gets a
+//! member on another core of a target's node. After a plan with nothing to do, it makes no other
+//! until an input changes. *Prevents*: Each step of a move changes the targets of other groups. A
+//! quiet cluster uses half a processor for planning. *Checked by*:
+//! `metaplane/src/nodes/members_tests.rs`.
 
 use super::bucket_reach::NodesByBucketReach;
 use super::members::{PgMembershipChange, PgMembershipPlanInput, plan_membership_changes};

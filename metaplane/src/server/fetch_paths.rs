@@ -1,8 +1,17 @@
-//! Opens many files for reading with one request, by their paths (docs/change/PROTOCOL-CLIENTS.md,
-//! R222). Each file gets an open lease, as a prefetched file does in `fetch.rs`.
+//! Opens many files for reading with one request, by their paths. Each file gets an open lease, as
+//! a prefetched file does in `fetch.rs`.
 //!
-//! The leader leaves out each path that isn't a known regular file. The client then opens that path
-//! in the ordinary way, which asks S3, follows symbolic links, or reports the error.
+//! **R222 One request opens many paths** *(`tests/scripted/tests/it/client/many.rs`,
+//! `tests/e2e/many_files.py`)*. A client may send up to 256 paths that begin at one directory, and
+//! belong to one metadata shard. The leader compares their files with the bucket as for any open.
+//! Then it resolves the paths again, and grants the open leases under that view of the state. The
+//! names get no lease, so the request delays no later change of their directories. With a token the
+//! leader checks the right to each file, and writes an audit line for each.
+//!
+//! The leader leaves a path out if it leads to no regular file, needs a lookup in S3 or a recall,
+//! or if the file needs a handle. The client opens such a path in the ordinary way, and only that
+//! open reports an error. *Prevents*: a path is resolved, its file is renamed during the
+//! comparison, and the client gets it under the old name. One missing file fails the others.
 
 use super::fetch::{PREFETCH_INLINE_BYTES_MAX, PrefetchedFileOrListing, SessionWithRights};
 use crate::base::fs_error;

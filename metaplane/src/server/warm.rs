@@ -2,6 +2,14 @@
 //!
 //! A walk over the subtree puts its files into a queue. Each stripe of these files becomes a call
 //! to its primary, and all primaries fetch at once. `service/warm.rs` keeps the progress.
+//!
+//! **R218 `ebb warm` uses all primaries at once.** Each stripe is a call to its primary, and each
+//! core fetches 64 MiB or 16 files at a time. The progress is only in the leader's memory. A caller
+//! whose run the leader doesn't know begins a new one, which fetches only what is missing. A failed
+//! call goes to the group's new primary if it has one. Otherwise it is repeated for a few seconds,
+//! which count once for the whole run: the node may restart, or lack the newest map.
+//!
+//! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test this rule.
 
 use super::flush::FLUSH_RETRY_DELAY_MIN;
 use super::query::NO_SESSION;

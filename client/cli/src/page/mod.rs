@@ -12,6 +12,16 @@
 //! The page has a port of its own, so it never shares an origin with objects that users upload. It
 //! shows names and sizes, and never a file's data. The token is in a header, which no other site
 //! can make a browser send: there are no cookies (R130).
+//!
+//! **R130 The page has no rights of its own.** The gateway's process serves it, on another port
+//! than objects. Each request has a token in a header; there are no cookies. The page checks the
+//! token's secret and end, and then calls the leader with that token, without a session. Only a
+//! *page token*, which has epoch 0, is served with the cluster key; no user has that epoch, so no
+//! other port takes it. `Host` must be an address, `localhost` or in `page_hosts`, and `Origin`
+//! must match it. Names and errors become text nodes, and the policy (CSP) forbids parsing any text
+//! as HTML. *Prevents*: an uploaded object, or a file's name, runs as a script that has the token;
+//! another site acts through the browser, or points its name at the page; a second set of rules
+//! shows one user the files of another; one person's cluster needs a user table.
 
 mod api;
 mod callers;

@@ -12,6 +12,13 @@
 //!
 //! A data loader opens files in random order, so the kernel looks each name up just before the
 //! open. Such opens form a third streak, during which a lookup also gets the open lease (R224).
+//!
+//! **R224 A lookup may bring the open lease.** A kernel looks a name up before it opens the file.
+//! After eight opens of files that the leader has just looked up, a lookup also asks for the open
+//! lease, so the open needs no request (R169). This ends after a second without such an open, or
+//! when more than 64 of these files stay unopened. It also pauses while a program scans a
+//! directory, which R169 serves better. *Costs*: up to 68 files that a program has only looked at
+//! get an open lease, and an audit line.
 
 use super::cache::CachedDirEntry;
 use super::{CacheStateAtRequestStart, LeasedMetadataCache};

@@ -3,6 +3,16 @@
 //!
 //! Both kinds of message go through the client's ordered queue of change batches. So a late reply
 //! can't bring back a delegation that has already ended.
+//!
+//! **R160 Delegations are rare.** A client asks for a directory at its fourth change in a row
+//! there. It asks at the first change below a directory that it holds, in a directory that it has
+//! made while it held others, or after it has emptied a directory. While it removes a tree, a
+//! listing asks for the next 32 directories. It asks in one metadata shard at a time.
+//!
+//! The log never delegates the root, a directory that another shard has made, a directory with more
+//! than 4,096 names or with a file that another session has open, or a directory in which a request
+//! might be refused. The leader delegates no directory that another session has waited for within
+//! 10 s.
 
 use super::{
     CachedInode, DelegatedDir, DelegationTable, QueuedChangeObserver, S3_REVALIDATION_INTERVAL,

@@ -1,9 +1,23 @@
 //! Sends a request again that has had no reply for a while: a *hedge* (PROTOCOL R233). Otherwise a
 //! silent connection holds the request up until its timeout.
 //!
-//! The first answer counts. The first request is never given up for a hedge, because S3 may just be
-//! slow. A slow S3 gets few hedges: their delay follows its reply times, and only a few are in
-//! flight (I9). Users take turns for these. The body of a GET is not hedged.
+//! The first request is never given up for a hedge, because S3 may just be slow. A slow S3 gets few
+//! hedges: their delay follows its reply times, and only a few are in flight (I9).
+//!
+//! **R233 A silent request is sent again, if a copy does no harm**
+//! *(`tests/scripted/tests/it/found/silent_reads.rs`)*. That holds in each process for each read,
+//! and for a conditional PUT of up to 64 KiB of one of our own objects, such as `.ebb/owner`. If
+//! such a request has had no reply for a delay, the process sends a copy, a *hedge*. The first
+//! answer counts, and a hedge's transient error is no answer. Each error of a hedged PUT counts as
+//! a lost reply (R31), because the other copy may have taken effect. The delay is twice the average
+//! reply time of that operation, from 2 to 10 s. The first request goes on until its timeout. A
+//! hedge gets one more delay, and then the next one replaces it. Beside each limit of requests in
+//! flight, there are at most four hedges of LISTs, and four others. They obey the pace after a
+//! SlowDown. So a silent S3 gets four more requests a second at most, for each such limit. Hedges
+//! are outside of R189's budget. At a metadata server, the users of R150 take turns for them. The
+//! body of a GET is not hedged. *Prevents*: One lost reply holds up a lookup, a listing, a cold
+//! read, the comparisons of a range, or all flushes of a new leader for a minute. Short timeouts
+//! fail each read of a slow S3.
 
 use std::{
     collections::BTreeMap,

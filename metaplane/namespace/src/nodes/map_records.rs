@@ -5,6 +5,15 @@
 //!
 //! The list of nodes, each page and each group have the map version in which they last changed. An
 //! update therefore reads only the changed pages, and every leader can make it for any version.
+//!
+//! **R210** The state notes the map version in which each group, and the list of nodes, last
+//! changed. Nodes, clients and the other shards name their version, and get only later changes.
+//! They apply an update only to a map of the same cluster incarnation that has all earlier changes.
+//! A client that can't fetches the whole map; a node stops, and takes no lease. A controller gets
+//! the groups only with a new version. *Prevents*: 1,000 clients fetch 300 MB for one change.
+//! Changes of a new cluster are applied to the old cluster's map. *Checked by*:
+//! `a_change_of_one_group_sends_and_rewrites_little_of_a_large_map`,
+//! `a_quiet_cluster_plans_nothing_and_a_change_sends_only_its_groups`.
 
 use crate::StateReader;
 use crate::nodes::map::invalid_request_error;

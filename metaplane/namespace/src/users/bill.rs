@@ -7,6 +7,14 @@
 //! deletes them from the state machine.
 //!
 //! A cluster without users and volumes has no billing lines, and meters only the usage of its jobs.
+//!
+//! **R124** The owner pays, in byte-seconds. *Stored* is exact: a volume's meter runs in the log at
+//! each change of its bytes. *Cached* comes from a usage scan: each minute each core names its
+//! files with at least 1/4,096 of its bytes, and a systematic sample of the rest. A job is paid for
+//! until its last file is closed. The lines of a past hour go to the bucket, under a key that names
+//! hour, incarnation and shard, and are then deleted from the state. *Prevents*: A core lists
+//! millions of files each minute. An hour counts twice after a change of leader, or is lost with
+//! `ebb down`.
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;

@@ -14,6 +14,35 @@
 //!
 //! A slow S3 makes the sweep long, and the savings may be spent before it begins. So while the
 //! whole pages fit, a listed range that can't be put off any longer is listed without savings, too.
+//!
+//! **R189 One loop sends all pages of a bucket, within a budget.** Each bucket has a budget of its
+//! own in each metadata shard (R243), and its own table of ranges. The budget is
+//! `outside_lists_per_s`, and up to 128 pages are saved up. A range is due at half of its maximum
+//! age (`outside_ms`, or its directory's setting). Volumes share four fifths of the budget equally,
+//! and what one doesn't need goes to the others. If a volume needs more, its maximum ages grow by
+//! that factor. The range that is nearest to its maximum age is listed first. Status shows the
+//! highest age: the planned one, or the real one if S3 doesn't keep up. A failed or empty page
+//! covers nothing. A page also fails if a HEAD that confirms a difference times out or has a
+//! transient error. Outside of the budget are first listings and attributes, lookups of unknown
+//! names, the HEADs that confirm a difference, and `user.ebb.outside=open`. *Prevents*: One user's
+//! data set takes all requests. A shuffled epoch sends a HEAD for each open.
+//!
+//! The first pages of a data set overlap, and their rests need LISTs until they are merged. While
+//! the whole pages of all volumes fit into the four fifths, no age grows: the savings pay for the
+//! rests. One sweep for all volumes then merges them: when any rest is due, the first one is
+//! listed, which cuts the next page, and so on. Only pages for which a call waits go before the
+//! sweep. A rest that it hasn't reached at 85 % of its maximum age is listed out of turn. To keep
+//! the savings, a whole page is due only at 85 % of its maximum age while fewer than 96 pages are
+//! saved up. If the whole pages don't fit, the rests count as pages. A page with keys of several
+//! volumes is charged to the one whose ages have grown least. *Prevents*: A small volume gets the
+//! age of its large neighbour. With 32 pages in use, the five seconds don't hold for a while after
+//! a cold start. Rests take the whole budget, and never merge.
+//!
+//! While the whole pages fit, a listed range that has reached 85 % of its maximum age is listed
+//! even if nothing is saved up, and with up to 64 pages in flight. So the age holds if a page takes
+//! half a second at most. Only these pages can exceed the budget. The first LIST of a range always
+//! needs savings. *Prevents*: A slow sweep, or an earlier data set, spends the savings, and files
+//! in use get too old.
 
 use super::{Page, Position, Range, RangeTable, Size};
 use ebb_dataplane_protocol::VolumeId;

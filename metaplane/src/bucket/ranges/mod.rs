@@ -10,6 +10,10 @@
 //!
 //! Most ranges belong to the *flat* listing, which has all keys of the bucket. A directory with a
 //! large subtree has ranges of its own, which are listed with a delimiter.
+//!
+//! **R191 A full table drops a quarter of its ranges**: first the unused ones, then the longest
+//! unused of the volume that has the most. *Prevents*: One user's scattered opens end the
+//! comparisons of all others.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

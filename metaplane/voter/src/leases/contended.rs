@@ -1,8 +1,10 @@
-//! *Contended* inodes: those that many clients read while another client keeps changing them
-//! (docs/change/PROTOCOL-CLIENTS.md, R176).
+//! *Contended* inodes: those that many clients read while another client keeps changing them.
 //!
-//! Each change of a leased inode waits for the slowest holder. So after a change has recalled an
-//! inode from many clients, readers get no new lease on it until the changes pause.
+//! **R176 Readers get no lease on a contended inode.** An inode becomes *contended* when one change
+//! recalls it from 8 or more clients with a lease. It stays so until it hasn't changed for 500 ms.
+//! Meanwhile replies that show it have no lease, except those to its last writer, and those that
+//! open it (R59). *Prevents*: each change in a directory waits for the slowest of a thousand
+//! readers. *Costs*: meanwhile each lookup in that directory is a request.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

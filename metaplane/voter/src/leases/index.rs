@@ -1,8 +1,30 @@
 //! A bounded set of leases, indexed by session, by inode and by age. The table of cache leases and
 //! the table of open leases each have one.
 //!
-//! No operation takes longer because other sessions have leases (R172). When the set is too large,
-//! it names the oldest leases, and its table recalls them (R175).
+//! No operation takes longer because other sessions have leases. When the set is too large, it
+//! names the oldest leases, and its table recalls them.
+//!
+//! **R172 No call and no command walks all clients.** The leader indexes its leases by session, by
+//! inode and by age, its clients by deadline, and the changes that replies wait for by inode. A
+//! recall wakes only its client's call, and a confirmation only the replies that waited for it. The
+//! leases of a removed client are freed in small steps.
+//!
+//! The state machine keeps the ids of the last 4,096 sessions that ended. A data node gets only the
+//! token sessions that have ended or begun since its version of the list (R118). A further metadata
+//! shard asks the first about each of its sessions once, and from then on is told the ends. A peer
+//! that is further behind, or of another incarnation, starts again with all sessions. *Prevents*:
+//! the leader's work grows with the square of the number of clients. *Costs*: each second the
+//! leader reads the sessions that have tokens or open leases, and each further shard reads the ids
+//! of its own sessions. After a change of the user table, each data node gets the whole list.
+//!
+//! **R175 A full table recalls its oldest leases.** Above `leases_max` the leader *evicts* the
+//! leases that it granted longest ago, of any client, with ordinary recalls. No reply waits for an
+//! eviction. But an evicted lease counts until its client has confirmed, so a change in between
+//! waits for that client, and for its kernel (R171). A later lease on the same inode stays (R54).
+//! Open leases have a table with the same limit, and are evicted as in R167. Both tables have room
+//! for half as many again, and refuse leases only beyond that. *Prevents*: some clients keep leases
+//! that they no longer use, and each open for reading becomes a log entry. *Costs*: if clients hang
+//! while they have the oldest open leases, opens may be logged until their sessions end.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

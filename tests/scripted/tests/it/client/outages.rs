@@ -99,7 +99,7 @@ fn an_object_replaced_under_uncached_bytes_ends_the_handle_and_shows_at_once() {
     });
 }
 
-/// R40 (docs/change/PROTOCOL.md): a name that another client has created is seen at once,
+/// R53 (docs/change/PROTOCOL.md): a name that another client has created is seen at once,
 /// also in a directory to which only this client had added names.
 #[test]
 fn a_name_that_another_client_adds_to_my_directory_is_seen_at_once() {
