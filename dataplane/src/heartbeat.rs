@@ -1,6 +1,6 @@
 //! Registers a data node with the metadata plane, and sends its heartbeats. Each reply renews the
 //! node's lease. The node serves only while that lease is valid, so a node that is cut off can't
-//! serve stale data (PROTOCOL §6, I5).
+//! serve stale data (PROTOCOL R21–R27, I5).
 //!
 //! A lease counts from when its heartbeat was *sent*, on a clock that also runs while the machine
 //! sleeps. So a node that was paused finds that its lease is over before it answers anything.

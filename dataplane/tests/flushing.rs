@@ -1,5 +1,5 @@
-//! Seal, upload, commit, abort, truncate: how generations reach S3 (PROTOCOL §3–4, §9). And damaged
-//! blocks (I10).
+//! Seal, upload, commit, abort, truncate: how generations reach S3 (PROTOCOL R3–R17, R34–R37). And
+//! damaged blocks (I10).
 
 use crate::common::client::*;
 use crate::common::*;

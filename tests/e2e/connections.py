@@ -1,5 +1,5 @@
 """Limits of sessions and connections, idle connections, and clients that die or hang in crowds
-(docs/change/PROTOCOL-CONNECTIONS.md)."""
+(docs/change/rules/16-bounded-and-fair.md)."""
 
 import contextlib
 import errno

@@ -1,5 +1,5 @@
 """Inode eviction: above `inodes_max` the metadata drops clean, unused files, and the bucket brings
-them back (docs/change/PROTOCOL-EVICTION.md).
+them back (docs/change/rules/07-cache-of-the-bucket.md).
 
 EBB_E2E_OBJECTS sets the number of objects of the long walks. Their limit is a tenth of it.
 """

@@ -1,4 +1,4 @@
-"""More leases than the leader's table is meant for (docs/change/PROTOCOL-CLIENTS.md, R175)."""
+"""More leases than the leader's table is meant for (docs/change/PROTOCOL.md, R175)."""
 
 import json
 

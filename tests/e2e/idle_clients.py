@@ -1,4 +1,4 @@
-"""Mounts that no program has used for a while (docs/change/PROTOCOL-CLIENTS.md, R173 and R174)."""
+"""Mounts that no program has used for a while (docs/change/PROTOCOL.md, R173 and R174)."""
 
 import os
 import subprocess

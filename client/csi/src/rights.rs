@@ -1,5 +1,5 @@
 //! Maps a pod to an Ebbtide user, and checks which volumes the pod may use
-//! (docs/change/PROTOCOL-USERS.md, R140).
+//! (docs/change/PROTOCOL.md, R140).
 //!
 //! A pod is the user `SERVICE-ACCOUNT@NAMESPACE`. The user `@NAMESPACE` owns the volumes that were
 //! created for a Kubernetes namespace's claims. If a PersistentVolume lists namespaces, only pods

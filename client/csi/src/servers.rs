@@ -4,7 +4,7 @@
 //! Two CSI processes on each machine have such a table: the privileged node plugin, which makes the
 //! mounts, and the unprivileged mounter, which normally runs the FUSE servers. Both keep the
 //! descriptors open, so that the mounts survive a restart of either process
-//! (docs/change/PROTOCOL-CLIENTS.md, R139).
+//! (docs/change/PROTOCOL.md, R139).
 
 use ebb_fuse::driver::{SeqpacketSocket, UNSEEN_SERVER_IS_DEAD_ENV_VAR, is_fuse_device_mounted};
 use nix::sys::signal::{Signal, killpg};

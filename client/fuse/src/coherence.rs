@@ -1,5 +1,5 @@
 //! Keeps the kernel's page cache right when bytes reach a file without passing through it: by a
-//! direct write of this mount, or from another client (docs/change/PROTOCOL-CLIENTS.md, R256).
+//! direct write of this mount, or from another client (docs/change/PROTOCOL.md, R256).
 //!
 //! A file's last page has zeros beyond the file's size. The kernel raises the size before it drops
 //! that page, so a reader would get the zeros, and a mapping would write them back. To prevent

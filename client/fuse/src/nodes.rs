@@ -1,5 +1,5 @@
 //! Assigns FUSE node ids: the numbers by which the kernel refers to directories and files. One
-//! inode can have several node ids, for two reasons (docs/change/PROTOCOL-CLIENTS.md, R134).
+//! inode can have several node ids, for two reasons (docs/change/PROTOCOL.md, R134).
 //!
 //! 1. A directory gets a new node id when another client has moved it. The kernel allows each
 //!    directory node id only one parent. With the old id, the kernel would have to move its dentry,

@@ -1,7 +1,7 @@
 //! Records which files the kernel has open, how it has opened them, and which size it knows.
 //!
 //! `coherence.rs` needs that to keep the page cache right when bytes reach a file by another way
-//! (docs/change/PROTOCOL-CLIENTS.md, R256). The table is keyed by FUSE node id, because the kernel
+//! (docs/change/PROTOCOL.md, R256). The table is keyed by FUSE node id, because the kernel
 //! has one page cache and one size for each node. It does no I/O.
 
 use crate::processes::ThreadWatch;

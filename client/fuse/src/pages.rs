@@ -1,5 +1,5 @@
 //! Saves a request for a small file: its first open for reading stores it in the kernel's page
-//! cache (docs/change/PROTOCOL-CLIENTS.md, R135).
+//! cache (docs/change/PROTOCOL.md, R135).
 
 use crate::nodes::current_fuse_node_id;
 use crate::shim::MountState;

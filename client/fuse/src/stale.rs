@@ -80,7 +80,7 @@ impl MountState {
     }
 
     /// Fails with ESTALE if the file has been unlinked, because data written to it would be lost
-    /// (docs/change/PROTOCOL-CLIENTS.md, R72). The kernel may have found the file by a cached name
+    /// (docs/change/PROTOCOL.md, R72). The kernel may have found the file by a cached name
     /// that another client has just removed.
     async fn force_relookup_if_unlinked(&self, inode: InodeId, thread: u32) -> Result<()> {
         match self.fs.getattr(inode).await?.nlink {

@@ -1,4 +1,4 @@
-//! Limits the threads in which a mount blocks (docs/change/PROTOCOL-CLIENTS.md, R256).
+//! Limits the threads in which a mount blocks (docs/change/PROTOCOL.md, R256).
 //!
 //! A thread that drops or stores a page may wait for a read, and that read may need a thread for a
 //! wait of its own. So the two kinds have separate limits, whose sum is below tokio's 512.

@@ -1,4 +1,4 @@
-//! Keeps zeros out of reads beside a truncate (docs/change/PROTOCOL-CLIENTS.md, R262).
+//! Keeps zeros out of reads beside a truncate (docs/change/PROTOCOL.md, R262).
 //!
 //! The kernel fills the rest of a short read with zeros, and programs get them up to the size that
 //! the kernel knows. It takes the new size only when the truncating thread runs again, after the

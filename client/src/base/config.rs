@@ -88,7 +88,7 @@ pub struct ClientConfig {
     ///
     /// Changes are queued only in a delegated directory, which the metadata leader has given to
     /// this client for exclusive use. They are creates, closes of small new files, removals,
-    /// renames of files and changes of attributes (docs/change/PROTOCOL-CLIENTS.md, R143).
+    /// renames of files and changes of attributes (docs/change/PROTOCOL.md, R143).
     pub queues_metadata_changes: bool,
     /// Maximum age of the metadata leader's last revalidation of a file against S3. Within this
     /// time, the client may open the file using only cached metadata. After it, an open asks the

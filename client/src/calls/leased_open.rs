@@ -1,7 +1,7 @@
 //! Opens files for reading under an open lease ([`crate::open::open_lease`]): the metadata leader
 //! records the open only in its memory, not in the Raft log (R59). If the client has the lease
 //! cached, the open needs no request at all (R169). The rules are in
-//! docs/change/PROTOCOL-CLIENTS.md.
+//! docs/change/PROTOCOL.md.
 
 use crate::Result;
 use crate::base::error::ClientError;

@@ -1,4 +1,4 @@
-//! Advisory locks on ranges of open files, shared by all clients (docs/change/PROTOCOL-CLIENTS.md,
+//! Advisory locks on ranges of open files, shared by all clients (docs/change/PROTOCOL.md,
 //! R57).
 //!
 //! Locks also order data. What was written under a lock is made visible to all clients before the

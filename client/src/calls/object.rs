@@ -1,4 +1,4 @@
-//! File system calls for the S3 gateway (docs/change/PROTOCOL-GATEWAY.md).
+//! File system calls for the S3 gateway (docs/change/PROTOCOL.md).
 //!
 //! These calls never ask for a directory delegation, so that several gateways can work in one
 //! directory (R126). They also create no directory marker object (`dir/`), so that the bucket gets

@@ -3,7 +3,7 @@
 //!
 //! If the directory is delegated to this client, the client can queue the new file locally, and
 //! send it later together with other queued changes (R143). The rules are in
-//! docs/change/PROTOCOL-CLIENTS.md.
+//! docs/change/PROTOCOL.md.
 
 use crate::Result;
 use crate::base::begin::poll_inline_then_spawn;

@@ -3,7 +3,7 @@
 //!
 //! Each call here hands its change to [the queue](crate::queue), and keeps the affected open file
 //! up to date while the queue is locked. It returns `None` or `false` if its change can't be
-//! queued, and must be sent to the leader directly (docs/change/PROTOCOL-CLIENTS.md, R143).
+//! queued, and must be sent to the leader directly (docs/change/PROTOCOL.md, R143).
 
 use crate::Result;
 use crate::calls::fs::FileSystem;

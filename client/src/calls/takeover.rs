@@ -1,6 +1,6 @@
 //! Crash recovery of a FUSE mount. When the mount's server process dies, its replacement takes over
 //! the cluster session and the open files. The dead process has left their state in the mount's
-//! journal (docs/change/PROTOCOL-CLIENTS.md, R132 and R133).
+//! journal (docs/change/PROTOCOL.md, R132 and R133).
 //!
 //! The takeover has two steps:
 //!

@@ -1,5 +1,5 @@
 //! Tmpfiles: files that are written first, and get their name afterwards
-//! (docs/change/PROTOCOL-CLIENTS.md, R50).
+//! (docs/change/PROTOCOL.md, R50).
 
 use crate::Result;
 use crate::base::error::ClientError;

@@ -1,5 +1,5 @@
 //! Opens the client's session with the metadata plane, and replaces the session when it has expired
-//! (PROTOCOL §5). `watch.rs` keeps the session alive.
+//! (PROTOCOL R18–R20). `watch.rs` keeps the session alive.
 
 use super::cluster::pause_before_retry;
 use crate::Result;

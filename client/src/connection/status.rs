@@ -1,4 +1,4 @@
-//! Maps each status of a data node to what the client does next (PROTOCOL §2–6).
+//! Maps each status of a data node to what the client does next (PROTOCOL R1–R27).
 
 use ebb_dataplane_protocol::ReplyStatus;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Synthetic directories: read-only directories that the client makes up locally if it uses a
-//! user's token without a right on the whole cluster (docs/change/PROTOCOL-USERS.md, R116).
+//! user's token without a right on the whole cluster (docs/change/PROTOCOL.md, R116).
 //!
 //! Such a token gives access only to certain directory trees, called volumes, and the metadata
 //! leader shows the client nothing outside of them. So the client itself answers for the root

@@ -1,6 +1,6 @@
 //! The watch call, a long poll at the metadata leader. The call renews the client's session and
 //! leases, and its reply tells the client which leases are recalled
-//! (docs/change/PROTOCOL-CLIENTS.md, R52). An idle client renews only its session, with calls that
+//! (docs/change/PROTOCOL.md, R52). An idle client renews only its session, with calls that
 //! wait much longer (R173).
 
 use crate::base::error::ClientError;

@@ -1,4 +1,4 @@
-//! Tracks the system call on whose behalf a task runs (docs/change/PROTOCOL-CLIENTS.md, R131 and
+//! Tracks the system call on whose behalf a task runs (docs/change/PROTOCOL.md, R131 and
 //! R133). A mount creates a [`Syscall`] for each request of the kernel. Other users of the library
 //! create none.
 //!

@@ -1,5 +1,5 @@
 //! A mount's crash recovery journal: a file in memory with the client state that must survive a
-//! crash of the mount's server process (docs/change/PROTOCOL-CLIENTS.md, R132). A separate
+//! crash of the mount's server process (docs/change/PROTOCOL.md, R132). A separate
 //! supervisor process holds the file open, and passes it to the server process that it starts next.
 //! The journal doesn't survive a reboot.
 //!

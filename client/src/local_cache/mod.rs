@@ -1,5 +1,5 @@
 //! The *local cache*: clean file data in a directory of the client's machine
-//! (docs/change/PROTOCOL-CLIENTS.md, R247 to R250).
+//! (docs/change/PROTOCOL.md, R247 to R250).
 //!
 //! A read names an object's bytes by a [`CacheKey`]. [`LocalCache::read`] has `directory.rs` open
 //! that key's file, and `file.rs` reads and verifies the blocks (I10). After a miss, the caller

@@ -1,5 +1,5 @@
 //! Tracks whether programs use the client's cache. A client that doesn't is *idle*, and stops
-//! renewing its lease (docs/change/PROTOCOL-CLIENTS.md, R173).
+//! renewing its lease (docs/change/PROTOCOL.md, R173).
 
 use ebb_metaplane_protocol::lease::CLIENT_IDLE_AFTER;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,4 +1,4 @@
-//! The cache's part in a request that opens many paths (docs/change/PROTOCOL-CLIENTS.md, R222).
+//! The cache's part in a request that opens many paths (docs/change/PROTOCOL.md, R222).
 
 use crate::metadata_cache::lease::CacheStateAtRequestStart;
 use crate::metadata_cache::shared::MetadataCache;

@@ -1,5 +1,5 @@
 //! Commits and truncates of open files. At fsync and close, a *commit* reports the new size and
-//! times of a written file to the metadata plane (PROTOCOL §4).
+//! times of a written file to the metadata plane (PROTOCOL R11–R17).
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -162,7 +162,7 @@ impl OpenInode {
         };
         // The metadata leader accepts a size update only for a file that is open there in the
         // client's current session. If the session expires meanwhile, the next attempt opens the
-        // file again (PROTOCOL §5).
+        // file again (PROTOCOL R18–R20).
         for _ in 0..3 {
             let remote =
                 self.get_or_open_server_side_handle(true, deadline).await.inspect_err(|e| {
@@ -296,7 +296,7 @@ impl OpenInode {
     /// Orders a truncate after all earlier changes of this client. Waits until the data nodes have
     /// acknowledged the earlier writes, and until a running commit has ended. Later writes carry a
     /// new generation number, by which the data nodes tell them from writes before the truncate
-    /// (PROTOCOL §4).
+    /// (PROTOCOL R11–R17).
     pub(crate) async fn begin_truncate(self: &Arc<Self>, size: u64) -> Result<RunningTruncate<'_>> {
         loop {
             self.wait_for_end_of_truncate().await;

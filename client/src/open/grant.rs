@@ -178,7 +178,7 @@ impl OpenInode {
     /// Returns a handle under which the metadata leader knows this file as open in the current
     /// session. Opens a new handle if there is none, for example after the session has expired.
     /// Fails with ESTALE if the file's S3 object was replaced since the file was opened (PROTOCOL
-    /// §5).
+    /// R18–R20).
     pub(crate) async fn get_or_open_server_side_handle(
         &self,
         write: bool,
@@ -264,7 +264,7 @@ impl OpenInode {
 
     /// Stores the attributes and the signed access grant from the leader's reply to an open. If
     /// another writer has replaced the file's S3 object, marks the inode as stale and fails
-    /// instead. So data of two objects is never mixed (PROTOCOL §9).
+    /// instead. So data of two objects is never mixed (PROTOCOL R34–R37).
     pub(crate) fn apply_open_reply(
         &self,
         opened: &OpenFileReply,

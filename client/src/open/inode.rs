@@ -3,7 +3,7 @@
 //!
 //! All handles of a file share one `OpenInode`. One lock guards its state, and is never held during
 //! I/O. If another writer replaces the file's S3 object, a later open gets a new `OpenInode`, and
-//! the old handles return ESTALE (PROTOCOL §9).
+//! the old handles return ESTALE (PROTOCOL R34–R37).
 
 use crate::Result;
 use crate::base::error::ClientError;

@@ -1,6 +1,6 @@
 //! Closes a small file that the client has created by itself, in a directory that is delegated to
 //! it. The file's bytes join [the queue](crate::queue), as inline data (R142) or as a staged
-//! file (R252). The rules are in docs/change/PROTOCOL-CLIENTS.md.
+//! file (R252). The rules are in docs/change/PROTOCOL.md.
 //!
 //! The metadata leader doesn't know that such a file is open. If the file needs a data node or a
 //! lock, the client opens it at the leader, and then treats it like any other file.

@@ -1,4 +1,4 @@
-//! Reads many whole files with few requests (docs/change/PROTOCOL-CLIENTS.md, R222 and R223).
+//! Reads many whole files with few requests (docs/change/PROTOCOL.md, R222 and R223).
 //!
 //! The paths are divided into *batches*. One request to the leader opens the files of a batch under
 //! open leases. `open/prefetch.rs` then reads the small ones, with one request to each core of

@@ -1,6 +1,6 @@
 //! Prepares for a mutation that goes to the leader directly, instead of being queued. The client
 //! first forgets what the mutation changes, in its delegated directories and in its metadata cache
-//! (docs/change/PROTOCOL-CLIENTS.md, R84 and R162).
+//! (docs/change/PROTOCOL.md, R84 and R162).
 
 use crate::Result;
 use crate::metadata_cache::shared::{InodesOfChangedDirEntries, MutationCacheInvalidations};

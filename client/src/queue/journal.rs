@@ -1,6 +1,6 @@
 //! Copies the client's queued metadata changes to the mount's crash recovery journal. If this
 //! process dies, the process that replaces it resends the changes to the metadata leader
-//! (docs/change/PROTOCOL-CLIENTS.md, R132).
+//! (docs/change/PROTOCOL.md, R132).
 //!
 //! Each change batch has one journal record, and one payload slot: a 1 MiB area of the journal to
 //! which the batch's changes are appended. Each staged file has a record and a slot of its own.

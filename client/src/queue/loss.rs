@@ -1,5 +1,5 @@
 //! Reports queued changes that will never be applied, although their calls have returned success
-//! (docs/change/PROTOCOL-CLIENTS.md, R165).
+//! (docs/change/PROTOCOL.md, R165).
 //!
 //! After such a loss, changes and syncs fail. A library fails them for good. A mount fails them for
 //! 5 s, and for another 5 s from the first change or sync in each affected directory.

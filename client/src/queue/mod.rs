@@ -2,7 +2,7 @@
 //!
 //! The leader can *delegate* a directory to this client (R49). The client then decides changes
 //! there by itself, answers the program at once, and sends the changes later, in order, in
-//! *batches* (R143). The rules are in docs/change/PROTOCOL-CLIENTS.md.
+//! *batches* (R143). The rules are in docs/change/PROTOCOL.md.
 //!
 //! # The path of a create and a close
 //!

@@ -1,4 +1,4 @@
-//! What happens to a queued file when its data node dies (docs/change/PROTOCOL-CLIENTS.md, R254).
+//! What happens to a queued file when its data node dies (docs/change/PROTOCOL.md, R254).
 //!
 //! Inline data needs no node. The bytes of a staged file stay in the client until their batch has
 //! its reply, so they are not lost either:

@@ -1,5 +1,5 @@
 //! Answers queries from the delegated directories, and says how long the kernel may keep these
-//! answers (docs/change/PROTOCOL-CLIENTS.md, R163 and R255).
+//! answers (docs/change/PROTOCOL.md, R163 and R255).
 
 use crate::Result;
 use crate::base::error::ClientError;

@@ -1,5 +1,5 @@
 //! Gives delegations back to the leader when they are recalled or idle
-//! (docs/change/PROTOCOL-CLIENTS.md, R161 and R162). `delegations/policy.rs` decides which.
+//! (docs/change/PROTOCOL.md, R161 and R162). `delegations/policy.rs` decides which.
 
 use crate::queue::link::ClusterLink;
 use crate::queue::state::{ChangeQueue, QueueState};

@@ -2,7 +2,7 @@
 //! only while the queue has batches.
 //!
 //! Programs already have the results of these changes, so an outage, a new leader or an expired
-//! session only repeats a batch. The log applies it once (docs/change/PROTOCOL-CLIENTS.md, R165).
+//! session only repeats a batch. The log applies it once (docs/change/PROTOCOL.md, R165).
 
 use crate::Result;
 use crate::base::error::ClientError;

@@ -1,5 +1,5 @@
 //! Writes the staged files of a batch to the data nodes, before the batch is sent: one request for
-//! their grants, and then all their writes at once (docs/change/PROTOCOL-CLIENTS.md, R252).
+//! their grants, and then all their writes at once (docs/change/PROTOCOL.md, R252).
 //!
 //! Programs have already closed these files, so nothing here gives up. A file whose write fails is
 //! staged again, which also discards what the failed write may have left. So is a file whose node

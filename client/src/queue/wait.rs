@@ -9,7 +9,7 @@
 //! | the close of a file whose bytes can't be queued | the queue, as the open and the commit that it sends do, and the data nodes (`FileSystem::flush`) |
 //!
 //! When a batch has had no reply for a second, the queue is *stalled*. Then only the calls that
-//! depend on its changes go on waiting (docs/change/PROTOCOL-CLIENTS.md, R143 and R254).
+//! depend on its changes go on waiting (docs/change/PROTOCOL.md, R143 and R254).
 
 use crate::Result;
 use crate::base::error::ClientError;

@@ -255,7 +255,7 @@ pub(crate) fn parse_time(text: &str) -> Option<TimestampNanos> {
 }
 
 /// An entry in an object's metadata that marks the object as written by Ebbtide, and identifies the
-/// S3 request that wrote it (docs/change/PROTOCOL.md, section 8).
+/// S3 request that wrote it (docs/change/PROTOCOL.md, R28–R33).
 ///
 /// `nonce` is a random number that the metadata plane logs before the request is sent. If the
 /// request's reply is lost and a HEAD returns this nonce, the request has succeeded.

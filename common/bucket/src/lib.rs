@@ -18,7 +18,7 @@
 //! The tests that need a server are in `controller/local-s3/tests`.
 //!
 //! The crate decides nothing about files. The metadata plane chooses what to upload to which key,
-//! and what to do after a 412 (docs/change/PROTOCOL.md, section 8).
+//! and what to do after a 412 (docs/change/PROTOCOL.md, R28–R33).
 
 pub mod attributes;
 pub mod checksums;

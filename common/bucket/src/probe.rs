@@ -3,7 +3,8 @@
 //! S3 servers accept headers that they do not know, so an unsupported precondition looks like
 //! success. Therefore each test sends a request whose precondition is false. The server must refuse
 //! the request *and* leave the object unchanged. The test objects are under `.ebb/probe/<random>/`
-//! and are deleted afterwards. PROTOCOL §8 says how Ebbtide copes with an unsupported precondition.
+//! and are deleted afterwards. PROTOCOL R32 says how Ebbtide copes with an unsupported
+//! precondition.
 //!
 //! The probe also finds out which optional permissions are missing. If deletes are denied, the test
 //! objects can't be removed. Each caller then uses a fixed prefix instead of a random one, so that

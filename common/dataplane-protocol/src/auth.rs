@@ -247,7 +247,7 @@ pub struct HelloRequest {
     ///
     /// A data node's port keeps only one connection for each pair of session and
     /// `connection_index`. When a second connection authenticates, the node closes the first before
-    /// accepting a write (PROTOCOL §5).
+    /// accepting a write (PROTOCOL R18–R20).
     pub session: SessionId,
     /// The caller's node id if it is a data node.
     pub node: NodeId,

@@ -29,9 +29,9 @@ pub const DEDUP_ENTRIES_PER_PAGE_MAX: usize = 1024;
 /// A request of the metadata leader to one core of a data node.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// Starts the flush of these files to S3 (PROTOCOL §3). Each write carries a per-file number,
-    /// its write generation. A flush uploads all writes up to one generation. For each file, the
-    /// core:
+    /// Starts the flush of these files to S3 (PROTOCOL R3–R10). Each write carries a per-file
+    /// number, its write generation. A flush uploads all writes up to one generation. For each
+    /// file, the core:
     ///
     /// 1. durably records that it refuses further writes of that generation and older ones;
     /// 2. pins the blocks written so far, so that they stay unchanged until they are uploaded.

@@ -17,7 +17,8 @@ use crate::ids::*;
 /// Bytes of an encoded [`DataRequestContext`].
 pub const DATA_REQUEST_CONTEXT_BYTES: usize = 64;
 
-/// The fixed fields at the start of a read or write request's body (PROTOCOL §2, §4–6, §9).
+/// The fixed fields at the start of a read or write request's body (PROTOCOL R1, R2, R11–R27,
+/// R34–R37).
 ///
 /// The first five fields say which versions of the file and of the cluster map the client knows.
 /// With them, the data node detects an outdated client. The session and sequence number let the

@@ -1,4 +1,4 @@
-//! Signed access grants and file layouts (PROTOCOL §2, §4, §9).
+//! Signed access grants and file layouts (PROTOCOL R1, R2, R11–R17, R34–R37).
 //!
 //! A *grant* is the metadata plane's signed permission to read or write one file on the data nodes.
 //! It contains the file's *layout*: its backing S3 object and pending truncates. A data node takes

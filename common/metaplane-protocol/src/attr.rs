@@ -217,7 +217,7 @@ pub struct SetAttr {
     pub uid: Option<u32>,
     /// The owning group's id.
     pub gid: Option<u32>,
-    /// The new size in bytes, which truncates or extends the file (PROTOCOL §4).
+    /// The new size in bytes, which truncates or extends the file (PROTOCOL R11–R17).
     pub size: Option<u64>,
     /// Access time.
     pub atime: Option<TimeChange>,

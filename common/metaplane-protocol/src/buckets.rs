@@ -1,5 +1,5 @@
 //! Added buckets: their entries in the user table, and the calls that add, list and remove them
-//! (docs/change/PROTOCOL-BUCKETS.md).
+//! (docs/change/rules/13-borders.md).
 
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use rkyv::{Archive, Deserialize, Serialize};

@@ -102,7 +102,7 @@ pub enum Command {
         sessions_max: u64,
     },
     /// Ends sessions that were closed or have expired: deletes their handles, and fences the files
-    /// that they had open for writing, so that late writes are refused (PROTOCOL §4).
+    /// that they had open for writing, so that late writes are refused (PROTOCOL R18).
     EndSessions(Vec<SessionId>),
     /// A data node registers. Reply [`CommandReply::Node`].
     RegisterNode(NodeCall),
@@ -240,7 +240,7 @@ pub enum Command {
     /// Starts (`true`) or cancels a shutdown of the cluster. During a shutdown, the state machine
     /// issues no new grants to write file data, creates no files, and lets no new nodes join.
     SetShutdown(bool),
-    /// The first step of a flush to S3 (PROTOCOL §2). Each inode that needs a flush enters the
+    /// The first step of a flush to S3 (PROTOCOL R3). Each inode that needs a flush enters the
     /// phase Sealing. Inodes that can't be flushed yet, for example because of a pending truncate,
     /// are skipped.
     ///
@@ -270,11 +270,12 @@ pub enum Command {
     /// If data nodes may have dirty data of it, its write generation (the number that new writes
     /// carry) rises.
     FlushAbort(Vec<InodeId>),
-    /// The last step of a flush: records the results of the uploads to S3 (PROTOCOL §2, §9, §10).
-    /// An inode becomes clean only if no client was granted write access since the flush began.
+    /// The last step of a flush: records the results of the uploads to S3 (PROTOCOL R8,
+    /// R34–R37). An inode becomes clean only if no client was granted write access since the flush
+    /// began.
     FlushCommit(Vec<FlushOutcome>),
     /// Reports how far each file was written, after the primaries have fenced a writer whose
-    /// session ended (PROTOCOL §4). The file grows to the highest written end offset, unless a
+    /// session ended (PROTOCOL R9, R18). The file grows to the highest written end offset, unless a
     /// later truncate has cut those writes off.
     Fenced(Vec<WriteGenerationSealResult>),
     /// Deletes queued messages to primaries ([`crate::flush::NotificationToPrimary`]) that every
@@ -298,7 +299,7 @@ pub enum Command {
     /// the random id (nonce) of the request that it belongs to.
     KeyDone(Vec<(u128, S3MutationResult)>),
     /// Imports S3 objects into a directory of the namespace. The leader found the objects with a
-    /// LIST or HEAD request (PROTOCOL §10).
+    /// LIST or HEAD request (PROTOCOL R36, R37).
     Ingest {
         /// The directory into which the S3 objects are imported.
         dir: InodeId,

@@ -65,7 +65,7 @@ pub enum FsError {
         /// What the request has to wait for, as a short text.
         why: String,
     },
-    /// The session has expired or never existed: open a new one (PROTOCOL §5).
+    /// The session has expired or never existed: open a new one (PROTOCOL R18–R20).
     #[error("the session has expired")]
     SessionExpired,
     /// The request is a late retry: the server has deleted the reply for this sequence number,

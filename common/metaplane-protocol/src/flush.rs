@@ -1,5 +1,5 @@
 //! Types for flushes and for the state of S3 keys, between the leader's workers and the state
-//! machine (PROTOCOL §3, §8–9).
+//! machine (PROTOCOL R3–R10, R28–R37).
 
 use crate::attr::{Attr, FileKind};
 use crate::xattr::Xattrs;
@@ -240,8 +240,8 @@ pub enum S3MutationResult {
     Failed(String),
     /// Another writer's object is at the target S3 key, and wasn't overwritten. For a file, both
     /// versions are normally kept: the object appears under the file's path, and the cluster's own
-    /// file is renamed to `name.conflict-<id>` (PROTOCOL §9). If only the file's attributes had
-    /// changed, the file takes the other writer's object instead.
+    /// file is renamed to `name.conflict-<id>` (PROTOCOL R34–R37). If only the file's attributes
+    /// had changed, the file takes the other writer's object instead.
     Foreign(ForeignS3Object),
     /// The request expected this cluster's earlier object at the S3 key, but another program has
     /// deleted that object. The state machine records the key as empty. The inode stays dirty, and

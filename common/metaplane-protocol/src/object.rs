@@ -1,5 +1,5 @@
 //! What S3 clients see of a file besides its bytes: its etag and its headers
-//! (docs/change/PROTOCOL-GATEWAY.md, R128).
+//! (docs/change/PROTOCOL.md, R128).
 //!
 //! The headers are one extended attribute, [`HEADERS_XATTR`]. Its value is names and values in
 //! turn, with `|` between them; within them `~0` stands for `~`, and `~1` for `|`.

@@ -271,7 +271,7 @@ pub enum Op {
         size: u64,
     },
     /// Creates a directory like [`Op::Mkdir`], but writes no marker object `dir/` to S3
-    /// (docs/change/PROTOCOL-GATEWAY.md, R127).
+    /// (docs/change/PROTOCOL.md, R127).
     MkdirWithoutMarker {
         /// The directory in which the new directory is created.
         parent: InodeId,
@@ -402,9 +402,9 @@ impl Op {
 /// Maximum number of handles in one [`Op::Release`].
 pub const HANDLES_PER_RELEASE_MAX: usize = 256;
 
-/// A client's report of how far and when it has written a file (PROTOCOL §4). The file grows to the
-/// end of the highest write, but bytes that a later truncate has cut off don't count. So a close
-/// never regrows a file that another client has truncated.
+/// A client's report of how far and when it has written a file (PROTOCOL R11–R17). The file grows
+/// to the end of the highest write, but bytes that a later truncate has cut off don't count. So a
+/// close never regrows a file that another client has truncated.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct WriteCommitRequest {
     /// The file that the client has written.

@@ -74,7 +74,7 @@ pub enum Query {
     StatFs,
     /// Makes the leader compare the file with S3 now. A client sends this after a data node found
     /// that the file's object was replaced, by another tool or by an upload whose reply is missing
-    /// (PROTOCOL §9, R35). Reply [`QueryReply::Attr`].
+    /// (PROTOCOL R35). Reply [`QueryReply::Attr`].
     CompareWithS3(InodeId),
     /// Finds a lock on the file that conflicts with the given lock, as F_GETLK does. Reply
     /// [`QueryReply::Locked`].
@@ -108,7 +108,7 @@ pub enum Query {
         name: EntryName,
     },
     /// Opens many files for reading as [`Query::Fetch`] does, by their paths
-    /// (docs/change/PROTOCOL-CLIENTS.md, R222). Follows no symbolic link. Reply
+    /// (docs/change/PROTOCOL.md, R222). Follows no symbolic link. Reply
     /// [`QueryReply::FetchedPaths`].
     FetchPaths {
         /// The directory at which all paths begin.

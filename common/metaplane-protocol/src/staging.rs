@@ -1,5 +1,5 @@
 //! Staged files: new files whose names are in a change batch, and whose bytes go to the data nodes
-//! (docs/change/PROTOCOL-CLIENTS.md, R252 to R254).
+//! (docs/change/PROTOCOL.md, R252 to R254).
 //!
 //! Before it sends the batch, the client gets grants for all such files with one [`StageRequest`],
 //! and writes them. The bytes count only when the batch commits them.

@@ -1,5 +1,5 @@
-//! Decides which client reads and writes this data node core may serve (PROTOCOL §2–6, §9). The
-//! main checks run in this order:
+//! Decides which client reads and writes this data node core may serve (PROTOCOL R1–R27, R34–R37).
+//! The main checks run in this order:
 //!
 //! 1. Placement: is this core the primary for the chunk? This comes first, because another node may
 //!    be the right one to ask.

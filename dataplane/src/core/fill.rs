@@ -1,5 +1,5 @@
 //! Cache fills: fetches of blocks that are not on the device. All requests for the same blocks
-//! share one GET from S3 (PROTOCOL §9, I4, I10). If the placement group has just migrated, its
+//! share one GET from S3 (PROTOCOL R34–R37, I4, I10). If the placement group has just migrated, its
 //! former primary is asked first (`peer_read.rs`). A small file without an S3 object needs no GET:
 //! its bytes come from the metadata plane, as inline data in the file layout (R142).
 //!

@@ -1,6 +1,6 @@
-//! A data node core's cache of signed access grants and file layouts (PROTOCOL §2, §4, §9). A grant
-//! is the metadata plane's permission for a session to read or write a file. It contains the file
-//! layout: the file's backing S3 object and pending truncates.
+//! A data node core's cache of signed access grants and file layouts (PROTOCOL R1, R2, R11–R17,
+//! R34–R37). A grant is the metadata plane's permission for a session to read or write a file. It
+//! contains the file layout: the file's backing S3 object and pending truncates.
 //!
 //! A client sends its grant once, and the core checks the MAC then. Later requests name the grant
 //! by (inode, session). Only the newest layout of an inode is kept. A request that names an older

@@ -6,13 +6,14 @@
 //! device and for recovery. The core keeps these rules of the protocol:
 //!
 //! - It serves a request only with a valid lease, in the placement group's current epoch, under a
-//!   signed access grant, and with the file's newest layout (I5, I12, PROTOCOL §2, §4, §6). It
-//!   checks this when the request arrives, and checks lease and epoch again before the reply.
+//!   signed access grant, and with the file's newest layout (I5, I12, PROTOCOL R1, R2, R11–R17,
+//!   R21–R27). It checks this when the request arrives, and checks lease and epoch again before the
+//!   reply.
 //! - It answers a write when the store reports that the write's record is durable, in journal order
 //!   (I1). It applies each write once per (session, sequence) (I7).
 //! - It answers a read with blocks whose checksum it verified (I10), with the zeros of known holes
 //!   (I4), or with bytes that were fetched under If-Match from the S3 object that the grant names
-//!   (PROTOCOL §9).
+//!   (PROTOCOL R34–R37).
 //! - Every table is bounded (I9): requests, grants, file layouts, S3 fetches, uploads. Buffers come
 //!   from the caller, and a request that waits too long for a buffer is answered `Busy`.
 //!

@@ -1,5 +1,5 @@
 //! The cluster map and the node's lease, as one core (serving thread) of a data node sees them.
-//! They say which placement groups the core may serve, and until when (PROTOCOL §6, I5).
+//! They say which placement groups the core may serve, and until when (PROTOCOL R21–R27, I5).
 //!
 //! A client's request is served only if all of this holds:
 //!

@@ -2,7 +2,7 @@
 //! checks the signature, and journals the file's pending truncates. Then it caches the grant and
 //! its file layout (the backing S3 object and these truncates).
 //!
-//! Reads and writes may use a new layout only after its truncates are durable (PROTOCOL §4).
+//! Reads and writes may use a new layout only after its truncates are durable (PROTOCOL R11–R17).
 //!
 //! A layout without truncates isn't journaled, unless the store already has a layout of the inode.
 //! Skipping the journal is safe, because each read names the version of the file's content that it

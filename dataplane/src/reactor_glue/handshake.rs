@@ -1,6 +1,6 @@
 //! The last step of the handshake on an incoming connection. The caller has already proved that it
 //! may use the cluster (I12). This module accepts or refuses the connection, and closes the
-//! connection that it replaces (PROTOCOL §5).
+//! connection that it replaces (PROTOCOL R18–R20).
 //!
 //! A client's session has several numbered connections to each core. A new connection closes the
 //! older connection with the same session and number, before the new one can deliver a write. So

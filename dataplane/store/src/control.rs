@@ -1,6 +1,6 @@
 //! The store's control operations, which are its changes other than writing file data (PROTOCOL
-//! §3–4, §6). They begin and end a file's flush to S3, apply truncates, fence old writers, drop
-//! deleted inodes, migrate placement groups, and evict clean data.
+//! R3–R17, R21–R27). They begin and end a file's flush to S3, apply truncates, fence old writers,
+//! drop deleted inodes, migrate placement groups, and evict clean data.
 //!
 //! Each call, except an eviction, appends at most one journal record. Repeated calls are
 //! recognised, so the metadata leader may send everything twice: `Ok(None)` means that the change

@@ -1,5 +1,5 @@
 //! The usage scan, which reports how much space each file takes in a store, so that users can be
-//! billed (docs/change/PROTOCOL-USERS.md, R124).
+//! billed (docs/change/PROTOCOL.md, R124).
 //!
 //! A store may have millions of files. So if its index has more than 4,096 inode entries, small
 //! files are only sampled. Let N be the stored bytes divided by 4,096; the code calls N the

@@ -1,4 +1,4 @@
-//! The interleavings that matter for data safety (PROTOCOL §2–6), one test each.
+//! The interleavings that matter for data safety (PROTOCOL R1–R27), one test each.
 
 use crate::support::*;
 use ebb_dataplane_protocol::control::FlushCommitNotification;

@@ -1,5 +1,5 @@
 //! Tests for defects that were found in objcache and concern the state machine, and for each of the
-//! flush rules of PROTOCOL §2–5 and §8–9.
+//! flush rules of PROTOCOL R1–R20, R28–R37.
 
 use crate::common::*;
 use ebb_dataplane_protocol::control::PutPrecondition;

@@ -1,5 +1,5 @@
 //! Reads the bucket for clients: listings, attributes of objects, and changes by other programs.
-//! The results enter the state machine as commands (PROTOCOL §9).
+//! The results enter the state machine as commands (PROTOCOL R34–R37).
 //!
 //! A `stat` of a name that the state machine doesn't know yet:
 //!

@@ -1,4 +1,4 @@
-//! Ensures that only one cluster at a time writes to a bucket (PROTOCOL §11). The S3 object
+//! Ensures that only one cluster at a time writes to a bucket (PROTOCOL R38, R39). The S3 object
 //! `.ebb/owner` names the owning cluster, and is changed only by compare-and-swap. A leader whose
 //! swap fails changes nothing in S3.
 //!

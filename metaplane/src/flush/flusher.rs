@@ -1,4 +1,4 @@
-//! Flushes dirty inodes to S3 (PROTOCOL §3, §9).
+//! Flushes dirty inodes to S3 (PROTOCOL R3–R10, R34–R37).
 //!
 //! A flush is triggered by an inode's age, an explicit request, the migration of a placement group,
 //! or a shutdown. Inodes are flushed in batches of up to 200, several batches at once. An inode is

@@ -1,4 +1,5 @@
-//! Runs a batch of planned uploads to S3, and commits their outcomes to the Raft log (PROTOCOL §3).
+//! Runs a batch of planned uploads to S3, and commits their outcomes to the Raft log (PROTOCOL
+//! R3–R10).
 //!
 //! An [`UploadBatch`] has those uploads of one flush that are in the same size class (`lanes.rs`).
 //! Its PUTs are combined into few calls to the data nodes, and its outcomes into few Raft log

@@ -1,5 +1,5 @@
 //! Deletes S3 objects that are no longer needed, and finds out the outcome of S3 requests that got
-//! no reply (PROTOCOL §8).
+//! no reply (PROTOCOL R28–R33).
 //!
 //! This module has the loop over the keys. `deletes.rs` sends the deletes.
 //!

@@ -1,4 +1,4 @@
-//! Uploads or copies the parts of an S3 multipart upload (PROTOCOL §3).
+//! Uploads or copies the parts of an S3 multipart upload (PROTOCOL R3–R10).
 //!
 //! Normally a part is one 16 MiB stripe of the file. S3 copies an unchanged stripe from the file's
 //! old object. A changed stripe is uploaded by the data node that holds it.

@@ -1,4 +1,4 @@
-//! Changes the members of placement groups (PROTOCOL §6): carries out the steps that
+//! Changes the members of placement groups (PROTOCOL R21–R27): carries out the steps that
 //! [`crate::nodes::members`] plans. Each step is valid only for the group's epoch for which it was
 //! planned (R43). All lasting state is in the cluster map, so a new leader plans again and goes on.
 

@@ -1,5 +1,5 @@
 //! Leases of sessions. Renewals are only in the leader's memory. A session without a renewal for a
-//! whole lease is ended, which fences its writes (PROTOCOL §5).
+//! whole lease is ended, which fences its writes (PROTOCOL R18–R20).
 //!
 //! A new leader has no renewals in memory, so it first gives every session a full lease. The
 //! leader's own stalls don't count against a session (R101).

@@ -1,5 +1,5 @@
 //! Advances background tasks that touch many inodes, by one bounded step per Raft command:
-//! - marking the files below a renamed directory, so that their S3 objects move (PROTOCOL §9);
+//! - marking the files below a renamed directory, so that their S3 objects move (PROTOCOL R34–R37);
 //! - updating each inode's volume id after volumes have changed;
 //! - removing the temporary directories of jobs that have ended.
 

@@ -1,4 +1,4 @@
-//! Seals a file's write generation before a flush to S3 (PROTOCOL §3). Each write carries a
+//! Seals a file's write generation before a flush to S3 (PROTOCOL R3–R10). Each write carries a
 //! generation number, which says to which flush it belongs. After the seal, the primaries refuse
 //! further writes with that number.
 //!

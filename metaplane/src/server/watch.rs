@@ -1,5 +1,5 @@
 //! Answers a client's *watch call*: the long poll that renews its session and its lease, and brings
-//! it the leader's recalls (docs/change/PROTOCOL-CLIENTS.md, R52 and R173).
+//! it the leader's recalls (docs/change/PROTOCOL.md, R52 and R173).
 //!
 //! **R174 An idle client's session is renewed when its call begins, and when it ends.** *Prevents*:
 //! a client that is cut off for 21 s loses its locks. *Costs*: the session of a client that dies

@@ -1,5 +1,5 @@
 //! The guard: a small process that ends a mount whose dead server can't exit, if no supervisor is
-//! left to start the next one (docs/change/PROTOCOL-CLIENTS.md, R263).
+//! left to start the next one (docs/change/PROTOCOL.md, R263).
 //!
 //! A thread that drops or stores a page in the kernel waits for that page's read or writeback, and
 //! no signal ends the wait. If the server is killed meanwhile, that thread keeps /dev/fuse open,

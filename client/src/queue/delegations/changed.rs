@@ -1,5 +1,5 @@
 //! Decides which reads may pass the queue, because no queued change affects them
-//! (docs/change/PROTOCOL-CLIENTS.md, R255).
+//! (docs/change/PROTOCOL.md, R255).
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::DelegatedChange;

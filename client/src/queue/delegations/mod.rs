@@ -1,4 +1,4 @@
-//! The client's part of directory delegations (docs/change/PROTOCOL-CLIENTS.md, R49 and R143). No
+//! The client's part of directory delegations (docs/change/PROTOCOL.md, R49 and R143). No
 //! I/O and no clock.
 //!
 //! A *delegation* lets one client change a directory without asking the metadata leader. That

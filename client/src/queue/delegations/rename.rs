@@ -1,5 +1,5 @@
 //! Renames a file within or between delegated directories, without asking the metadata leader
-//! (docs/change/PROTOCOL-CLIENTS.md, R251). Directories are renamed by the leader, so no circle can
+//! (docs/change/PROTOCOL.md, R251). Directories are renamed by the leader, so no circle can
 //! arise here.
 
 use super::decide::{LOCAL_ONLY_OPEN_FILES_PER_DIR_MAX, is_valid_entry_name, next_ctime};

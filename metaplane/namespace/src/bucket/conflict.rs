@@ -1,7 +1,7 @@
 //! Resolves conflicts between an unflushed file of this file system and an object that another
-//! program wrote at the same S3 key (PROTOCOL §9). The other program's object keeps the name, and
-//! the unflushed file is renamed to `name.conflict-<id>`. Both steps are one atomic command of the
-//! state machine. Nothing is lost or overwritten.
+//! program wrote at the same S3 key (PROTOCOL R34–R37). The other program's object keeps the name,
+//! and the unflushed file is renamed to `name.conflict-<id>`. Both steps are one atomic command of
+//! the state machine. Nothing is lost or overwritten.
 
 use crate::state::inode::LoadedInode;
 use crate::state::tables::CommandContext;

@@ -1,5 +1,5 @@
-//! Applies what the leader has read from S3 to the namespace (PROTOCOL §9): listings, attributes
-//! from HEAD requests, and changes by other S3 writers.
+//! Applies what the leader has read from S3 to the namespace (PROTOCOL R34–R37): listings,
+//! attributes from HEAD requests, and changes by other S3 writers.
 //!
 //! The namespace may have changed between a LIST request and the command that applies its results.
 //! So a listing doesn't replace an existing name, except that a file may replace an empty directory

@@ -1,5 +1,5 @@
 //! Tracks, for each S3 key, which inode its object belongs to and which request is in flight
-//! (PROTOCOL §8). A key has at most one upload or delete in flight.
+//! (PROTOCOL R28–R33). A key has at most one upload or delete in flight.
 //!
 //! - The key's *owner* is the inode whose backing S3 object is at that key. No upload overwrites
 //!   the object of another inode.

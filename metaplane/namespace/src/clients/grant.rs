@@ -1,6 +1,6 @@
 //! Signed access grants, which allow a client to read or write a file on the data nodes (PROTOCOL
-//! §2). The command that issues a write grant also marks the inode as dirty. So no data node can
-//! have new bytes of a file that the metadata plane takes for clean (I2).
+//! R1, R2). The command that issues a write grant also marks the inode as dirty. So no data node
+//! can have new bytes of a file that the metadata plane takes for clean (I2).
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;

@@ -1,5 +1,5 @@
 //! Advisory locks on byte ranges of files, for programs on all clients
-//! (docs/change/PROTOCOL-CLIENTS.md, R57). This covers both fcntl and flock locks.
+//! (docs/change/PROTOCOL.md, R57). This covers both fcntl and flock locks.
 //!
 //! Locks are recorded in the Raft log, so they survive a change of leader. A lock ends with the
 //! first of these events:

@@ -1,5 +1,5 @@
 //! Open leases. An *open lease* lets a client open a file for reading without an entry in the Raft
-//! log (docs/change/PROTOCOL-CLIENTS.md, R59).
+//! log (docs/change/PROTOCOL.md, R59).
 //!
 //! Which files are open in this way is only in the leader's memory. The replicated state records
 //! only which sessions may have open leases. While any such session exists, the state machine can't

@@ -1,6 +1,6 @@
 //! Client sessions: opening them, ending them, and remembering their replies. A retried request
 //! gets the remembered reply, so it is applied only once (I7). When a session ends, the data nodes
-//! are told to refuse its further writes to the files that it had open (PROTOCOL §5).
+//! are told to refuse its further writes to the files that it had open (PROTOCOL R18–R20).
 
 use crate::StateReader;
 use crate::limits::*;

@@ -1,5 +1,5 @@
-//! Applies the results of uploads to S3 (PROTOCOL §3, §8–9). An inode becomes clean only if both of
-//! these hold (I3):
+//! Applies the results of uploads to S3 (PROTOCOL R3–R10, R28–R37). An inode becomes clean only if
+//! both of these hold (I3):
 //!
 //! - S3 has confirmed the object, at the key of the inode's current path.
 //! - The file was not opened for writing or truncated since the flush began.

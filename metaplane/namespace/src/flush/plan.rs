@@ -1,7 +1,7 @@
-//! The steps of a flush before its first S3 request (PROTOCOL §3, §9). Each write carries a write
-//! generation, the number of the flush that it belongs to. When a flush begins, the leader has the
-//! primaries seal that generation: they refuse further writes with it. Then the upload is planned,
-//! or the flush is aborted.
+//! The steps of a flush before its first S3 request (PROTOCOL R3–R10, R34–R37). Each write carries
+//! a write generation, the number of the flush that it belongs to. When a flush begins, the leader
+//! has the primaries seal that generation: they refuse further writes with it. Then the upload is
+//! planned, or the flush is aborted.
 
 use crate::StateReader;
 use crate::bucket::dangling::{

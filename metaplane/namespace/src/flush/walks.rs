@@ -1,4 +1,4 @@
-//! Moves the S3 objects below a renamed directory to their new keys (PROTOCOL §9). The rename
+//! Moves the S3 objects below a renamed directory to their new keys (PROTOCOL R34–R37). The rename
 //! itself changes the namespace in O(1). Afterwards a resumable walk of the subtree
 //! ([`SubtreeWalkCursor`]) finds each inode whose object is still at an old key. The walk marks the
 //! inode as dirty, so that a flush moves the object.

@@ -1,4 +1,4 @@
-//! The phases that an inode goes through from a change until its flush to S3 (PROTOCOL §2–3):
+//! The phases that an inode goes through from a change until its flush to S3 (PROTOCOL R1–R10):
 //!
 //! `Clean → Dirty(g) → Sealing(g) → Flushing(g) → Clean | Dirty(g+1)`
 //!
@@ -44,7 +44,7 @@ pub(crate) struct RunningFlush {
     /// to refuse that writer's late writes.
     pub(crate) must_fence_writers_if_aborted: bool,
     /// The smallest size in bytes to which the file was truncated since the flush began. The
-    /// uploaded object is valid only up to this offset (PROTOCOL §3).
+    /// uploaded object is valid only up to this offset (PROTOCOL R3–R10).
     pub(crate) smallest_truncated_size: u64,
     /// The nonce that identifies the upload request. Set only in the phase `Flushing`.
     pub(crate) request_nonce: u128,

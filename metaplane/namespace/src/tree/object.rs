@@ -1,5 +1,5 @@
 //! Variants of mkdir and delete with the semantics of S3, for the S3 gateway
-//! (docs/change/PROTOCOL-GATEWAY.md, R127).
+//! (docs/change/PROTOCOL.md, R127).
 //!
 //! In S3, a directory can exist only as the prefix of other keys, without a marker object `dir/`.
 //! Flushing a dirty directory would write such a marker. So these operations make no directory

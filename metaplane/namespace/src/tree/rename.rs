@@ -1,5 +1,5 @@
 //! Renames of files and directories, including renames over an existing target, and exchanges
-//! (PROTOCOL §9, I6).
+//! (PROTOCOL R34–R37, I6).
 //!
 //! The directory tree changes at once, and S3 follows later. The renamed inode stays dirty until
 //! its object has moved from the old key to the new key. A replaced inode is deleted. The next

@@ -1,4 +1,4 @@
-//! Truncates, and how a file's size follows from the writes that clients report (PROTOCOL §4).
+//! Truncates, and how a file's size follows from the writes that clients report (PROTOCOL R11–R17).
 //!
 //! A truncate does three things:
 //! - It advances the file's write generation, a counter that each write carries. A running flush

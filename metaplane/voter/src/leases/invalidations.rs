@@ -1,5 +1,5 @@
 //! The changes that clients may not see yet, because another client may still use the old state
-//! (docs/change/PROTOCOL-CLIENTS.md, R53). Each is a pending *invalidation*, with an id that
+//! (docs/change/PROTOCOL.md, R53). Each is a pending *invalidation*, with an id that
 //! replies wait for.
 //!
 //! Invalidations are indexed by inode, so a command or a read meets only those that concern its own

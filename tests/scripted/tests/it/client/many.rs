@@ -1,4 +1,4 @@
-//! Reads of many files with one call (docs/change/PROTOCOL-CLIENTS.md, R222 to R224): few requests,
+//! Reads of many files with one call (docs/change/PROTOCOL.md, R222 to R224): few requests,
 //! the same results as single reads, and nothing of another user.
 
 use super::cluster::{TestCluster, random_bytes, until};

@@ -1,4 +1,4 @@
-//! Leases with many clients (docs/change/PROTOCOL-CLIENTS.md, R172 to R176): clients that are idle,
+//! Leases with many clients (docs/change/PROTOCOL.md, R172 to R176): clients that are idle,
 //! that hang, or that read a directory which another client keeps changing. Also
 //! grace periods (R171).
 

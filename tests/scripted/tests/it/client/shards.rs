@@ -1,5 +1,5 @@
 //! Delegated names and files that are open under a lease, while renames take them from one metadata
-//! shard to another (docs/change/SHARDS.md, R95; docs/change/PROTOCOL.md, R143).
+//! shard to another (docs/change/PROTOCOL.md, R95 and R143).
 
 use super::cluster::{TestCluster, let_time_pass, until};
 use super::library::connect;
