@@ -39,6 +39,9 @@ const MEMORY_BYTES_PER_LEASE: u64 = 3_072;
 /// page of a listing, while it waits for clients to return their oldest leases.
 const LEASES_PER_SHARD_DEFAULT_MIN: usize = 4_096;
 
+/// The directory, in a server's own, that has the directories of all shards after the first.
+pub(crate) const OTHER_SHARDS_DIR_NAME: &str = "shards";
+
 /// The configuration of one metadata server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -101,6 +104,10 @@ pub struct MetaConfig {
     /// last cluster had a hold.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub initial_upgrade_hold: bool,
+    /// The oldest cluster version whose log the server applies. This is no setting: only tests
+    /// change it, to act as a later release.
+    #[serde(skip, default = "oldest_log_version_default")]
+    pub oldest_log_version: ProtocolVersion,
     /// The number of members of each placement group. Each member is on a different data node, and
     /// has a copy of the group's dirty data.
     #[serde(default = "replica_count_default")]
@@ -244,6 +251,9 @@ impl MetaServerTimings {
 fn node_id_default() -> u64 {
     1
 }
+fn oldest_log_version_default() -> ProtocolVersion {
+    ProtocolVersion::OLDEST
+}
 fn replica_count_default() -> u8 {
     1
 }
@@ -289,6 +299,7 @@ impl MetaConfig {
             zone: String::new(),
             initial_cluster_version: None,
             initial_upgrade_hold: false,
+            oldest_log_version: oldest_log_version_default(),
             replicas: replica_count_default(),
             min_in_sync: replica_count_default(),
             nodes: 0,
@@ -322,12 +333,13 @@ impl MetaConfig {
             zone: self.zone.clone(),
             state_db_cache_bytes: self.cache_bytes,
             log_bytes_between_snapshots_min: self.snapshot_log_bytes,
+            oldest_log_version: self.oldest_log_version,
         }
     }
 
     /// Returns the directory that has the directories of all metadata shards after the first.
     pub(crate) fn other_shards_dir(&self) -> PathBuf {
-        self.dir.join("shards")
+        self.dir.join(OTHER_SHARDS_DIR_NAME)
     }
 
     /// Returns the configuration for one metadata shard of this server. Shard 0 uses `dir` itself;

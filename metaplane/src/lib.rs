@@ -28,6 +28,7 @@ pub mod error;
 mod background;
 mod base;
 mod bucket;
+mod data_dir;
 mod disk_space;
 mod flush;
 mod leader;
@@ -46,7 +47,6 @@ pub use bucket::attributes::attrs_from_head_reply;
 pub use bucket::policy_signature::drop_unsigned_policies;
 pub use bucket::probe_bucket_for_warnings;
 pub use config::{MetaConfig, MetaServerTimings, NodeScalingPlanner};
+pub use data_dir::check_data_dir_version;
 pub use error::MetaError;
-pub use start::{
-    MetaEnvironment, check_data_dir_version, run_metadata_server, run_metadata_server_in,
-};
+pub use start::{MetaEnvironment, run_metadata_server, run_metadata_server_in};

@@ -1,7 +1,7 @@
 //! Starts, runs and stops a metadata server process.
 //!
-//! The order: lock the directory, bind the port, start Raft (from here on voters communicate),
-//! create the Raft group if it is new, reach S3 and probe its features. Then the leader takes
+//! The order: lock the directory, check its versions, bind the port, start Raft (from here on
+//! voters communicate), create the Raft group if it is new, and probe S3. Then the leader takes
 //! ownership of the bucket and formats the state. Then clients are served and the ready file is
 //! written. A server that restarts in or joins an existing Raft group of several voters is ready
 //! without waiting for S3. So is a server that is elected in a formatted cluster while it probes.
@@ -18,6 +18,7 @@ use crate::bucket::BucketManager;
 use crate::bucket::fair_queue::S3RequestFairQueue;
 use crate::bucket::owner::s3_down_error;
 use crate::config::MetaConfig;
+use crate::data_dir;
 use crate::error::MetaError;
 use crate::flush::Flusher;
 use crate::metrics::ServerMetrics;
@@ -40,7 +41,6 @@ use ebb_rpc::awake::Instant;
 use ebb_rpc::host::Listener;
 use ebb_voter::raft::disk::{Disk, HostDisk};
 use ebb_voter::raft::environment::{RaftTuning, VoterEnvironment};
-use ebb_voter::raft::identity::VoterIdentity;
 use ebb_voter::{Voter, VoterError};
 use futures::future::{join_all, select_all};
 use nix::fcntl::{Flock, FlockArg};
@@ -111,12 +111,6 @@ pub fn run_metadata_server_in(
     Box::pin(run_server_until_shutdown(environment, config, shutdown))
 }
 
-/// Checks that this program supports the protocol version of a metadata server's directory. Writes
-/// nothing, so the server may be running. A missing or empty directory passes.
-pub fn check_data_dir_version(dir: &Path) -> Result<(), MetaError> {
-    VoterIdentity::load(&HostDisk, dir).map(drop).map_err(|e| MetaError::io(dir, e))
-}
-
 async fn run_on_this_machine(
     mut config: MetaConfig,
     shutdown: BoxedFuture<()>,
@@ -125,7 +119,8 @@ async fn run_on_this_machine(
     let open_files = ebb_rpc::limits::open_files_for_connections();
     config.fit_clients_max(ebb_http::metrics::usable_memory_bytes(), open_files);
     let cluster_key = config.read_cluster_key()?;
-    check_data_dir_version(&config.dir)?;
+    // The versions are checked again under the lock. But taking the lock changes a file already.
+    data_dir::check_versions(&HostDisk, &config.dir, config.oldest_log_version)?;
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
     let _lock = lock_data_dir(&config.dir)?;
     let background_runtime = BackgroundRuntime::start().map_err(MetaError::Threads)?;
@@ -144,6 +139,7 @@ async fn run_server_until_shutdown(
     mut config: MetaConfig,
     shutdown: BoxedFuture<()>,
 ) -> Result<(), MetaError> {
+    data_dir::check_versions(&*environment.disk, &config.dir, config.oldest_log_version)?;
     let cluster_id = config.cluster_id()?;
     let rpc_identity = CallerIdentity {
         cluster: cluster_id,

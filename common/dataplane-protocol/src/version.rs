@@ -37,6 +37,15 @@ impl ProtocolVersion {
     /// This program's own version.
     pub const NEWEST: Self = Self(2);
 
+    /// The release that has introduced each version, from [`Self::FIRST`] on.
+    const FIRST_RELEASES: [&'static str; Self::NEWEST.0 as usize] = ["0.1.0", "0.2.0"];
+
+    /// Names the release that has introduced this version, for a message.
+    pub fn first_release(self) -> &'static str {
+        let position = usize::from(self.0).checked_sub(1);
+        position.and_then(|at| Self::FIRST_RELEASES.get(at).copied()).unwrap_or("unknown")
+    }
+
     /// Checks that this program supports this version.
     ///
     /// # Errors

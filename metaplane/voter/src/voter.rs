@@ -11,6 +11,7 @@ use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::network::{Network, PeerClientFactory, send_heartbeats};
 use crate::raft::pieces::MessageReassembler;
 use crate::raft::propose::{LeadershipConfirmer, ProposeError, Proposer};
+use crate::raft::retire::LogRetirement;
 use crate::raft::snapshot::{Installation, SnapshotFragment, SnapshotReceiver};
 use crate::raft::state::{StateStore, StateStoreHandle};
 use crate::raft::wire::{self, IdentityHandshakeReply, Message};
@@ -51,7 +52,7 @@ pub struct Voter {
     pub(crate) zone: String,
     pub network: Network,
     disk: Arc<dyn Disk>,
-    identity_file: IdentityFile,
+    identity_file: Arc<IdentityFile>,
     proposer: Proposer,
     leadership_confirmer: LeadershipConfirmer,
     state: StateStoreHandle,
@@ -86,6 +87,7 @@ impl Voter {
         let (log_dir, dir, cache) =
             (config.dir.join("log"), config.dir.clone(), config.state_db_cache_bytes);
         let id = config.node_id;
+        let oldest = config.oldest_log_version;
         let request_count = Arc::new(AtomicUsize::new(0));
         // The log can skip its writer thread, and write to disk directly on openraft's task. That
         // is enabled only if the configuration makes this the sole initial voter, and stays enabled
@@ -111,8 +113,8 @@ impl Voter {
             }
             let log = LogStore::open(&disk, &log_dir, options)
                 .map_err(|e| VoterError::io(&log_dir, e))?;
-            let state =
-                StateStore::open(&disk, &dir, cache).map_err(|e| VoterError::io(&dir, e))?;
+            let state = StateStore::open(&disk, &dir, cache, oldest)
+                .map_err(|e| VoterError::io(&dir, e))?;
             state
                 .build_snapshot_if_ahead_of_log(log.last_log_id())
                 .map_err(|e| VoterError::io(&dir, e))?;
@@ -156,8 +158,7 @@ impl Voter {
         };
         let settings =
             Arc::new(settings.validate().map_err(|e| VoterError::Config(e.to_string()))?);
-        let identity_file =
-            IdentityFile::new(Arc::clone(&env.disk), config.dir.clone(), own.clone());
+        let identity_file = Arc::new(IdentityFile::new(Arc::clone(&env.disk), config, own.clone()));
         let network =
             Network::new(env.dialer, own.clone(), Arc::clone(&identity_file.cluster_version));
         let catch_ups = CatchUpTracker::default();
@@ -176,17 +177,19 @@ impl Voter {
             let dir = config.dir.clone();
             return Err(VoterError::LostDirectory { id, dir });
         }
-        tokio::spawn(run_periodic_state_persistence(
-            Arc::clone(&env.disk),
-            state.clone(),
-            env.raft_tuning.state_db_persist_interval_ms,
-        ));
+        let persist_delay = Duration::from_millis(env.raft_tuning.state_db_persist_interval_ms);
+        tokio::spawn(state.clone().run_periodic_persistence(persist_delay));
         let (tuning, least) = (&env.raft_tuning, config.log_bytes_between_snapshots_min);
         let compaction = Compaction::new(
             raft.clone(),
             log.clone(),
             state.clone(),
             catch_ups.clone(),
+            LogRetirement::new(
+                Arc::clone(&identity_file),
+                log.clone(),
+                own.log_version.min(version),
+            ),
             least,
             tuning.clone(),
         );
@@ -772,24 +775,5 @@ pub struct InProgressRequestGuard(Arc<AtomicUsize>);
 impl Drop for InProgressRequestGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-async fn run_periodic_state_persistence(
-    disk: Arc<dyn Disk>,
-    state: StateStoreHandle,
-    every_ms: u64,
-) {
-    loop {
-        state.applied_notifier().notified().await;
-        tokio::time::sleep(Duration::from_millis(every_ms)).await;
-        if state.is_closed() {
-            return;
-        }
-        let own = state.clone();
-        if let Ok(Err(e)) = disk::run_blocking(&*disk, move || own.persist_applied_changes()).await
-        {
-            tracing::error!(error = %e, "the metadata store failed");
-        }
     }
 }

@@ -1,5 +1,5 @@
 //! The file `voter.json`, which has the voter's id, a random name that identifies its data
-//! directory, and the protocol version of that directory.
+//! directory, and the protocol versions of that directory.
 //!
 //! A voter that loses its data directory forgets its votes and the entries that it acknowledged. It
 //! must not come back under the same id. Otherwise it could vote for two leaders in one term, and a
@@ -11,9 +11,10 @@
 //!
 //! The file gets a new cluster version before the log or the state can have data of that version.
 //! So a program that doesn't support the version finds that out before it opens anything else (V5).
+//! The file gets a new log version only after the older entries are purged ([`super::retire`]).
 
 use super::disk::{self, Disk};
-use crate::VoterError;
+use crate::{VoterConfig, VoterError};
 use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::version::{AtomicVersion, UnsupportedVersion};
 use serde::{Deserialize, Serialize};
@@ -36,6 +37,17 @@ pub struct VoterIdentity {
     pub joined: bool,
     /// The highest cluster version that the voter has heard of. 0: none yet.
     pub cluster_version: ProtocolVersion,
+    /// The voter needs no older version than this to apply its log.
+    #[serde(default = "first_version", skip_serializing_if = "is_first_version")]
+    pub log_version: ProtocolVersion,
+}
+
+fn first_version() -> ProtocolVersion {
+    ProtocolVersion::FIRST
+}
+
+fn is_first_version(version: &ProtocolVersion) -> bool {
+    *version == ProtocolVersion::FIRST
 }
 
 const IDENTITY_FILE_NAME: &str = "voter.json";
@@ -46,7 +58,8 @@ impl VoterIdentity {
     /// I/O, and writes nothing.
     ///
     /// # Errors
-    /// The file is unreadable, or this program doesn't support the directory's protocol version.
+    /// The file is unreadable, or has a newer protocol version than this program. For older ones,
+    /// see [`super::retire::find_too_old_log`].
     pub fn load(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Self>> {
         let json: serde_json::Value = match disk::read(disk, &dir.join(IDENTITY_FILE_NAME)) {
             Ok(json) => serde_json::from_slice(&json).map_err(io::Error::other)?,
@@ -55,12 +68,11 @@ impl VoterIdentity {
         };
         // The version is checked first, because a later release may have changed the other fields.
         match ProtocolVersion::deserialize(&json["cluster_version"]) {
-            Ok(ProtocolVersion(0)) => {}
-            Ok(version) => drop(
-                version
-                    .check_supported()
-                    .map_err(|e| io::Error::other(format!("the metadata {e}")))?,
-            ),
+            Ok(version) if version > ProtocolVersion::NEWEST => {
+                let unsupported = UnsupportedVersion(version);
+                return Err(io::Error::other(format!("the metadata {unsupported}")));
+            }
+            Ok(_) => {}
             Err(_) => {
                 return Err(io::Error::other(
                     "the metadata is from a build before 0.1.0: run `ebb down` with that build, and \
@@ -78,8 +90,13 @@ impl VoterIdentity {
         if let Some(own) = Self::load(disk, dir)? {
             return Ok(own);
         }
-        let (store, cluster_version) = (format!("{random:032x}"), ProtocolVersion::default());
-        let new = Self { id, store, joined: false, cluster_version };
+        let new = Self {
+            id,
+            store: format!("{random:032x}"),
+            joined: false,
+            cluster_version: ProtocolVersion::default(),
+            log_version: ProtocolVersion::FIRST,
+        };
         new.save(disk, dir)?;
         Ok(new)
     }
@@ -95,6 +112,7 @@ impl VoterIdentity {
 pub(crate) struct IdentityFile {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    oldest_log_version: ProtocolVersion,
     /// The file's content. Locked while the file is written.
     saved: Mutex<VoterIdentity>,
     /// Copies of two durable fields, which each message needs.
@@ -105,12 +123,13 @@ pub(crate) struct IdentityFile {
 }
 
 impl IdentityFile {
-    pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf, saved: VoterIdentity) -> Self {
+    pub(crate) fn new(disk: Arc<dyn Disk>, config: &VoterConfig, saved: VoterIdentity) -> Self {
         let cluster_version = Arc::new(AtomicVersion::default());
         cluster_version.raise_to(saved.cluster_version);
         Self {
             disk,
-            dir,
+            dir: config.dir.clone(),
+            oldest_log_version: config.oldest_log_version,
             has_joined: AtomicBool::new(saved.joined),
             saved: Mutex::new(saved),
             cluster_version,
@@ -142,7 +161,23 @@ impl IdentityFile {
             self.unsupported_version.send_replace(Some(unsupported));
             return Err(VoterError::ClusterVersion(unsupported));
         }
-        self.update(|own| own.cluster_version = own.cluster_version.max(version)).await
+        self.update(|own| {
+            if own.cluster_version < self.oldest_log_version {
+                // The directory is new, or was left behind. It begins to count for the start's
+                // check now, and this program applies none of its older entries.
+                own.log_version = self.oldest_log_version.min(version);
+            }
+            own.cluster_version = own.cluster_version.max(version);
+        })
+        .await
+    }
+
+    /// Raises [`VoterIdentity::log_version`] durably.
+    pub(crate) async fn raise_log_version(
+        &self,
+        version: ProtocolVersion,
+    ) -> Result<(), VoterError> {
+        self.update(|own| own.log_version = own.log_version.max(version)).await
     }
 
     /// Waits until [`Self::raise_cluster_version`] has met an unsupported version.

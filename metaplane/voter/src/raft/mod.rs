@@ -16,6 +16,7 @@
 //!    to redb (`state_file.rs`). `rows.rs` and `skips.rs` speed up reads.
 //! 5. Later `compaction.rs` has `snapshot.rs` write the whole state, and purges the log. It
 //!    keeps more log while `catch_up.rs` says that a follower is catching up from a snapshot.
+//! 6. When the cluster version has risen, `retire.rs` has the older entries purged at once.
 
 pub(crate) mod catch_up;
 mod changes;
@@ -31,6 +32,7 @@ pub mod log;
 pub mod network;
 pub(crate) mod pieces;
 pub mod propose;
+pub mod retire;
 mod rows;
 mod skips;
 pub mod snapshot;

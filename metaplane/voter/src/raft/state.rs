@@ -19,6 +19,7 @@ use super::disk::{self, Disk, OpenMode};
 use super::kv::{PointInTimeStateView, StateKvReader, StateKvWriter};
 use super::layers::LayeredKvStore;
 use super::log::entry_bytes;
+use super::retire::{AppliedVersions, VersionStart};
 use super::snapshot::{self, SnapshotFile, SnapshotWriter, pair_bytes};
 use super::state_file::{
     AppliedPosition, RAFT_TABLE, STATE_FILE_NAME, STATE_TEMP_FILE_NAME, StateSummary,
@@ -26,11 +27,12 @@ use super::state_file::{
 };
 use super::{AppliedEntry, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::leases::SharedCacheLeases;
+use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::version::AtomicVersion;
 use ebb_namespace::StateReader;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
-use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use openraft::{EntryPayload, LogIdOptionExt, OptionalSend, RaftSnapshotBuilder};
 use redb::{
     Database, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
     TableDefinition,
@@ -40,6 +42,7 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// The redb table with all key-value pairs of the namespace.
@@ -75,6 +78,7 @@ pub(super) fn redb_to_io_error(e: impl Into<redb::Error>) -> io::Error {
 struct AppliedState {
     kv_store: LayeredKvStore,
     position: AppliedPosition,
+    versions: AppliedVersions,
     /// The number of applied Raft log entries whose changes are only in the active memtable. Reset
     /// to zero when a write of that memtable to disk begins.
     unpersisted_entries: u64,
@@ -326,6 +330,11 @@ impl StateStoreHandle {
         &self.shared.cluster_version
     }
 
+    /// Where the cluster version of the applied state starts in the log.
+    pub(super) fn version_start(&self) -> VersionStart {
+        self.shared.state_read_guard().versions.current()
+    }
+
     /// The leases on metadata that clients cache.
     pub(crate) fn leases(&self) -> &SharedCacheLeases {
         &self.shared.leases
@@ -398,6 +407,22 @@ impl StateStoreHandle {
         self.shared.persist_applied_changes()
     }
 
+    /// Makes applied changes durable, `delay` after an entry, until the store is closed.
+    pub(crate) async fn run_periodic_persistence(self, delay: Duration) {
+        loop {
+            self.applied_notifier().notified().await;
+            tokio::time::sleep(delay).await;
+            if self.is_closed() {
+                return;
+            }
+            let state = self.clone();
+            let persist = move || state.persist_applied_changes();
+            if let Ok(Err(e)) = disk::run_blocking(&*self.shared.disk, persist).await {
+                tracing::error!(error = %e, "the metadata store failed");
+            }
+        }
+    }
+
     /// Makes the state durable and closes the file. Raft must have stopped. Blocks on disk.
     pub fn close(&self) -> io::Result<()> {
         let mut database = self.shared.database();
@@ -421,8 +446,14 @@ impl StateStoreHandle {
 
 impl StateStore {
     /// Opens the state machine's database in the voter's data directory `dir`, or creates an empty
-    /// one. Does blocking disk I/O.
-    pub fn open(disk: &Arc<dyn Disk>, dir: &Path, cache_bytes_max: usize) -> io::Result<Self> {
+    /// one. The store fails at an entry that needs a version before `oldest_log_version`. Does
+    /// blocking disk I/O.
+    pub fn open(
+        disk: &Arc<dyn Disk>,
+        dir: &Path,
+        cache_bytes_max: usize,
+        oldest_log_version: ProtocolVersion,
+    ) -> io::Result<Self> {
         let snapshots = dir.join("snapshots");
         disk.create_dirs(&snapshots)?;
         let path = dir.join(STATE_FILE_NAME);
@@ -441,7 +472,14 @@ impl StateStore {
         };
         txn.commit().map_err(redb_to_io_error)?;
         let kv_store = LayeredKvStore::new(open_disk_table(&database)?);
-        let state = AppliedState { kv_store, position, unpersisted_entries: 0, fatal_error: None };
+        let versions = AppliedVersions::new(oldest_log_version);
+        let state = AppliedState {
+            kv_store,
+            position,
+            versions,
+            unpersisted_entries: 0,
+            fatal_error: None,
+        };
         let snapshot = snapshot::open_newest(disk, &snapshots)?.map_or(0, |file| file.size_bytes());
         let shared = SharedStateMachineStore {
             disk: Arc::clone(disk),
@@ -466,11 +504,18 @@ impl StateStore {
         Ok(store)
     }
 
+    /// Reads the cluster version of a state that was opened or installed.
     fn load_cluster_version(&self) -> io::Result<()> {
         let handle = self.handle();
         let view = handle.read_applied_state()?;
-        self.shared.cluster_version.raise_to(StateReader(&view).cluster_version());
-        view.take_storage_error()
+        let version = StateReader(&view).cluster_version();
+        view.take_storage_error()?;
+        drop(view);
+        self.shared.cluster_version.raise_to(version);
+        let mut state = self.shared.state_write_guard();
+        let next_index = state.position.last.next_index();
+        state.versions.skip_to(version, next_index);
+        Ok(())
     }
 
     /// Returns a handle through which other tasks can read this state machine while openraft owns
@@ -514,6 +559,7 @@ impl StateStore {
             let state = &mut *guard;
             state.check_usable()?;
             let mut writer = StateKvWriter::new(&mut state.kv_store, &self.shared.leases);
+            let mut admitted = Ok(());
             for (entry, responder) in batch {
                 let Entry { log_id, payload } = entry;
                 let applied = match payload {
@@ -523,6 +569,10 @@ impl StateStore {
                         AppliedEntry::default()
                     }
                     EntryPayload::Normal(p) => {
+                        admitted = state.versions.admit(&p, log_id.index);
+                        if admitted.is_err() {
+                            break;
+                        }
                         let (replies, waits) = writer.apply(p.entry());
                         // An entry never has a higher version than the state after it.
                         self.shared.cluster_version.raise_to(p.version());
@@ -533,7 +583,7 @@ impl StateStore {
                 state.unpersisted_entries += 1;
                 answers.push((responder, applied));
             }
-            if let Err(e) = writer.finish() {
+            if let Err(e) = writer.finish().and(admitted.map_err(io::Error::other)) {
                 state.fatal_error = Some(e.to_string());
                 return Err(e);
             }
@@ -601,8 +651,14 @@ impl StateStore {
         txn.commit().map_err(redb_to_io_error)?;
         self.shared.stored_bytes.store(stored_bytes, Ordering::Relaxed);
         let kv_store = LayeredKvStore::new(open_disk_table(database)?);
-        *self.shared.state_write_guard() =
-            AppliedState { kv_store, position, unpersisted_entries: 0, fatal_error: None };
+        let versions = self.shared.state_read_guard().versions;
+        *self.shared.state_write_guard() = AppliedState {
+            kv_store,
+            position,
+            versions,
+            unpersisted_entries: 0,
+            fatal_error: None,
+        };
         self.load_cluster_version()?;
         snapshot::adopt_received_file(&self.shared.snapshot_dir, file, meta)?;
         self.shared.last_snapshot_size_bytes.store(file.size_bytes(), Ordering::Relaxed);

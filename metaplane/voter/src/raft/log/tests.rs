@@ -4,6 +4,7 @@ use super::super::disk::{Disk, HostDisk};
 use super::super::state::StateStore;
 use super::super::{Entry, LeaderId, LogId, Proposal, TypeConfig, Vote};
 use super::{LogOptions, LogSize, LogStore, frame, segment};
+use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_metaplane_protocol::{Command, LogEntry, UnixNanos};
 use futures::{StreamExt, TryStreamExt};
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -41,7 +42,7 @@ fn entry(term: u64, index: u64, bytes: usize) -> Entry {
     let commands = vec![Command::KeyBegin(vec![("k".repeat(bytes), 1)])];
     let proposal = Proposal::new(
         LogEntry { leader_time: UnixNanos(index as i64), commands },
-        ebb_dataplane_protocol::ProtocolVersion::NEWEST,
+        ProtocolVersion::NEWEST,
     );
     Entry {
         log_id: LogId::new(LeaderId { term, node_id: 1 }, index),
@@ -65,7 +66,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateStore), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let log = LogStore::open(&disk(), &dir.path().join("log"), small()).expect("a log");
-        let state = StateStore::open(&disk(), dir.path(), 1 << 20).expect("a store");
+        let state = StateStore::open(&disk(), dir.path(), 1 << 20, ProtocolVersion::OLDEST)
+            .expect("a store");
         Ok((dir, log, state))
     }
 }

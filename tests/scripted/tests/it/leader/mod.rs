@@ -17,6 +17,7 @@ mod outside;
 mod owner;
 mod pings;
 mod renames;
+mod retired_versions;
 mod shards;
 mod sizing;
 mod truncates;
