@@ -152,7 +152,7 @@ pub(crate) struct MetadataCache {
     invalidation_callbacks: RwLock<Vec<InvalidationCallback>>,
     /// The time until which the kernel may still use directory entries that this cache has dropped.
     ///
-    /// The client reports this time to the leader when it confirms that entries were dropped. The
+    /// Until then the client doesn't confirm to the leader that entries were dropped (R85). The
     /// mutex is held while entries are dropped, so that no confirmation goes out before the time is
     /// updated.
     kernel_cache_expires_at: Mutex<Option<Instant>>,
@@ -676,7 +676,7 @@ impl MetadataCache {
         }
         // The mutation may reach any metadata shard. Each shard knows this client's cache by a
         // different number, the cache epoch. List the epochs of all shards, so that any shard
-        // recognises the mutation as this client's own (R171).
+        // recognises the mutation as this client's own (R84, R176).
         if let Some(first) = leases.keys().next() {
             for other in cache.shards_with_registered_cache() {
                 if invalidated
@@ -747,11 +747,9 @@ impl MetadataCache {
     }
 
     /// Builds the next watch call: the long poll at a metadata shard's leader that renews the cache
-    /// lease. The call confirms what the cache has dropped, and says how much longer the kernel may
-    /// use the dropped entries.
+    /// lease. The call confirms what the cache has dropped.
     ///
-    /// The leader accepts only a limited delay. `Err(time)` means that the delay is still above the
-    /// limit, and the caller must wait until `time`.
+    /// `Err(time)`: the kernel may use dropped entries until `time`, so the caller must wait.
     pub(crate) fn build_watch_call(
         &self,
         shard: u8,

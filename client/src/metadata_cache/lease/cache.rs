@@ -8,8 +8,8 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::lease::{
-    CLOCK_DRIFT_MAX, CacheLease, KERNEL_CACHE_GRACE_PERIOD_MAX, RecallWatchReply,
-    RecallWatchRequest, shard_of_lease_or_cache_epoch,
+    CLOCK_DRIFT_MAX, CacheLease, RecallWatchReply, RecallWatchRequest,
+    shard_of_lease_or_cache_epoch,
 };
 use ebb_metaplane_protocol::op::EntryName;
 use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry, LeasedDirPage};
@@ -178,32 +178,21 @@ impl LeasedMetadataCache {
         watch
     }
 
-    /// Builds the next watch call, the long poll that renews the cache lease. The call tells the
-    /// leader that the kernel may use dropped names until `used_until`. The leader delays other
-    /// clients' reads and changes for that long, up to a limit (R171).
+    /// Like [`Self::build_watch_call`], for a client whose kernel may use copies of dropped entries
+    /// until `kernel_copies_expire_at`.
     ///
-    /// `Err(time)`: `used_until` is beyond that limit, so the caller must wait until `time`. The
-    /// limit is zero for the call that registers a new cache with the shard (`cache_epoch` is 0),
-    /// because that call ends all earlier leases at once.
+    /// `Err(time)`: the caller must wait until `time`. The call confirms recalls, or begins a new
+    /// epoch, and the leader then lets others see the changes (R85).
     pub fn try_build_watch_call(
         &mut self,
         shard: u8,
-        used_until: Option<Instant>,
+        kernel_copies_expire_at: Option<Instant>,
         now: Instant,
     ) -> Result<RecallWatchRequest, Instant> {
-        let grace = used_until.map_or(Duration::ZERO, |end| end.saturating_duration_since(now));
-        let grace_max = if self.cache_epoch(shard) == 0 {
-            Duration::ZERO
-        } else {
-            KERNEL_CACHE_GRACE_PERIOD_MAX
-        };
-        if grace > grace_max {
-            return Err(now + (grace - grace_max));
+        match kernel_copies_expire_at {
+            Some(expiry) if now < expiry => Err(expiry),
+            _ => Ok(self.build_watch_call(shard)),
         }
-        Ok(RecallWatchRequest {
-            kernel_cache_grace_ms: grace.as_nanos().div_ceil(1_000_000) as u32,
-            ..self.build_watch_call(shard)
-        })
     }
 
     /// Returns the metadata shards whose data this client may cache. These are the shards that have

@@ -1,13 +1,17 @@
-//! Simulates grace periods (R171): mounts whose kernels keep names, two leaders, late messages, and
+//! Simulates mounts whose kernels keep names (R85), with two leaders, late messages, and
 //! directories that move between the leaders. Each command recalls the leases of its own client,
 //! too, as a rename between metadata shards does.
+//!
+//! Some mounts behave as those of release 0.1.0, which use the leader's grace periods (R171).
 
 #![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
 
 use super::tests::attr;
 use super::*;
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::{CacheLease, RecallWatchReply, RecallWatchRequest};
+use ebb_metaplane_protocol::lease::{
+    CacheLease, KERNEL_CACHE_GRACE_PERIOD_MAX, RecallWatchReply, RecallWatchRequest,
+};
 use ebb_voter::leases::{CacheLeaseTable, SenderRecallExemption};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -19,12 +23,22 @@ const DIRS: usize = 3;
 /// How long a kernel uses a name.
 const IN_KERNEL: Duration = Duration::from_millis(50);
 
-/// The part of the rule that a test leaves out.
+/// What a mount does about its kernel at a recall.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+enum Kind {
+    /// It confirms the recall when the kernel's names have expired.
+    #[default]
+    Waits,
+    /// It confirms at once, and asks for a grace period. Delete this when version 1 retires.
+    Version1,
+}
+
+/// The part of the rules that a test leaves out.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Break {
     Nothing,
-    /// A client doesn't say that its kernel still has names.
-    NoGrace,
+    /// A client confirms a recall as if its kernel had no names.
+    EarlyConfirmation,
     /// A client begins a new epoch while its kernel has names.
     EarlyEpoch,
     /// A client that gets a new epoch from one shard forgets that its kernel has names of another.
@@ -62,6 +76,7 @@ struct KernelName {
 
 #[derive(Default)]
 struct Mount {
+    kind: Kind,
     cache: LeasedMetadataCache,
     kernel: [Option<KernelName>; DIRS],
     /// Until when the kernel may use names that the cache has dropped.
@@ -74,6 +89,22 @@ struct Mount {
 }
 
 impl Mount {
+    fn try_build_watch_call(
+        &mut self,
+        shard: u8,
+        used_until: Option<Instant>,
+        now: Instant,
+    ) -> Result<RecallWatchRequest, Instant> {
+        if self.kind == Kind::Waits || self.cache.cache_epoch(shard) == 0 {
+            return self.cache.try_build_watch_call(shard, used_until, now);
+        }
+        let grace = used_until.map_or(Duration::ZERO, |end| end.saturating_duration_since(now));
+        Ok(RecallWatchRequest {
+            kernel_cache_grace_ms: grace.as_nanos().div_ceil(1_000_000) as u32,
+            ..self.cache.build_watch_call(shard)
+        })
+    }
+
     fn reset(&mut self) {
         let had = self.cache.reset_returning_dropped_inodes();
         self.forgotten(&had);
@@ -104,8 +135,10 @@ struct Sim {
     mounts: Vec<Mount>,
     net: Vec<(Instant, usize, Message)>,
     waiting: Vec<Waiting>,
-    /// The number of commands that ended while their own kernel had a name in the directory.
+    /// The number of commands that ended in a grace period of their own kernel.
     early: u64,
+    /// The number of commands that were applied while a kernel had a name in the directory.
+    contested: u64,
 }
 
 fn id(dir: usize) -> InodeId {
@@ -117,7 +150,7 @@ fn session(mount: usize) -> SessionId {
 }
 
 impl Sim {
-    fn new(seed: u64, mounts: usize, without: Break) -> Self {
+    fn new(seed: u64, mounts: &[Kind], without: Break) -> Self {
         let mut leaders: [CacheLeaseTable; 2] = Default::default();
         (0..)
             .zip(&mut leaders)
@@ -129,10 +162,11 @@ impl Sim {
             leaders,
             shard_of: [0; DIRS],
             versions: [0; DIRS],
-            mounts: (0..mounts).map(|_| Mount::default()).collect(),
+            mounts: mounts.iter().map(|&kind| Mount { kind, ..Mount::default() }).collect(),
             net: Vec::new(),
             waiting: Vec::new(),
             early: 0,
+            contested: 0,
         }
     }
 
@@ -144,14 +178,14 @@ impl Sim {
 
     fn watch(&mut self, m: usize, shard: u8) {
         let (mount, sent) = (&mut self.mounts[m], self.now);
-        let is_ignored = self.without == Break::EarlyEpoch && mount.cache.cache_epoch(shard) == 0;
+        let is_ignored = match mount.cache.cache_epoch(shard) {
+            0 => self.without == Break::EarlyEpoch,
+            _ => self.without == Break::EarlyConfirmation,
+        };
         let used_until = mount.used_until.filter(|_| !is_ignored);
         if !mount.is_watching[usize::from(shard)]
-            && let Ok(mut watch) = mount.cache.try_build_watch_call(shard, used_until, sent)
+            && let Ok(watch) = mount.try_build_watch_call(shard, used_until, sent)
         {
-            if self.without == Break::NoGrace {
-                watch.kernel_cache_grace_ms = 0;
-            }
             mount.is_watching[usize::from(shard)] = true;
             let call = Message::Watch { shard, watch, sent };
             if self.mounts.len() > 1 && self.rng.random_bool(0.002) {
@@ -208,6 +242,8 @@ impl Sim {
                     now,
                 );
                 self.versions[op.dir] += u64::from(!op.moves);
+                let mut names = self.mounts.iter().filter_map(|mount| mount.kernel[op.dir]);
+                self.contested += u64::from(names.any(|name| now < name.until));
                 self.waiting.push(Waiting {
                     mount: m,
                     op,
@@ -246,8 +282,9 @@ impl Sim {
             let Some(name) = mount.kernel[op.dir].filter(|name| self.now < name.until) else {
                 continue;
             };
-            // The kernel that has made the call changes the name itself.
-            let is_caller = m == author && name.resets == op.resets;
+            // The kernel that has made the call changes the name itself. Only grace periods rely on
+            // that.
+            let is_caller = mount.kind == Kind::Version1 && m == author && name.resets == op.resets;
             self.early += u64::from(is_caller);
             if is_caller && !op.moves {
                 mount.kernel[op.dir] =
@@ -319,22 +356,60 @@ impl Sim {
     }
 }
 
+/// Runs these mounts with `seed_count` seeds. None may leave an old name in a kernel.
+fn run_seeds(mounts: &[Kind], seed_count: u64) -> impl Iterator<Item = Sim> {
+    (0..seed_count).map(move |seed| {
+        let sim = Sim::new(seed, mounts, Break::Nothing).run();
+        sim.unwrap_or_else(|wrong| panic!("{mounts:?}, seed {seed}: {wrong}"))
+    })
+}
+
+fn assert_is_noticed(mounts: &[Kind], without: Break) {
+    let seed = (0..1_000).find(|seed| Sim::new(*seed, mounts, without).run().is_err());
+    let seed = seed.unwrap_or_else(|| panic!("{without:?} is not noticed"));
+    println!("{without:?} is noticed with seed {seed}");
+}
+
+/// The leaders never wait for a kernel here. So these mounts are right with a leader of any
+/// release, whether it has grace periods or not.
 #[test]
-fn no_kernel_has_a_name_after_another_client_has_changed_it() {
-    let (mut early, mut waits) = (0, 0);
-    for seed in 0..300 {
-        let sim = Sim::new(seed, 2 + seed as usize % 2, Break::Nothing).run();
-        let sim = sim.unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
-        (early, waits) = (early + sim.early, waits + sim.kernel_waits());
+fn no_kernel_has_a_name_after_a_client_has_changed_it() {
+    let mut contested = 0;
+    for mount_count in 1..=3 {
+        for sim in run_seeds(&vec![Kind::Waits; mount_count], 60) {
+            assert_eq!(sim.kernel_waits(), 0, "a mount has used a grace period");
+            contested += sim.contested;
+        }
     }
-    println!("{early} commands ended before their kernel's names, {waits} waited for a kernel");
-    assert!(early > 500 && waits > 500, "{early}, {waits}");
+    assert!(contested > 500, "only {contested} commands met a name in a kernel");
 }
 
 #[test]
-fn a_mount_that_is_alone_never_waits_for_its_kernel() {
-    for seed in 0..50 {
-        let sim = Sim::new(seed, 1, Break::Nothing).run().expect("no old name");
+fn every_part_of_the_wait_for_the_kernel_is_needed() {
+    for without in [Break::EarlyConfirmation, Break::EarlyEpoch, Break::ClearedSilently] {
+        assert_is_noticed(&[Kind::Waits; 2], without);
+    }
+}
+
+// The tests below are about grace periods. Delete them when version 1 retires.
+
+#[test]
+fn grace_periods_keep_old_names_out_of_the_kernels_of_version_1() {
+    use Kind::{Version1, Waits};
+    for mounts in [&[Version1, Version1][..], &[Version1, Waits], &[Version1, Version1, Waits]] {
+        let (mut early, mut waits) = (0, 0);
+        for sim in run_seeds(mounts, 60) {
+            early += sim.early;
+            waits += sim.kernel_waits();
+        }
+        println!("{early} commands ended before their kernel's names, {waits} waited for a kernel");
+        assert!(early > 100 && waits > 100, "{mounts:?}: {early}, {waits}");
+    }
+}
+
+#[test]
+fn a_mount_of_version_1_that_is_alone_never_waits_for_its_kernel() {
+    for (seed, sim) in run_seeds(&[Kind::Version1], 50).enumerate() {
         assert_eq!(sim.kernel_waits(), 0, "seed {seed}");
         assert!(sim.early > 0, "seed {seed}");
     }
@@ -342,13 +417,8 @@ fn a_mount_that_is_alone_never_waits_for_its_kernel() {
 
 #[test]
 fn every_part_of_the_grace_period_is_needed() {
-    use Break::*;
-    for without in [NoGrace, EarlyEpoch, ClearedSilently, NotCarried, AnyEpoch] {
-        let seed = (0..1_000).find(|seed| Sim::new(*seed, 2, without).run().is_err());
-        println!(
-            "{without:?} is noticed with seed {}",
-            seed.unwrap_or_else(|| panic!("{without:?}"))
-        );
+    for without in [Break::EarlyConfirmation, Break::NotCarried, Break::AnyEpoch] {
+        assert_is_noticed(&[Kind::Version1; 2], without);
     }
 }
 
@@ -367,7 +437,7 @@ fn only_other_sessions_read_an_inode_after_its_grace_period() {
     assert_eq!(leases.invalidate_caches_for_command(&[], &[id(1)], None, began), [wait]);
     leases.expire(began + IN_KERNEL);
     assert!(leases.is_any_invalidation_pending(&[wait]));
-    let over = began + ebb_metaplane_protocol::lease::KERNEL_CACHE_GRACE_PERIOD_MAX;
+    let over = began + KERNEL_CACHE_GRACE_PERIOD_MAX;
     leases.expire(over);
     assert!(!leases.is_any_invalidation_pending(&[wait]));
     assert_eq!(leases.delay_reply_until_kernel_expiry(other, &[id(0)], over), None);
