@@ -35,11 +35,10 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{BucketId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, UnixNanos};
 use ebb_metaplane_protocol::batch::{ChangeBatch, DelegatedChange, ReservedInodeRanges};
-use ebb_metaplane_protocol::lease::KERNEL_CACHE_GRACE_PERIOD_MAX;
 use ebb_metaplane_protocol::op::EntryName;
 use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry, PREFETCH_FILES_MAX};
 use ebb_metaplane_protocol::touches::{NameInDir, OpEffects};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
@@ -53,7 +52,7 @@ const S3_REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
 /// pip, for example, opens only the Python modules.
 const SKIPPED_FILES_MAX: usize = 3;
 /// How long the kernel may cache the names and attributes that come from a delegated directory.
-pub const KERNEL_CACHE_TTL: Duration = KERNEL_CACHE_GRACE_PERIOD_MAX;
+pub const KERNEL_CACHE_TTL: Duration = Duration::from_millis(60);
 
 /// The current time on both clocks of the client: the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug)]
@@ -142,19 +141,15 @@ struct DelegatedDir {
     /// may renew `revalidated_at`.
     last_negative_lookup_at: Instant,
     last_used_at: Instant,
-    /// The kernel's cached items that depend on this directory's delegation, oldest first. Each
-    /// pair has an expiry time and an inode, which is this directory or one of its children. Until
-    /// that time the kernel may use the inode's attributes, and for a directory also its names.
-    kernel_cache_expiries: VecDeque<(Instant, InodeId)>,
+    /// Until this time the kernel may use names and attributes that this delegation covers. The
+    /// delegation isn't given back before (R162).
+    kernel_copies_expire_at: Instant,
     /// The number of this directory's subdirectories that a running `rm -r` is expected to remove
     /// next. The client asks for up to that many delegations in advance.
     rm_r_delegation_prefetch_count: usize,
     /// Whether the client is about to give this directory's delegation back to the metadata leader.
     /// From then on, the client makes no more local changes in the directory.
     is_returning_delegation: bool,
-    /// Whether the metadata leader has recalled this delegation, because another request is blocked
-    /// until the client gives the delegation back.
-    is_recalled: bool,
 }
 
 /// The session's state of directory delegations in one metadata shard.
@@ -440,8 +435,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             .get_mut(&parent.unwrap_or(inode))
             .filter(|held| !held.is_returning_delegation);
         let Some(held) = held else { return false };
-        held.drop_expired_kernel_cache_entries(now);
-        held.kernel_cache_expiries.push_back((now + KERNEL_CACHE_TTL, inode));
+        held.record_kernel_copy(now);
         true
     }
 

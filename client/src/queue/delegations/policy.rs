@@ -15,18 +15,18 @@
 //! 10 s.
 
 use super::{
-    CachedInode, DelegatedDir, DelegationTable, QueuedChangeObserver, S3_REVALIDATION_INTERVAL,
-    ShardDelegationState,
+    CachedInode, DelegatedDir, DelegationTable, KERNEL_CACHE_TTL, QueuedChangeObserver,
+    S3_REVALIDATION_INTERVAL, ShardDelegationState,
 };
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BatchReply, ChangeBatch, DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX,
     DELEGATED_ENTRIES_PER_BATCH_MAX, DELEGATION_REQUEST_DIRS_MAX, DelegatedChange,
-    DelegatedDirListing, DelegationRequest, KERNEL_CACHED_INODES_PER_DIR_MAX,
+    DelegatedDirListing, DelegationRequest,
 };
 use ebb_metaplane_protocol::shards::shard_of_inode;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The client gives a directory's delegation back to the metadata leader after this time without a
@@ -73,44 +73,15 @@ impl DelegatedDir {
             revalidated_at: now,
             last_negative_lookup_at: now,
             last_used_at: now,
-            kernel_cache_expiries: VecDeque::new(),
+            kernel_copies_expire_at: now,
             rm_r_delegation_prefetch_count: 0,
             is_returning_delegation: false,
-            is_recalled: false,
         }
     }
 
-    pub(super) fn drop_expired_kernel_cache_entries(&mut self, now: Instant) {
-        while self.kernel_cache_expiries.pop_front_if(|(end, _)| *end <= now).is_some() {}
-    }
-
-    fn mark_recalled(&mut self) {
-        (self.is_returning_delegation, self.is_recalled) = (true, true);
-    }
-
-    /// Decides whether the kernel's cache allows this directory's delegation to be given back now.
-    /// `None` means not yet. Otherwise returns the inodes that the kernel may still have cached.
-    /// The metadata leader briefly delays other clients' reads and changes of these inodes.
-    ///
-    /// Normally the client waits until the kernel's cache entries have expired. It skips the wait
-    /// only if all of these hold:
-    ///
-    /// - The delegation is recalled.
-    /// - This client has a pending mutation, which the delegation may be blocking.
-    /// - The inodes fit into one message.
-    fn kernel_cached_inodes_or_must_wait(
-        &self,
-        has_pending_mutation: bool,
-    ) -> Option<Vec<InodeId>> {
-        // Give the delegation back before the kernel's cache has expired only if this client's own
-        // mutation may be blocked by it. A recall for another client is no reason to return early:
-        // that client would wait for the kernel cache grace period instead.
-        if !(self.is_recalled && has_pending_mutation) {
-            return self.kernel_cache_expiries.is_empty().then(Vec::new);
-        }
-        let inodes =
-            BTreeSet::from_iter(self.kernel_cache_expiries.iter().map(|(_, inode)| *inode));
-        (inodes.len() <= KERNEL_CACHED_INODES_PER_DIR_MAX).then(|| Vec::from_iter(inodes))
+    /// Notes that the kernel gets a name or attributes that this delegation covers.
+    pub(super) fn record_kernel_copy(&mut self, now: Instant) {
+        self.kernel_copies_expire_at = self.kernel_copies_expire_at.max(now + KERNEL_CACHE_TTL);
     }
 }
 
@@ -355,18 +326,16 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             if expects_removals { DELEGATION_REQUEST_DIRS_MAX } else { 0 };
         if let Some(DelegatedDir {
             local_only_open_files,
-            kernel_cache_expiries,
+            kernel_copies_expire_at,
             is_returning_delegation,
-            is_recalled,
             rm_r_delegation_prefetch_count,
             ..
         }) = self.remove_delegated_dir(dir)
         {
             held = DelegatedDir {
                 local_only_open_files,
-                kernel_cache_expiries,
+                kernel_copies_expire_at,
                 is_returning_delegation,
-                is_recalled,
                 rm_r_delegation_prefetch_count,
                 ..held
             };
@@ -420,9 +389,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 self.shard_state.needs_final_delegation_return,
                 self.shard_state.are_all_delegations_recalled,
             ) = (true, true);
-            self.delegated_dirs.values_mut().for_each(DelegatedDir::mark_recalled);
+            self.delegated_dirs.values_mut().for_each(|held| held.is_returning_delegation = true);
         } else if let Some(held) = self.delegated_dirs.get_mut(&dir) {
-            held.mark_recalled();
+            held.is_returning_delegation = true;
         } else if self.batch_requesting_delegations.is_none() {
             // The leader has recalled a delegation that the client doesn't have. Reply at once that
             // it is given back.
@@ -545,7 +514,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     }
 
     /// Gives the recalled and the idle delegations back to the metadata leader, through the change
-    /// queue.
+    /// queue, as soon as the kernel's copies have expired.
     ///
     /// A delegation can't be given back while its directory has files that are open without the
     /// leader's knowledge. The result lists these files, as pairs of directory and file. The caller
@@ -557,13 +526,11 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let are_idle = Vec::from_iter(self.delegated_dirs.values().map(|d| self.is_idle(d, now)));
         for ((dir, held), is_idle) in self.delegated_dirs.iter_mut().zip(are_idle) {
             held.is_returning_delegation |= self.batch_requesting_delegations.is_none() && is_idle;
-            held.drop_expired_kernel_cache_entries(now);
             if held.is_returning_delegation {
                 open.extend(held.local_only_open_files.keys().map(|file| (*dir, *file)));
-                let in_kernel = held
-                    .kernel_cached_inodes_or_must_wait(!self.pending_mutations_by_id.is_empty())
-                    .filter(|_| held.local_only_open_files.is_empty());
-                due.extend(in_kernel.map(|inodes| (*dir, inodes)));
+                if held.local_only_open_files.is_empty() && held.kernel_copies_expire_at <= now {
+                    due.push(*dir);
+                }
             }
         }
         self.is_delegation_return_postponed =
@@ -571,19 +538,13 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         if self.batch_requesting_delegations.is_some() {
             return open;
         }
-        due.iter().for_each(|(dir, _)| _ = self.remove_delegated_dir(*dir));
-        for (dir, in_kernel) in due {
-            // Queue a message that gives back this one delegation. Skip it if no delegations
-            // remain, because one wildcard message after this loop then gives back all of them. But
-            // never skip it if the kernel still caches inodes of this directory: the wildcard
-            // message can't list inodes.
-            if !self.delegated_dirs.is_empty() || !in_kernel.is_empty() {
-                self.enqueue_in_active_shard(DelegatedChange::new_return_with_kernel_cache(
-                    dir, in_kernel,
-                ));
+        due.iter().for_each(|dir| _ = self.remove_delegated_dir(*dir));
+        if !self.delegated_dirs.is_empty() {
+            for dir in due {
+                self.enqueue_in_active_shard(DelegatedChange::new_delegation_return(dir));
             }
-        }
-        if self.delegated_dirs.is_empty() && self.shard_state.needs_final_delegation_return {
+        } else if self.shard_state.needs_final_delegation_return {
+            // No delegation remains, so one message gives back all of them.
             (
                 self.shard_state.needs_final_delegation_return,
                 self.shard_state.are_all_delegations_recalled,

@@ -4,8 +4,7 @@
 
 use super::decide::{LOCAL_ONLY_OPEN_FILES_PER_DIR_MAX, is_valid_entry_name, next_ctime};
 use super::{
-    DelegatedDir, DelegationTable, KERNEL_CACHE_TTL, MonotonicAndWallTime, QueueChangeOutcome,
-    QueuedChangeObserver,
+    DelegatedDir, DelegationTable, MonotonicAndWallTime, QueueChangeOutcome, QueuedChangeObserver,
 };
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
@@ -45,7 +44,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             if to.dir != from.dir {
                 new.update_times_and_nlink(rename.at, 0);
                 // The kernel may have the file's attributes, which this delegation covers now.
-                new.kernel_cache_expiries.push_back((now.monotonic + KERNEL_CACHE_TTL, inode));
+                new.record_kernel_copy(now.monotonic);
             }
         }
         if let Some((replaced, _)) = rename.replaced {

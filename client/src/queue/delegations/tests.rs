@@ -4,11 +4,9 @@
 
 use super::*;
 use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATED_DIRS_WILDCARD, BatchOutcome, BatchReply, CHANGE_BATCH_BYTES_MAX,
-    DelegatedDirListing, KERNEL_CACHED_INODES_PER_DIR_MAX,
+    ALL_DELEGATED_DIRS_WILDCARD, BatchOutcome, BatchReply, DelegatedDirListing,
 };
 use ebb_metaplane_protocol::shards::shard_of_inode;
-use std::collections::BTreeSet;
 
 /// A directory of one of two metadata shards.
 fn dir_in(shard: u8) -> InodeId {
@@ -100,63 +98,24 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
 }
 
 #[test]
-fn a_directory_that_is_recalled_during_a_request_is_returned_at_once() {
-    let (dir, now) = (dir_in(0), Instant::now());
-    let returns_with = |files: usize, recalled: Option<InodeId>, has_request: bool, at: Instant| {
-        let mut core = DelegationTable::new(ChangeBatchQueue::new(0, CHANGE_BATCH_BYTES_MAX), ());
+fn a_recalled_directory_is_returned_when_the_kernels_copies_have_expired() {
+    let dir = dir_in(0);
+    for recalled in [dir, ALL_DELEGATED_DIRS_WILDCARD] {
+        let mut core = DelegationTable::new(ChangeBatchQueue::new(0, 999), ());
+        let now = Instant::now();
         ask(&mut core, dir, now).expect("it asks");
-        let mut inodes = BTreeSet::from([dir]);
-        for n in 0..files {
-            let attr = crate::metadata_cache::lease::tests::attr(1_000 + n, 0);
-            inodes.insert(attr.inode);
-            let valid_attr_fields = AttrCompleteness::Attrs;
-            core.cache_inode(CachedInode {
-                name_if_new: None,
-                parent_dir: dir,
-                attr,
-                valid_attr_fields,
-                cached_at: now,
-                awaits_content: false,
-            });
-        }
-        assert!(
-            inodes.iter().all(
-                |inode| core.try_register_kernel_caching(*inode, now + DELEGATION_IDLE_TIMEOUT)
-            )
-        );
-        if has_request {
-            core.begin_mutation(&OpEffects::default(), None, false);
-        }
-        recalled.into_iter().for_each(|recalled| core.handle_recall(0, recalled));
-        // Closes the directory: a client that waits for a request isn't idle.
-        core.invalidate_cached_inode(dir);
-        core.return_due_and_list_blocking_opens(at + DELEGATION_IDLE_TIMEOUT);
-        let listed = DelegatedChange::new_return_with_kernel_cache(dir, Vec::from_iter(inodes));
-        let changes = core.batch_queue.take_next_batch()?.changes;
-        assert_eq!(
-            changes.last(),
-            Some(&DelegatedChange::new_delegation_return(ALL_DELEGATED_DIRS_WILDCARD))
-        );
-        Some(changes.contains(&listed))
-    };
-    assert_eq!(returns_with(3, Some(dir), true, now), Some(true));
-    assert_eq!(
-        returns_with(
-            KERNEL_CACHED_INODES_PER_DIR_MAX - 1,
-            Some(ALL_DELEGATED_DIRS_WILDCARD),
-            true,
-            now
-        ),
-        Some(true)
-    );
-    let waiting = [
-        (3, None, true),
-        (3, Some(dir), false),
-        (KERNEL_CACHED_INODES_PER_DIR_MAX, Some(dir), true),
-    ];
-    for (files, recalled, has_request) in waiting {
-        let at = |time| returns_with(files, recalled, has_request, time);
-        assert_eq!(at(now), None, "it waits for the kernel");
-        assert_eq!(at(now + KERNEL_CACHE_TTL), Some(false));
+        assert!(core.try_register_kernel_caching(dir, now));
+        // The return waits even if the client's own request may have caused the recall.
+        core.begin_mutation(&OpEffects::default(), None, false);
+        core.handle_recall(0, recalled);
+        assert!(!core.try_register_kernel_caching(dir, now), "the kernel gets no more copies");
+
+        let expiry = now + KERNEL_CACHE_TTL;
+        core.return_due_and_list_blocking_opens(expiry - Duration::from_millis(1));
+        assert!(core.batch_queue.take_next_batch().is_none(), "it waits for the kernel");
+        core.return_due_and_list_blocking_opens(expiry);
+        let batch = core.batch_queue.take_next_batch().expect("a return");
+        let all = DelegatedChange::new_delegation_return(ALL_DELEGATED_DIRS_WILDCARD);
+        assert_eq!(batch.changes, [all]);
     }
 }
