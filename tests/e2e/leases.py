@@ -566,24 +566,8 @@ def calls_that_end_delegations(c, m):
     return [*moves, set_durability, set_copies]
 
 
-@slow
-def test_a_call_that_ends_its_mounts_delegation_does_not_wait_for_the_kernel():
-    with cluster(nodes=1, meta_shards=2) as c:
-        m, waits, rounds = c.mount(), {}, 8
-        for call in calls_that_end_delegations(c, m):
-            before, recalls = counters(c)["kernel_waits"], mount_stats(m)["recalls"]
-            for n in range(rounds):
-                folder = call(filled(m / f"here/{call.__name__}{n}"))
-                check((folder / "last").read_text() == "x", f"{call.__name__}: the last file")
-            check(mount_stats(m)["recalls"] > recalls, f"{call.__name__} caused no recall")
-            waits[call.__name__] = counters(c)["kernel_waits"] - before
-        # The leader's own commands may change a directory, too.
-        check(max(waits.values()) <= 2, f"waits for the kernel in {rounds} rounds: {waits}")
-        return waits
-
-
 def test_a_mount_sees_changes_that_follow_the_early_end_of_its_delegation():
-    """R171: the kernel of `a` still has the name and the attributes when `b` changes them."""
+    """R162: the kernel of `a` has the name and the attributes when the delegation is recalled."""
     with cluster(nodes=1, meta_shards=2) as c:
         a, b = c.mount("a"), c.mount("b")
 
@@ -591,6 +575,7 @@ def test_a_mount_sees_changes_that_follow_the_early_end_of_its_delegation():
             return folder
 
         for call in [*calls_that_end_delegations(c, a), recall_by_another_mount]:
+            recalls = mount_stats(a)["recalls"]
             for n in range(6):
                 folder = filled(a / f"here/{call.__name__}{n}")
                 # Calls through this descriptor don't depend on the names above the directory.
@@ -605,4 +590,5 @@ def test_a_mount_sees_changes_that_follow_the_early_end_of_its_delegation():
                     is_seen = errno_of(lambda: os.stat("last", dir_fd=own)) == errno.ENOENT
                 check(is_seen, f"{call.__name__}, round {n}: the other mount's change")
                 os.close(own)
-        return f"{counters(c)['kernel_waits']} changes waited for a kernel"
+            check(mount_stats(a)["recalls"] > recalls, f"{call.__name__} caused no recall")
+        check(counters(c)["kernel_waits"] == 0, "a mount has used a grace period (R171)")

@@ -11,6 +11,7 @@ mod handles;
 mod hogs;
 mod inline_data;
 mod jobs;
+mod kernel_copies;
 mod leases;
 mod library;
 mod local_cache;
