@@ -40,18 +40,6 @@ const BATCH_OVERHEAD_BYTES_PER_CHANGE: usize = 160;
 /// This many bytes of a staged file count as one byte of its batch. So the limit on what a client
 /// may send after a recall also limits its staged bytes.
 const STAGED_BYTES_PER_BATCH_BYTE: usize = 128;
-/// Maximum number of inodes that a client can report as still cached by its kernel when it gives
-/// back one delegation ([`DelegatedChangeKind::Return`]).
-pub const KERNEL_CACHED_INODES_PER_DIR_MAX: usize = 1_000;
-/// Maximum total number of `kernel_cached_inodes` in one [`ChangeBatch`]. A client lists these
-/// inodes when it gives delegations back, because its kernel may still have them cached. More
-/// wouldn't fit into [`CHANGE_BATCH_BYTES_MAX`].
-pub const KERNEL_CACHED_INODES_PER_BATCH_MAX: usize =
-    CHANGE_BATCH_BYTES_MAX / BATCH_OVERHEAD_BYTES_PER_CHANGE;
-const _: () = assert!(
-    (1 + KERNEL_CACHED_INODES_PER_DIR_MAX) * BATCH_OVERHEAD_BYTES_PER_CHANGE
-        <= BATCH_BYTES_WITH_TOKEN_AUTH_MAX
-);
 
 /// The inode attributes that a client may set locally, without asking the leader, while it holds
 /// the delegation of the inode's directory.
@@ -136,9 +124,10 @@ pub enum DelegatedChangeKind {
     /// the directory, gives back all delegations of the session in the batch's metadata shard.
     Return {
         /// The inodes that the client's kernel may still have cached: the directory, and files in
-        /// it. At most [`KERNEL_CACHED_INODES_PER_DIR_MAX`]. The leader briefly delays other
-        /// clients' reads and changes of these inodes, until the kernel's cache has expired (R171).
-        /// The list isn't written to the Raft log.
+        /// it. The leader briefly delays other clients' reads and changes of these inodes, until
+        /// the kernel's cache has expired. The list isn't written to the Raft log.
+        ///
+        /// Only clients of version 1 list any (R171). Later ones wait for their kernel.
         kernel_cached_inodes: Vec<InodeId>,
     },
     /// Gives a new file the bytes that the client has written to the data nodes before it sent the
@@ -179,7 +168,8 @@ impl DelegatedChange {
     }
 
     /// Builds a change that gives the delegation of `dir` back to the leader, although the client's
-    /// kernel may still have `kernel_cached_inodes` in its cache.
+    /// kernel may still have `kernel_cached_inodes` in its cache. Only clients of version 1 do
+    /// that (R171).
     pub fn new_return_with_kernel_cache(dir: InodeId, kernel_cached_inodes: Vec<InodeId>) -> Self {
         Self { dir, inode: dir, kind: DelegatedChangeKind::Return { kernel_cached_inodes } }
     }

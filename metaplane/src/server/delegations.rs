@@ -159,7 +159,7 @@ impl MetadataShardService {
 
     /// Starts a short grace period for inodes that a client's kernel may still cache after the
     /// client has returned a delegation. During that period, other clients' reads and changes of
-    /// these inodes wait (R171).
+    /// these inodes wait. Only clients of version 1 ask for that (R171).
     ///
     /// The client lists these inodes in the `Return` entries of `batch`. This function empties
     /// those lists, so they don't go into the Raft log.

@@ -354,9 +354,9 @@ fn permits_required_by_request<'t>(
             ..
         } => USER_PERMITS_PER_COSTLY_REQUEST,
         Request::Mutate { op: Op::Batch(batch), .. } => {
-            // Charge permits by the number of changes in the batch. The batch may also list inodes
-            // that the client's kernel still caches. Checking such an inode is about half the work
-            // of applying a change, so each counts as half a change.
+            // Charge permits by the number of changes in the batch. A client of version 1 may also
+            // list inodes that its kernel still caches (R171). Checking such an inode is about half
+            // the work of applying a change, so each counts as half a change.
             let changes = batch.changes.len()
                 + batch.client_kernel_cached_inodes(BATCH_BYTES_WITH_TOKEN_AUTH_MAX).len() / 2;
             USER_PERMITS_PER_COSTLY_REQUEST + changes.min(CHANGES_PER_BATCH_MAX) as u32 / 2

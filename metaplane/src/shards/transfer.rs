@@ -135,7 +135,7 @@ impl MetadataShardService {
         // The renaming client's kernel may still cache the inodes in `in_grace`, which are moving
         // into this shard. The client holds no lease on them here, so no recall would reach it.
         // Instead, make other clients' reads and changes of these inodes wait briefly, until that
-        // kernel cache has expired (R69).
+        // kernel cache has expired. Only clients of version 1 leave such inodes (R171).
         leases.begin_kernel_cache_grace(session, &in_grace);
         self.inject_rename_step_delay().await;
         let place = (*new_parent, new_name.clone());
@@ -259,7 +259,7 @@ impl MetadataShardService {
     ///
     /// The rename's commands in this shard still recall that client's leases. But they don't wait
     /// for the cache in that client's kernel to expire, because the kernel already knows of its own
-    /// rename (R171).
+    /// rename. That matters only for a client of version 1 (R171).
     pub(super) fn skip_kernel_cache_wait_for_renamer(
         &self,
         by: CrossShardRenameRequester,

@@ -1,6 +1,9 @@
-//! Kernel cache grace periods (docs/change/PROTOCOL-CLIENTS.md, R171). A client may return its
-//! lease or delegation on an inode while its kernel still caches the inode's name or attributes.
-//! Other clients' reads and changes of the inode then wait until that kernel cache has expired.
+//! Kernel cache grace periods (R171). A client of protocol version 1 may return its lease or
+//! delegation on an inode while its kernel still caches the inode's name or attributes. Other
+//! clients' reads and changes of the inode then wait until that kernel cache has expired.
+//!
+//! Later clients wait for their kernel themselves (R85). **Delete this file when version 1
+//! retires**, together with the code that fills this table or waits for it.
 //!
 //! A grace period works like a short lease that can't be recalled or renewed. It ends only when its
 //! time is up, even if the client resets its cache or its session ends earlier.

@@ -20,7 +20,7 @@
 //! **R175 A full table recalls its oldest leases.** Above `leases_max` the leader *evicts* the
 //! leases that it granted longest ago, of any client, with ordinary recalls. No reply waits for an
 //! eviction. But an evicted lease counts until its client has confirmed, so a change in between
-//! waits for that client, and for its kernel (R171). A later lease on the same inode stays (R54).
+//! waits for that client, and for its kernel (R85). A later lease on the same inode stays (R54).
 //! Open leases have a table with the same limit, and are evicted as in R167. Both tables have room
 //! for half as many again, and refuse leases only beyond that. *Prevents*: some clients keep leases
 //! that they no longer use, and each open for reading becomes a log entry. *Costs*: if clients hang

@@ -9,9 +9,9 @@
 //!
 //! `index` stores the leases, and finds the oldest when there are too many (R175). `invalidations`
 //! has the changes for which replies wait. `contended` lists the inodes on which readers get no
-//! lease for now (R176). `grace` lists the inodes that a client's kernel may still cache after the
-//! client has returned its lease (R171). `open_leases` lists the files that clients have opened for
-//! reading without a Raft log entry (R59).
+//! lease for now (R176). `open_leases` lists the files that clients have opened for reading without
+//! a Raft log entry (R59). `grace` serves only clients of version 1: it lists the inodes that their
+//! kernels may still cache after they have returned their leases (R171).
 //!
 //! These modules have no I/O and no clock, so `client/src/metadata_cache/lease` can simulate them
 //! together with the client's cache. This file adds the lock, the clock and the waiting.

@@ -1,6 +1,6 @@
 //! Leases with many clients (docs/change/PROTOCOL.md, R172 to R176): clients that are idle,
 //! that hang, or that read a directory which another client keeps changing. Also
-//! grace periods (R171).
+//! the grace periods of clients of version 1 (R171).
 
 use super::cluster::{NO_WAIT, TestCluster, until};
 use super::team::Team;
