@@ -268,22 +268,6 @@ fn a_queue_that_waits_for_the_only_node_keeps_its_session_and_its_inodes() {
     });
 }
 
-/// Otherwise a user could stage a file only to keep a shared directory for herself.
-#[test]
-fn a_silent_node_excuses_a_holder_only_for_minutes_and_her_files_come_late() {
-    ebb_sim::test(|| async {
-        let mut team = Team::start(1).await;
-        let ((fs, dir), map) = (users_held_dir(&team).await, team.cluster.status().await.map);
-        let manifest = open_manifest(&fs, &dir).await;
-        let mut node = team.cluster.lose_node(map.nodes[0].id).await;
-        queue_files(&fs, &dir, &manifest).await;
-        let is_listed = async { while team.operator.list(dir.inode).await.is_err() {} };
-        timeout(Duration::from_secs(400), is_listed).await.expect("the recall ends");
-        drop(node.start());
-        check_files(&team.cluster, &fs, "shared/d").await;
-    });
-}
-
 /// As rsync does, to change a new file's mode.
 #[test]
 fn an_open_beside_a_files_replacement_gives_no_stale_descriptor() {
@@ -502,6 +486,22 @@ fn late_chmods_arrive_when_the_node_of_their_files_is_given_up() {
 
 mod long {
     use super::*;
+
+    /// Otherwise a user could stage a file only to keep a shared directory for herself.
+    #[test]
+    fn a_silent_node_excuses_a_holder_only_for_minutes_and_her_files_come_late() {
+        ebb_sim::test(|| async {
+            let mut team = Team::start(1).await;
+            let ((fs, dir), map) = (users_held_dir(&team).await, team.cluster.status().await.map);
+            let manifest = open_manifest(&fs, &dir).await;
+            let mut node = team.cluster.lose_node(map.nodes[0].id).await;
+            queue_files(&fs, &dir, &manifest).await;
+            let is_listed = async { while team.operator.list(dir.inode).await.is_err() {} };
+            timeout(Duration::from_secs(400), is_listed).await.expect("the recall ends");
+            drop(node.start());
+            check_files(&team.cluster, &fs, "shared/d").await;
+        });
+    }
 
     /// The leader keeps 4,096 replies of a token's session, counted from its oldest open request.
     #[test]
