@@ -7,6 +7,7 @@
 //! 2. `bucket/` asks S3 whether the name exists, if the directory isn't listed yet.
 //! 3. `base.rs` submits the command to the voter (`ebb-voter`). The state machine (`ebb-namespace`)
 //!    decides it. `server/` replies with a signed permission to write the file on the data nodes.
+//!    If the create must wait, for example for a recall, `retry/` removes the obstacle.
 //! 4. Seconds later a loop that `leader/` has started finds the dirty file. `flush/` makes the data
 //!    nodes hold the file's present content unchanged and upload it, with the calls of `nodes/`.
 //!    Any new leader can resume the flush.
@@ -36,7 +37,7 @@ mod metrics;
 mod nodes;
 mod numbering;
 mod peers;
-mod retry_timer;
+mod retry;
 mod seats;
 mod server;
 mod service;

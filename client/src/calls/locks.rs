@@ -15,10 +15,8 @@ use crate::journal::saved::ClientJournalRecord;
 use crate::open::file::{FileHandle, OpenFile};
 use crate::open::owners::{LockHolder, RecordedLockRequest};
 use ebb_metaplane_protocol::attr::Attr;
-use ebb_metaplane_protocol::lock::{
-    ConflictingLock, LockMode, RETRY_REASON_LOCKED, RangeLockRequest,
-};
-use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
+use ebb_metaplane_protocol::lock::{ConflictingLock, LockMode, RangeLockRequest};
+use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply, RetryAfter, RetryReason};
 use std::time::Duration;
 
 /// Pause before a request for a file lock is repeated. A blocking lock request normally waits at
@@ -69,7 +67,7 @@ impl FileSystem {
         }
         while !is_held {
             match self.send_lock_request_once(&file, lock, wait).await {
-                Err(ClientError::Fs(FsError::Again { why, .. })) if why == RETRY_REASON_LOCKED => {}
+                Err(ClientError::Fs(e)) if e.retry_reason() == Some(RetryReason::Locked) => {}
                 Err(ClientError::Fs(FsError::Locked)) if wait => {
                     tokio::time::sleep(LOCK_RETRY_DELAY).await
                 }
@@ -108,7 +106,7 @@ impl FileSystem {
                 op,
                 Some(remote.session_epoch),
                 deadline,
-                Some(RETRY_REASON_LOCKED),
+                Some(&RetryReason::Locked),
             )
         };
         if lock.mode == LockMode::Unlock {
@@ -146,11 +144,7 @@ impl FileSystem {
                 // The session has expired, and all its locks are lost. `Again` makes the loop in
                 // `FileSystem::lock` retry. If this client had locks on the file, the retry fails
                 // with ESTALE.
-                return Err(FsError::Again {
-                    retry_after_ms: 0,
-                    why: RETRY_REASON_LOCKED.to_owned(),
-                }
-                .into());
+                return Err(FsError::again(RetryReason::Locked, RetryAfter::Millis(1)).into());
             }
             // The lock may have been granted, so add the owner to the table of possible lock
             // holders a second time. While this request waited, another thread of the same owner

@@ -11,11 +11,11 @@ use crate::journal::sequence::UnansweredRequestGuard;
 use crate::metadata_cache::shared::MutationCacheInvalidations;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{InodeId, RequestId, Sequence, SessionId};
-use ebb_metaplane_protocol::batch::RETRY_REASON_DIR_DELEGATED;
-use ebb_metaplane_protocol::error::RETRY_AFTER_PROGRESS_MS;
 use ebb_metaplane_protocol::lock::LockMode;
 use ebb_metaplane_protocol::shards::shard_of_op;
-use ebb_metaplane_protocol::{AdminCall, FsError, Op, OpReply, Query, Request, Response};
+use ebb_metaplane_protocol::{
+    AdminCall, FsError, Op, OpReply, Query, Request, Response, RetryAfter, RetryReason,
+};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,13 +44,13 @@ const SYNC_S3_FLUSH_RETRY_DELAY: Duration = Duration::from_millis(50);
 ///   fails once that session has expired, and is not retried in a new session.
 /// - `deadline`: when to stop retrying.
 /// - `no_retry_reason`: normally the reply `Again` (retry later) causes a retry. If the reply has
-///   this text, the call fails with that reply instead.
+///   this reason, the call fails with that reply instead.
 #[derive(Clone, Copy)]
 pub(crate) struct MutationSendOptions {
     pub(crate) origin_for_crash_recovery: MutationOrigin,
     pub(crate) only_in_session_epoch: Option<u64>,
     pub(crate) deadline: Instant,
-    pub(crate) no_retry_reason: Option<&'static str>,
+    pub(crate) no_retry_reason: Option<&'static RetryReason>,
 }
 
 /// Pause before a release of locks or handles is repeated.
@@ -113,7 +113,7 @@ impl ClusterClientState {
     }
 
     /// Sends a metadata mutation to the leader, and retries until `deadline`. The leader applies
-    /// the mutation at most once. If the leader replies `Again` (retry later) with the text
+    /// the mutation at most once. If the leader replies `Again` (retry later) for
     /// `no_retry_reason`, the call fails with that reply instead of retrying.
     #[boxed]
     pub(crate) async fn mutate_metadata_with_retry_opt_out(
@@ -121,7 +121,7 @@ impl ClusterClientState {
         op: Op,
         only_in_session_epoch: Option<u64>,
         deadline: Instant,
-        no_retry_reason: Option<&'static str>,
+        no_retry_reason: Option<&'static RetryReason>,
     ) -> Result<(OpReply, u64)> {
         let effect = classify_non_idempotent_op(&op);
         let locks = matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Unlock);
@@ -393,8 +393,8 @@ impl ClusterClientState {
                 other => return Err(unexpected_reply_error(&other)),
             };
             match reply {
-                Err(FsError::Again { retry_after_ms, why }) if reason == Some(&why) => {
-                    return Err(FsError::Again { retry_after_ms, why }.into());
+                Err(e) if reason.is_some() && e.retry_reason().as_ref() == reason => {
+                    return Err(e.into());
                 }
                 // `ShuttingDown` is retried, too. The leader refuses changes while `ebb down`
                 // flushes everything to S3, but that shutdown may still be cancelled (R38).
@@ -408,14 +408,14 @@ impl ClusterClientState {
                     //
                     // A rename keeps its number, because it may already have begun in another
                     // metadata shard.
-                    let waits_for_delegation = matches!(&e, FsError::Again { why, .. } if why == RETRY_REASON_DIR_DELEGATED);
+                    let waits_for_delegation = e.retry_reason() == Some(RetryReason::DirDelegated);
                     if waits_for_delegation
                         && unanswered_request.is_none()
                         && !op.effects().is_rename()
                     {
                         *sequence_guard = None;
                     }
-                    if matches!(e, FsError::Again { retry_after_ms: RETRY_AFTER_PROGRESS_MS, .. }) {
+                    if e.retry_after() == Some(RetryAfter::Progress) {
                         deadline = deadline.max(self.new_call_deadline());
                     }
                     let paused = pause_before_retry(self.postponed(deadline), e).await;

@@ -32,8 +32,6 @@ pub const DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX: usize = 400;
 /// delegated to a session in one metadata shard. The root directory's id is free for this purpose,
 /// because the root is never delegated.
 pub const ALL_DELEGATED_DIRS_WILDCARD: InodeId = InodeId::ROOT;
-/// The text of an `Again` error when the directory is delegated to another session.
-pub const RETRY_REASON_DIR_DELEGATED: &str = "delegated";
 /// The bytes that each [`DelegatedChange`] counts towards the size limit of a request, in addition
 /// to its entry name and any file content.
 const BATCH_OVERHEAD_BYTES_PER_CHANGE: usize = 160;

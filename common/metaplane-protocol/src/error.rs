@@ -5,10 +5,6 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Result of a metadata request.
 pub type FsResult<T> = Result<T, FsError>;
 
-/// The `retry_after_ms` of an [`FsError::Again`] whose mutation has made progress. The client's
-/// timeout then starts over (PROTOCOL R264).
-pub const RETRY_AFTER_PROGRESS_MS: u32 = 0;
-
 /// Why a request failed. Usually nothing has changed. But a mutation can also fail after it was
 /// applied, for example if a write-through change can't be flushed to S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, thiserror::Error)]
@@ -60,9 +56,11 @@ pub enum FsError {
     /// a delay, and EAGAIN if the library gives up.
     #[error("try again in {retry_after_ms} ms: {why}")]
     Again {
-        /// How long the client should wait before it sends the request again, in ms.
+        /// How long the client should wait before it sends the request again, in ms. Code reads
+        /// it with [`FsError::retry_after`].
         retry_after_ms: u32,
-        /// What the request has to wait for, as a short text.
+        /// What the request has to wait for, as a short text. Code reads it with
+        /// [`FsError::retry_reason`].
         why: String,
     },
     /// The session has expired or never existed: open a new one (PROTOCOL R18–R20).

@@ -13,7 +13,7 @@
 //! 4. [`touches`]: lists the names that the operation affects.
 //! 5. [`command`]: the leader writes the operation to the Raft log.
 //! 6. [`attr`], [`error`], [`lease`]: the reply has the file's attributes or an error, and a lease
-//!    for the client's cache.
+//!    for the client's cache. If the create must wait, [`retry`] says for what.
 //! 7. [`flush`]: later the leader uploads the file to S3.
 //!
 //! In a delegated directory, the client instead queues the create in a change batch ([`batch`]).
@@ -50,6 +50,7 @@ pub mod object;
 pub mod op;
 pub mod placement;
 pub mod query;
+pub mod retry;
 pub mod rights;
 pub mod shards;
 pub mod staging;
@@ -68,6 +69,7 @@ pub use job::{JobHints, JobInfo, JobTotals};
 pub use node::{NodeCall, NodeReply};
 pub use op::{Op, OpReply, OpenFileReply};
 pub use query::{Query, QueryReply};
+pub use retry::{RetryAfter, RetryReason};
 
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId, UserId};
 use rkyv::{Archive, Deserialize, Serialize};

@@ -2,9 +2,6 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The text of an `Again` error when a lock request has to wait for another owner's lock.
-pub const RETRY_REASON_LOCKED: &str = "locked";
-
 /// Kind of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum LockMode {

@@ -9,7 +9,7 @@ use ebb_metaplane_protocol::batch::{ALL_DELEGATED_DIRS_WILDCARD, BatchReply, Del
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry};
 use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::op::{FileReplaceCondition, Op, RENAME_EXCHANGE};
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, RetryReason, UnixNanos};
 use ebb_namespace::NamespaceStateMachine;
 use std::time::Instant;
 
@@ -59,7 +59,7 @@ fn operations(d: InodeId) -> Vec<Op> {
 }
 
 fn waits(r: &FsResult<ebb_metaplane_protocol::command::OpOutcome>) -> bool {
-    matches!(r, Err(FsError::Again { why, .. }) if why == ebb_namespace::why::RETRY_REASON_DIR_DELEGATED)
+    matches!(r, Err(e) if e.retry_reason() == Some(RetryReason::DirDelegated))
 }
 
 #[test]

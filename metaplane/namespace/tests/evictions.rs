@@ -7,8 +7,8 @@ use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
 use ebb_metaplane_protocol::command::{AbsentNames, Command};
 use ebb_metaplane_protocol::flush::OutsideChangeToS3Object;
-use ebb_metaplane_protocol::{FsError, FsResult, Op, UnixNanos};
-use ebb_namespace::{ListingGoal, LookupWithoutS3Result, S3ListingState, StateReader, why};
+use ebb_metaplane_protocol::{FsError, FsResult, Op, RetryReason, UnixNanos};
+use ebb_namespace::{ListingGoal, LookupWithoutS3Result, S3ListingState, StateReader};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
@@ -25,8 +25,8 @@ fn stored(names: &[&str]) -> (World, SessionId, InodeId, Vec<InodeId>) {
     (w, s, dir, files)
 }
 
-fn is_deferred<T>(result: &FsResult<T>, reason: &str) -> bool {
-    matches!(result, Err(FsError::Again { why, .. }) if why == reason)
+fn is_deferred<T>(result: &FsResult<T>, reason: RetryReason) -> bool {
+    result.as_ref().err().and_then(FsError::retry_reason) == Some(reason)
 }
 
 /// The names and bytes that the only volume uses, and whether that is all.
@@ -96,9 +96,9 @@ fn a_half_evicted_tree_is_listed_again_before_a_rename_an_rmdir_or_a_delegation(
     w.settle_all();
     w.evict(&[files[1], deep]);
     let rmdir = Op::Rmdir { parent: dir, name: b"sub".into() };
-    assert!(is_deferred(&w.op(s, rmdir.clone()), why::RETRY_REASON_NEEDS_S3_LISTING));
+    assert!(is_deferred(&w.op(s, rmdir.clone()), RetryReason::NeedsS3Listing));
     let renamed = w.rename(s, (ROOT, "d"), (ROOT, "e"));
-    assert!(is_deferred(&renamed, why::RETRY_REASON_NEEDS_S3_LISTING));
+    assert!(is_deferred(&renamed, RetryReason::NeedsS3Listing));
     assert!(!w.delegate(s, dir) && !w.delegate(s, sub));
     w.list_all_below(dir);
     assert_eq!(w.op(s, rmdir).err(), Some(FsError::NotEmpty));
@@ -182,7 +182,7 @@ fn no_operation_takes_an_evicted_name_for_missing() {
     {
         let absent = AbsentNames { added_name_absent_at, ..AbsentNames::default() };
         let result = w.op_once(s, op.clone(), absent);
-        assert!(is_deferred(&result, why::RETRY_REASON_NEEDS_S3_LOOKUP), "{op:?}: {result:?}");
+        assert!(is_deferred(&result, RetryReason::NeedsS3Lookup), "{op:?}: {result:?}");
     }
     assert_eq!(w.op(s, mkdir("b")).err(), Some(FsError::Exists));
     w.op(s, mkdir("free")).expect("S3 lacks the name");

@@ -6,7 +6,7 @@ use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::command::{Command, CommandReply, S3ListingPageRange};
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::op::Op;
-use ebb_metaplane_protocol::{FileKind, FsError, UnixNanos};
+use ebb_metaplane_protocol::{FileKind, FsError, RetryReason, UnixNanos};
 use ebb_namespace::{LookupWithoutS3Result, S3ListingState};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -257,9 +257,7 @@ fn a_directory_rename_waits_for_its_listing() {
     ingest(&mut w, ROOT, vec![dir("d")], page("", None));
     let d = w.lookup(ROOT, "d").expect("there").inode;
     let refused = w.rename(s, (ROOT, "d"), (ROOT, "e"));
-    assert!(
-        matches!(refused, Err(FsError::Again { ref why, .. }) if why == ebb_namespace::why::RETRY_REASON_NEEDS_S3_LISTING)
-    );
+    assert!(matches!(refused, Err(ref e) if e.retry_reason() == Some(RetryReason::NeedsS3Listing)));
     let rmdir = Op::Rmdir { parent: ROOT, name: b"d".to_vec() };
     assert!(is_again(&w.op(s, rmdir)), "it may not be empty");
     let x = file(&w, "d/", "x", true);

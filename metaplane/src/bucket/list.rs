@@ -17,9 +17,10 @@ use ebb_bucket::{BucketConfig, ListPage, ListRequest, ListedObject, Operation, S
 use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::command::S3ListingPageRange;
-use ebb_metaplane_protocol::error::RETRY_AFTER_PROGRESS_MS;
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
-use ebb_metaplane_protocol::{Command, CommandReply, FileKind, FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{
+    Command, CommandReply, FileKind, FsError, FsResult, RetryAfter, RetryReason, UnixNanos,
+};
 use ebb_namespace::{ListingGoal, S3ListingState, StateReader};
 use ebb_voter::raft::clock::now;
 use futures::StreamExt;
@@ -390,8 +391,8 @@ impl BucketManager {
             let is_too_large = || imports.load(Ordering::Relaxed) > DIR_RENAME_S3_IMPORTS_MAX;
             while tokio::time::timeout(RENAME_PROGRESS_CHECK_INTERVAL, lock.lock()).await.is_err() {
                 if !is_too_large() && imports.load(Ordering::Relaxed) > before {
-                    let retry_after_ms = RETRY_AFTER_PROGRESS_MS;
-                    return Err(FsError::Again { retry_after_ms, why: why.into() });
+                    let reason = RetryReason::Other(why.into());
+                    return Err(FsError::again(reason, RetryAfter::Progress));
                 }
             }
             // The client no longer waits for the first attempt's answer.

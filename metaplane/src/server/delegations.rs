@@ -12,7 +12,7 @@ use ebb_metaplane_protocol::batch::{
     CHANGE_BATCH_BYTES_MAX, ChangeBatch, DelegatedChange, DelegatedChangeKind,
 };
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Op};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Op, RetryReason};
 use ebb_namespace::{LookupWithoutS3Result, StateReader};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -139,7 +139,7 @@ impl MetadataShardService {
     /// batch makes names (R205). The caller must keep `pins` until the batch is applied.
     ///
     /// A batch is never refused (R164). So if S3 fails, the client is told to retry.
-    pub(super) async fn list_dirs_for_ended_session<'a>(
+    pub(crate) async fn list_dirs_for_ended_session<'a>(
         &'a self,
         session: SessionId,
         batch: &ChangeBatch,
@@ -202,17 +202,17 @@ impl MetadataShardService {
             .voter
             .read_local_state(|_, r| r.dirs_to_recall_for_ended_session(session, batch))
             .map_err(fs_error)?;
-        if let Err(FsError::Again { why, .. }) = &awaited {
-            self.recall_delegations_to_free_quota(why)?;
+        if let Err(e) = &awaited
+            && let Some(RetryReason::QuotaHeldByDelegations(account)) = e.retry_reason()
+        {
+            self.recall_delegations_in_volume(account)?;
         }
         let Some(dirs) = awaited? else { return Ok(false) };
         dirs.iter()
             .try_for_each(|dir| self.recall_dir_delegation(*dir, NO_SESSION, session).map(drop))?;
         match dirs.is_empty() {
             true => Ok(true),
-            false => Err(ebb_namespace::retry_later_error(
-                ebb_namespace::why::RETRY_REASON_DIR_DELEGATED,
-            )),
+            false => Err(ebb_namespace::deferred(RetryReason::DirDelegated)),
         }
     }
 
@@ -268,9 +268,7 @@ impl MetadataShardService {
         let is_over = || Ok(self.recall_dir_delegation(dir, session, session)?.is_none());
         match wait_until(DELEGATION_RETURN_WAIT_MAX, is_over).await? {
             true => Ok(()),
-            false => Err(ebb_namespace::retry_later_error(
-                ebb_namespace::why::RETRY_REASON_DIR_DELEGATED,
-            )),
+            false => Err(ebb_namespace::deferred(RetryReason::DirDelegated)),
         }
     }
 
@@ -300,7 +298,7 @@ impl MetadataShardService {
     }
 
     /// Recalls the delegations that an operation of `session` waits for.
-    pub(super) fn recall_delegations_blocking_op(
+    pub(crate) fn recall_delegations_blocking_op(
         &self,
         session: SessionId,
         op: &Op,
@@ -376,23 +374,12 @@ impl MetadataShardService {
         )
     }
 
-    /// Recalls a volume's delegations if the quota that they reserve blocks a change. Each session
-    /// with delegations reserves a part of the volume's quota of names, and a recall frees that
-    /// part (R152).
-    ///
-    /// `why` is the state machine's reason for deferring the change. Does nothing unless `why`
-    /// starts with `RETRY_REASON_QUOTA_HELD_BY_DELEGATION`.
-    pub(super) fn recall_delegations_to_free_quota(&self, why: &str) -> FsResult<()> {
-        match why
-            .strip_prefix(ebb_namespace::why::RETRY_REASON_QUOTA_HELD_BY_DELEGATION)
-            .and_then(|id| id.parse().ok())
-        {
-            Some(account) => self.recall_delegations_in_volume(VolumeId(account)).map(drop),
-            None => Ok(()),
-        }
-    }
-
-    fn recall_delegations_in_volume(&self, volume: VolumeId) -> FsResult<Vec<(SessionId, u64)>> {
+    /// Recalls all delegations in a volume. That also frees the part of the volume's quota of names
+    /// that each holder reserves (R152).
+    pub(crate) fn recall_delegations_in_volume(
+        &self,
+        volume: VolumeId,
+    ) -> FsResult<Vec<(SessionId, u64)>> {
         let holders = self
             .voter
             .read_local_state(|_, r| r.delegation_holders_and_epochs(volume))

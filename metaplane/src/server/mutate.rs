@@ -1,7 +1,8 @@
 //! Executes clients' metadata mutations. First the leader loads from S3 what the operation depends
 //! on. Then it submits one Raft command, and the state machine carries out or refuses the
 //! operation. The access grants for data nodes in a reply are signed here, because the state
-//! machine doesn't have the cluster key.
+//! machine doesn't have the cluster key. If the state machine defers the operation, `retry/`
+//! removes the obstacle.
 //!
 //! The futures of rare calls are boxed. Otherwise each request's future would be as large as the
 //! largest of them.
@@ -9,8 +10,7 @@
 use super::query::LoadedName;
 use crate::base::fs_error;
 use crate::bucket::DELETE_DENIED_MESSAGE;
-use crate::bucket::evict::EvictionPin;
-use crate::retry_timer::RetryTimer;
+use crate::retry::{Change, NextStep, Retries};
 use crate::service::{MetadataShardService, MutationRequestId};
 use ebb_dataplane_protocol::{AccessGrantMode, InodeId, NAME_BYTES_MAX, SessionId};
 use ebb_metaplane_protocol::command::{AbsentNames, OpOutcome, ShardCommand};
@@ -20,15 +20,13 @@ use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest};
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::xattr::S3_REVALIDATION_INTERVAL_XATTR;
 use ebb_metaplane_protocol::{
-    Attr, Command, CommandReply, FsError, FsResult, Op, OpReply, OpenFileReply,
+    Attr, Command, CommandReply, FsError, FsResult, Op, OpReply, OpenFileReply, RetryAfter,
+    RetryReason,
 };
-use ebb_namespace::{LookupWithoutS3Result, why};
+use ebb_namespace::LookupWithoutS3Result;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Maximum time for which the leader itself retries a mutation that the state machine answers with
-/// `Again`, for example while a flush of the file is starting. After that, the client has to retry.
-const MUTATION_RETRY_TIME_MAX: Duration = Duration::from_secs(2);
 /// How long a truncate waits until the data nodes have acknowledged it. The wait is long, because
 /// the truncate is already committed and can't be refused any more. It is still shorter than a
 /// client's timeout for one reply.
@@ -37,8 +35,8 @@ const TRUNCATE_ACK_TIMEOUT: Duration = Duration::from_secs(20);
 /// client has to retry.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum pause between two attempts to commit a change that has to wait.
-const MUTATION_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
+/// Maximum time between two checks whether the data nodes have acknowledged a truncate.
+const TRUNCATE_ACK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Classifies an error that occurred before the state machine decided a mutation.
 ///
@@ -55,10 +53,9 @@ fn classify_as_final_or_retryable(e: FsError) -> FsResult<FsError> {
         // While preparing the operation, `run_mutation_prechecks` met an inode that has moved to
         // another metadata shard. The operation itself still belongs to this shard, so don't
         // redirect the client. The client retries here, and the retry finds the inode's new shard.
-        FsError::Elsewhere { .. } => Err(FsError::Again {
-            retry_after_ms: 1,
-            why: why::RETRY_REASON_INODE_MOVED_SHARDS.to_owned(),
-        }),
+        FsError::Elsewhere { .. } => {
+            Err(FsError::again(RetryReason::InodeMoved, RetryAfter::Millis(1)))
+        }
         e => Ok(e),
     }
 }
@@ -70,7 +67,7 @@ impl MetadataShardService {
         mut op: Op,
     ) -> FsResult<(OpReply, Option<CacheUpdate>)> {
         let session = call.session;
-        let (mut absent_names, mut pins) = (AbsentNames::default(), Vec::new());
+        let mut absent_names = AbsentNames::default();
         let mut refusal = self
             .run_mutation_prechecks(call.session, &op, &mut absent_names)
             .await
@@ -94,8 +91,7 @@ impl MetadataShardService {
         // a retry whose first attempt succeeded.
         let is_write_through_removal = self.is_removal_from_write_through_dir(session, &op).await?;
         let mut tried_session_copy = false;
-        let mut timer = RetryTimer::start(MUTATION_RETRY_TIME_MAX);
-        let mut pause = Duration::from_millis(1);
+        let mut retries = Retries::start(self, Change::Mutation { session, op: &op });
         loop {
             let decided = match refusal.take() {
                 Some(error) => Box::pin(self.commit_mutation_refusal(call, error)).await?,
@@ -107,7 +103,7 @@ impl MetadataShardService {
                     }
                 },
             };
-            let why = match decided {
+            let reason = match decided {
                 Ok(outcome) => {
                     if matches!(&op, Op::SetXattr { name, .. } if name == S3_REVALIDATION_INTERVAL_XATTR)
                     {
@@ -128,16 +124,6 @@ impl MetadataShardService {
                         self.cache_update_after_op(session, &op),
                     ));
                 }
-                Err(FsError::Again { why, .. }) if timer.may_retry(&why) => why,
-                // The quota for unlinked but still open files has stayed full for all of
-                // `MUTATION_RETRY_TIME_MAX`. Give up: the next iteration commits `QuotaExceeded` as
-                // the operation's final result.
-                Err(FsError::Again { why, .. })
-                    if why == why::RETRY_REASON_QUOTA_HELD_BY_UNLINKED =>
-                {
-                    refusal = Some(FsError::QuotaExceeded);
-                    continue;
-                }
                 // The session may exist in the first metadata shard and be unknown in this one.
                 Err(FsError::SessionExpired)
                     if !std::mem::replace(&mut tried_session_copy, true) =>
@@ -152,60 +138,25 @@ impl MetadataShardService {
                     refusal = checked.err().map(classify_as_final_or_retryable).transpose()?;
                     continue;
                 }
-                Err(e) => return Err(e),
+                Err(e) => match e.retry_reason() {
+                    Some(reason) if retries.may_retry(&reason) => reason,
+                    // Unlinked but still open files have held the quota during all attempts. Give
+                    // up: the next iteration commits `QuotaExceeded` as the final result.
+                    Some(RetryReason::QuotaHeldByUnlinked) => {
+                        refusal = Some(FsError::QuotaExceeded);
+                        continue;
+                    }
+                    _ => return Err(e),
+                },
             };
-            if let Some(pool) = why.strip_prefix(why::RETRY_REASON_NEEDS_PG_POOL) {
-                Box::pin(self.create_pool_pgs(pool)).await?;
-            }
-            if let Some(key) = why.strip_prefix(why::RETRY_REASON_UNMAPPABLE_S3_KEY) {
-                let checked =
-                    Box::pin(self.bucket_manager.check_unmappable_s3_key_is_gone(key)).await;
-                refusal = checked.err().map(classify_as_final_or_retryable).transpose()?;
-                continue;
-            }
-            if why == why::RETRY_REASON_NEEDS_S3_LOOKUP {
-                // An eviction has overtaken the lookup. If S3 is slow, the next would, too (R206).
-                let touches = op.effects();
-                let names = touches.removed_name.into_iter().chain(touches.added_name);
-                pins.extend(names.map(|name| self.bucket_manager.pin_subtree(name.dir)));
-                let checked =
-                    Box::pin(self.run_mutation_prechecks(session, &op, &mut absent_names)).await;
-                refusal = checked.err().map(classify_as_final_or_retryable).transpose()?;
-                continue;
-            }
-            if let (Op::Batch(batch), why::RETRY_REASON_NEEDS_S3_LISTING) = (&op, why.as_str()) {
-                Box::pin(self.list_dirs_for_ended_session(session, batch, &mut pins)).await?;
-                continue;
-            }
-            if why == why::RETRY_REASON_NEEDS_S3_LISTING || why == why::RETRY_REASON_NEEDS_S3_ATTRS
-            {
-                let completed =
-                    Box::pin(self.load_attrs_or_listing_from_s3(&op, &why, &mut pins)).await;
-                refusal = completed.err().map(classify_as_final_or_retryable).transpose()?;
-                continue;
-            }
-            if why == why::RETRY_REASON_DIR_DELEGATED {
-                self.recall_delegations_blocking_op(session, &op)?;
-            }
-            self.recall_delegations_to_free_quota(&why)?;
-            if let Some(place) =
-                op.effects().added_name.filter(|_| why == why::RETRY_REASON_SUBTREE_DELEGATED)
-            {
-                self.delegation_backoff.back_off_all_dirs();
-                self.recall_delegations_of_subtree(place.dir)?;
-            }
-            // The mutation is deferred, perhaps until the data nodes acknowledge a notification, so
-            // wake the loop that sends those. Then pause briefly and try again. Most causes end in
-            // a moment, and waiting here is cheaper than a retry by the client.
-            self.loop_wakeups.notifications_to_nodes_pending.notify_one();
-            if why == why::RETRY_REASON_LOCKED {
-                let _ =
-                    tokio::time::timeout(pause, self.loop_wakeups.file_lock_released.notified())
-                        .await;
-            } else {
-                tokio::time::sleep(pause).await;
-            }
-            pause = (pause * 2).min(MUTATION_RETRY_DELAY_MAX);
+            let resolved = match Box::pin(retries.resolve(&reason)).await? {
+                NextStep::Propose => Ok(()),
+                NextStep::LookUpNames => {
+                    Box::pin(self.run_mutation_prechecks(session, &op, &mut absent_names)).await
+                }
+                NextStep::Refuse(e) => Err(e),
+            };
+            refusal = resolved.err().map(classify_as_final_or_retryable).transpose()?;
         }
     }
 
@@ -363,10 +314,7 @@ impl MetadataShardService {
             };
             let Some(end) = end.filter(|end| now < *end) else {
                 return match wait {
-                    true => Err(FsError::Again {
-                        retry_after_ms: 1,
-                        why: why::RETRY_REASON_LOCKED.to_owned(),
-                    }),
+                    true => Err(FsError::again(RetryReason::Locked, RetryAfter::Millis(1))),
                     false => Ok(()),
                 };
             };
@@ -417,12 +365,11 @@ impl MetadataShardService {
                 // Time out, and let the client retry. The truncate is already committed, so the
                 // retry isn't executed again. It only resumes this wait for the data nodes'
                 // acknowledgements.
-                let why = why::RETRY_REASON_TOO_MANY_TRUNCATES.to_owned();
-                return Err(FsError::Again { retry_after_ms: 100, why });
+                return Err(FsError::again(RetryReason::PendingTruncates, RetryAfter::Millis(100)));
             }
             // The wait needs a timeout. The primaries may have acknowledged the truncate to another
             // metadata leader, and then nothing wakes this task.
-            let _ = tokio::time::timeout(MUTATION_RETRY_DELAY_MAX, acked).await;
+            let _ = tokio::time::timeout(TRUNCATE_ACK_POLL_INTERVAL, acked).await;
         }
     }
 
@@ -587,7 +534,7 @@ impl MetadataShardService {
     }
 
     /// The inode at a name. Asks S3 if the state machine doesn't know the name.
-    async fn look_up_inode_or_import(
+    pub(crate) async fn look_up_inode_or_import(
         self: &Arc<Self>,
         place: Option<NameInDir<'_>>,
     ) -> FsResult<LoadedName> {
@@ -619,41 +566,5 @@ impl MetadataShardService {
             // same error.
             Err(_) => Ok(()),
         }
-    }
-
-    /// Loads from S3 the attributes or the directory listing that an operation needs. Called after
-    /// the state machine has deferred the operation with `Again`. `reason` says which of the two is
-    /// missing. The caller must keep `pins` until the operation is decided.
-    async fn load_attrs_or_listing_from_s3<'a>(
-        self: &'a Arc<Self>,
-        op: &Op,
-        reason: &str,
-        pins: &mut Vec<EvictionPin<'a>>,
-    ) -> FsResult<()> {
-        let touches = op.effects();
-        let named = tokio::try_join!(
-            self.look_up_inode_or_import(touches.removed_name),
-            self.look_up_inode_or_import(touches.added_name)
-        )?;
-        let inodes: Vec<InodeId> =
-            touches.target_inode.into_iter().chain(named.0.inode).chain(named.1.inode).collect();
-        pins.extend(inodes.iter().map(|inode| self.bucket_manager.pin_subtree(*inode)));
-        if reason == why::RETRY_REASON_NEEDS_S3_ATTRS {
-            return self.bucket_manager.fetch_missing_attrs(inodes).await;
-        }
-        // Of a directory that is removed or replaced, the operation needs to know only whether it
-        // is empty. So one page of the listing is enough.
-        let (moved, emptied) = match (touches.is_rename(), touches.exchanges_names) {
-            (false, _) => (&[][..], &inodes[..]),
-            (true, true) => (&inodes[..], &[][..]),
-            (true, false) => inodes.split_at(usize::from(named.0.inode.is_some())),
-        };
-        for dir in emptied {
-            self.bucket_manager.advance_dir_listing(*dir).await?;
-        }
-        for dir in moved {
-            self.bucket_manager.list_subtree_for_rename(*dir).await?;
-        }
-        Ok(())
     }
 }

@@ -15,9 +15,9 @@ use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::xattr::DURABILITY_XATTR;
 use ebb_metaplane_protocol::{
-    FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response,
+    FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response, RetryReason,
 };
-use ebb_namespace::{LookupWithoutS3Result, StateReader, retry_later_error, why};
+use ebb_namespace::{LookupWithoutS3Result, StateReader, deferred, retry_later_error};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::time::Duration;
@@ -190,7 +190,7 @@ impl MetadataShardService {
                 _ => break,
             }
         }
-        Err(retry_later_error(why::RETRY_REASON_INODE_MOVING_SHARDS))
+        Err(deferred(RetryReason::InodeMoving))
     }
 
     /// If an applied operation has added or removed a name in a write-through directory, waits

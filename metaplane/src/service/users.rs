@@ -4,7 +4,7 @@
 
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::lock::{APPEND_LOCK_OWNER, LockMode};
-use ebb_metaplane_protocol::{FsError, FsResult, Op};
+use ebb_metaplane_protocol::{FsError, FsResult, Op, RetryReason};
 use ebb_namespace::{SessionRecordCounts, limiting_quota_account_id};
 use ebb_rpc::awake::Instant;
 use std::collections::HashMap;
@@ -172,9 +172,7 @@ impl PerUserLimiter {
         match sequences_past_lowest_unanswered >= REPLY_CACHE_SLOTS_PER_SESSION_MIN
             && self.resource_counts_of_user(user).cached_reply_count >= CACHED_REPLIES_PER_USER_MAX
         {
-            true => Err(ebb_namespace::retry_later_error(
-                ebb_namespace::why::RETRY_REASON_REPLY_CACHE_FULL,
-            )),
+            true => Err(ebb_namespace::deferred(RetryReason::ReplyCacheFull)),
             false => Ok(()),
         }
     }

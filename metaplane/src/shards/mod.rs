@@ -260,12 +260,4 @@ impl MetadataShardService {
             other => unexpected_shard_reply_error(&other),
         }
     }
-
-    /// Asks the first metadata shard, which maintains the cluster map, to create the placement
-    /// groups of a pool. A pool is a set of placement groups with one replica count and one storage
-    /// medium.
-    pub(crate) async fn create_pool_pgs(&self, pool: &str) -> FsResult<()> {
-        let pool = pool.parse().map_err(|_| FsError::Invalid(format!("no pool: '{pool}'")))?;
-        self.call_shard_leader(0, ShardCall::OpenPool(pool)).await.map(drop)
-    }
 }

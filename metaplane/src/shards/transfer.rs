@@ -5,8 +5,8 @@
 //! All lasting state is in the two state machines. So a new leader of either shard can continue
 //! from any step.
 
-use crate::base::{StopSignal, fs_error, retry_later_error};
-use crate::retry_timer::RetryTimer;
+use crate::base::{StopSignal, fs_error};
+use crate::retry::{Change, NextStep, Retries};
 use crate::service::{MetadataShardService, MutationRequestId};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::{
@@ -19,9 +19,9 @@ use ebb_metaplane_protocol::shards::{
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{
     Command, CommandReply, FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response,
-    UnixNanos,
+    RetryAfter, RetryReason, UnixNanos,
 };
-use ebb_namespace::{OutgoingCrossShardRename, StateReader, why};
+use ebb_namespace::{OutgoingCrossShardRename, StateReader};
 use ebb_voter::leases::{CommandId, RecallExemptionGuard, SenderRecallExemption};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
@@ -29,13 +29,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long the source shard of a rename waits for the files to become ready to move, for example
-/// for their flushes to end. After that, the client has to retry.
-const RENAME_PREPARE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long the target shard of a rename waits to learn whether the old name is a directory.
 const SOURCE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum pause between two attempts to prepare a rename between metadata shards.
-const RENAME_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// The source shard of a rename waits this long after the prepare step to be told the outcome. Then
 /// it asks the target shard. In nanoseconds of the cluster's time, with which Raft log entries are
 /// stamped.
@@ -43,12 +38,6 @@ const RENAME_OUTCOME_QUERY_DELAY_NS: i64 = 2_000_000_000;
 /// Maximum number of items of each kind that one iteration of `run_cross_shard_work_loop` handles:
 /// undecided renames, committed renames, and messages to other metadata shards.
 const RENAME_OR_MESSAGE_BATCH_SIZE_MAX: usize = 1_000;
-
-/// Sleeps, and doubles the pause for the next time.
-async fn back_off(pause: &mut Duration) {
-    tokio::time::sleep(*pause).await;
-    *pause = (*pause * 2).min(RENAME_RETRY_DELAY_MAX);
-}
 
 impl MetadataShardService {
     /// If `op` is a rename whose source name is in another metadata shard, returns that shard's
@@ -169,9 +158,7 @@ impl MetadataShardService {
             finish.await;
         }
         drop(running);
-        if let Err(FsError::Again { why, .. }) = &decided
-            && why == why::RETRY_REASON_INODE_MOVING_SHARDS
-        {
+        if decided.as_ref().is_err_and(|e| e.retry_reason() == Some(RetryReason::InodeMoving)) {
             // Another rename may have frozen this one's target, and have been refused because this
             // one had frozen its target. After equal pauses they would meet again (R65).
             let share = f64::from(random_u128() as u32) / f64::from(u32::MAX);
@@ -217,7 +204,7 @@ impl MetadataShardService {
     /// (R65).
     pub(super) async fn abort_rename_unless_committed(&self, tx: u128) -> FsResult<bool> {
         if self.running_cross_shard_renames.lock_transaction_ids().contains(&tx) {
-            return Err(retry_later_error(why::RETRY_REASON_INODE_MOVING_SHARDS));
+            return Err(FsError::again(RetryReason::InodeMoving, RetryAfter::Millis(500)));
         }
         match self.submit_command(Command::Shard(ShardCommand::Decide(tx))).await? {
             CommandReply::Decided(committed) => Ok(committed),
@@ -279,67 +266,29 @@ impl MetadataShardService {
     ) -> FsResult<Vec<u8>> {
         let inode = self.load_name_from_s3_if_unknown(p.source_dir, &p.source_name).await?.inode;
         let _pin = inode.map(|inode| self.bucket_manager.pin_subtree(inode));
-        let mut timer = RetryTimer::start(RENAME_PREPARE_WAIT_MAX);
-        let mut pause = Duration::from_millis(1);
-        let directories = || {
-            self.voter
-                .read_local_state(|_, r| r.directories_in_subtree(p.source_dir, &p.source_name))
-                .map_err(fs_error)?
-        };
-        let mut departing = Vec::new();
+        let mut retries = Retries::start(self, Change::OutgoingRename { rename: &p, inode });
         loop {
             let prepared =
                 self.submit_command(Command::Shard(ShardCommand::Prepare(p.clone()))).await?;
             let CommandReply::Op(outcome) = prepared else {
                 return Err(crate::base::unexpected_reply_error(&prepared));
             };
-            let why = match outcome {
-                Ok(_) => {
-                    self.flusher.departures.forget(&departing);
-                    break;
-                }
-                Err(FsError::Again { why, .. }) if timer.may_retry(&why) => why,
+            let error = match outcome {
+                Ok(_) => break,
                 // The file may have been evicted since the lookup. The retry looks it up again.
                 Err(FsError::NotFound) if inode.is_some() => {
-                    return Err(ebb_namespace::retry_later_error(
-                        why::RETRY_REASON_NEEDS_S3_LOOKUP,
-                    ));
+                    return Err(ebb_namespace::deferred(RetryReason::NeedsS3Lookup));
                 }
-                Err(e) => return Err(e),
+                Err(e) => e,
             };
-            if why == why::RETRY_REASON_DIR_DELEGATED {
-                self.delegation_backoff.back_off_all_dirs();
-                for dir in directories()?.into_iter().chain([p.source_dir]) {
-                    self.recall_dir_delegation(dir, SessionId(0), SessionId(0))?;
-                }
-            }
-            match inode {
-                Some(inode) if why == why::RETRY_REASON_NEEDS_S3_LISTING => {
-                    self.bucket_manager.list_subtree_for_rename(inode).await?
-                }
-                Some(inode) if why == why::RETRY_REASON_NEEDS_S3_ATTRS => {
-                    self.load_subtree_attrs_from_s3(inode).await?
-                }
-                Some(inode) if why == why::RETRY_REASON_FLUSH_SEALING => {
-                    let dirty = self.voter.read_local_state(|_, r| r.subtree_dirty_inodes(inode));
-                    departing = dirty.map_err(fs_error)??;
-                    self.flusher.departures.record_attempt(&departing);
-                    back_off(&mut pause).await;
-                }
-                Some(inode) if why == why::RETRY_REASON_EXCESS_INLINE_DATA => {
-                    let files = self
-                        .voter
-                        .read_local_state(|_, r| r.subtree_files_with_inline_data(inode))
-                        .map_err(fs_error)??;
-                    self.flusher.departures.forget(&files);
-                    for some in files.chunks(crate::flush::flusher::FLUSH_BATCH_INODES_MAX) {
-                        self.flusher.flush_inodes_and_key_occupants(some.to_vec()).await;
-                    }
-                    back_off(&mut pause).await;
-                }
-                _ => back_off(&mut pause).await,
+            let reason = error.retry_reason().filter(|reason| retries.may_retry(reason));
+            let Some(reason) = reason else { return Err(error) };
+            match retries.resolve(&reason).await? {
+                NextStep::Propose | NextStep::LookUpNames => {}
+                NextStep::Refuse(e) => return Err(e),
             }
         }
+        retries.end_departures();
         loop {
             self.loop_wakeups.notifications_to_nodes_pending.notify_one();
             let payload = self
@@ -347,18 +296,16 @@ impl MetadataShardService {
                 .read(|_, r| r.encode_cross_shard_rename(p.transaction_id))
                 .await
                 .map_err(fs_error)?;
-            match payload {
+            let error = match payload {
                 Ok(payload) => return Ok(payload),
-                Err(FsError::Again { why, .. }) if timer.may_retry(&why) => {
-                    back_off(&mut pause).await
-                }
-                Err(e) => {
-                    self.submit_server_command(Command::Shard(ShardCommand::Finish(
-                        p.transaction_id,
-                        false,
-                    )))
-                    .await?;
-                    return Err(e);
+                Err(e) => e,
+            };
+            match error.retry_reason() {
+                Some(reason) if retries.may_retry(&reason) => retries.pause(&reason).await,
+                _ => {
+                    let abort = ShardCommand::Finish(p.transaction_id, false);
+                    self.submit_server_command(Command::Shard(abort)).await?;
+                    return Err(error);
                 }
             }
         }
@@ -397,15 +344,6 @@ impl MetadataShardService {
             files.retain(|file| !leased.contains(file));
         }
         Ok(files)
-    }
-
-    /// Loads the attributes of an inode and of everything below it.
-    async fn load_subtree_attrs_from_s3(&self, inode: InodeId) -> FsResult<()> {
-        let due = self
-            .voter
-            .read_local_state(|_, r| r.subtree_inodes_needing_s3_attrs(inode))
-            .map_err(fs_error)??;
-        self.bucket_manager.fetch_missing_attrs(due).await
     }
 
     /// The leader's loop that finishes interrupted renames between metadata shards, and sends
@@ -453,8 +391,7 @@ impl MetadataShardService {
                     self.submit_server_command(Command::Shard(finish)).await?;
                 }
                 Ok(other) => return unexpected_shard_reply_error(&other),
-                Err(FsError::Again { why, .. }) if why == why::RETRY_REASON_INODE_MOVING_SHARDS => {
-                }
+                Err(e) if e.retry_reason() == Some(RetryReason::InodeMoving) => {}
                 Err(e) => return Err(e),
             }
         }

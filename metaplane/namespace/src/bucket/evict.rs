@@ -13,7 +13,7 @@ use crate::tree::directory::LookupWithoutS3Result;
 use ebb_dataplane_protocol::{Incarnation, InodeId};
 use ebb_metaplane_protocol::command::AbsentNames;
 use ebb_metaplane_protocol::touches::NameInDir;
-use ebb_metaplane_protocol::{Attr, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{Attr, FsResult, RetryReason, UnixNanos};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
@@ -227,7 +227,7 @@ impl StateReader<'_> {
         if may_be_evicted(removed_name, absent.removed_name_absent_at)
             || may_be_evicted(added_name, absent.added_name_absent_at)
         {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_LOOKUP));
+            return Err(crate::deferred(RetryReason::NeedsS3Lookup));
         }
         Ok(())
     }

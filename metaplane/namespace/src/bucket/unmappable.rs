@@ -16,8 +16,8 @@ use crate::state::tables::{
     corrupt_record_error, key,
 };
 use ebb_dataplane_protocol::{BucketId, InodeId};
-use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::DirEntryFromS3;
+use ebb_metaplane_protocol::{FsResult, RetryReason};
 
 /// Maximum number of unmappable keys (S3 keys that are no valid path) to read when checking whether
 /// a directory may be removed or renamed. Usually the first key already blocks the operation.
@@ -64,10 +64,7 @@ impl StateReader<'_> {
                     .iter()
                     .any(|&t| self.has_key_with_prefix(&key(t, &[&k[1..]])));
             if !known {
-                return Err(crate::retry_later_error(&format!(
-                    "{}{s3_key}",
-                    crate::why::RETRY_REASON_UNMAPPABLE_S3_KEY
-                )));
+                return Err(crate::deferred(RetryReason::UnmappableS3Key(s3_key.to_owned())));
             }
         }
         Ok(())

@@ -15,13 +15,13 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::CommandContext;
 use crate::users::quota::{ReservedQuota, SessionQuotaReservation, limiting_quota_account_id};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
-use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, DELEGATED_ENTRIES_PER_BATCH_MAX,
     DELEGATION_REQUEST_DIRS_MAX, DelegatedDirListing, DelegationRequest,
 };
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::shard_of_inode;
+use ebb_metaplane_protocol::{FsResult, RetryReason};
 
 /// A session's record lists the volumes that contain its delegated directories. This is the maximum
 /// length of that list. Any further volumes are recorded as one entry `VolumeId::NONE`, which
@@ -192,7 +192,7 @@ impl StateReader<'_> {
         session: SessionId,
     ) -> FsResult<()> {
         match self.delegation_holder_except(dir, session)? {
-            Some(_) => Err(crate::retry_later_error(crate::why::RETRY_REASON_DIR_DELEGATED)),
+            Some(_) => Err(crate::deferred(RetryReason::DirDelegated)),
             None => Ok(()),
         }
     }

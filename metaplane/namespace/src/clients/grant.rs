@@ -6,7 +6,7 @@ use crate::StateReader;
 use crate::state::counters::StateCounter;
 use crate::state::inode::Inode;
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{FsError, FsResult, RetryReason, UnixNanos};
 
 impl Inode {
     /// Checks whether a client can now be granted permission to write this file on the data nodes,
@@ -14,7 +14,7 @@ impl Inode {
     pub(crate) fn check_write_grant_allowed(&self, write_end: u64) -> FsResult<()> {
         self.refuse_while_flush_is_sealing()?;
         if !self.has_loaded_s3_attrs {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
+            return Err(crate::deferred(RetryReason::NeedsS3Attrs));
         }
         if self.size.max(write_end) > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);

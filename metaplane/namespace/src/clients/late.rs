@@ -29,7 +29,7 @@ use ebb_metaplane_protocol::op::{
 };
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
 use ebb_metaplane_protocol::staging::StageRequest;
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, RetryReason, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -150,7 +150,7 @@ impl StateReader<'_> {
         let is_own =
             |token_info: Option<SessionTokenInfo>| token_info.map(|h| h.token_identity_hash) == own;
         if self.session(id)?.is_some_and(|s| is_own(s.token_info)) {
-            return Err(crate::retry_later_error("the session of the batch is about to end"));
+            return Err(crate::deferred(RetryReason::SessionEnding));
         }
         Ok(self.ended_session(id)?.filter(|ended| {
             is_own(ended.batch_state.auth_token_info) && !ended.batch_state.has_dropped_a_change
@@ -382,11 +382,11 @@ impl CommandContext<'_> {
                 ended.delegation_state.last_applied_batch_number = batch.batch_number
             }
             Some(_) => {
-                return Err(crate::retry_later_error(crate::why::RETRY_REASON_DIR_DELEGATED));
+                return Err(crate::deferred(RetryReason::DirDelegated));
             }
         }
         if !self.reader().dirs_to_list_for_ended_session(sender, batch)?.is_empty() {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_LISTING));
+            return Err(crate::deferred(RetryReason::NeedsS3Listing));
         }
         let Some(staged_contents) =
             self.reader().staged_contents(sender, &ended.delegation_state, batch)?

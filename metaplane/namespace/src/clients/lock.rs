@@ -24,7 +24,7 @@ use ebb_metaplane_protocol::lock::{
     new_append_lock_request,
 };
 use ebb_metaplane_protocol::op::OpenMode;
-use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_metaplane_protocol::{FsError, FsResult, RetryReason};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -175,7 +175,7 @@ impl StateReader<'_> {
             session,
             &new_append_lock_request(LockMode::Exclusive),
         ) {
-            Some(_) => Err(crate::retry_later_error(crate::why::RETRY_REASON_LOCKED)),
+            Some(_) => Err(crate::deferred(RetryReason::Locked)),
             None => Ok(()),
         }
     }
@@ -231,7 +231,7 @@ impl CommandContext<'_> {
         let mut held = self.reader().locks(inode)?;
         if first_conflicting_lock(&held, session, lock).is_some() {
             return Err(match wait {
-                true => crate::retry_later_error(crate::why::RETRY_REASON_LOCKED),
+                true => crate::deferred(RetryReason::Locked),
                 false => FsError::Locked,
             });
         }

@@ -12,7 +12,7 @@ use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId,
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{NotificationToPrimary, WriteGenerationSealResult};
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
-use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_metaplane_protocol::{FsError, FsResult, RetryReason};
 use std::collections::BTreeSet;
 
 /// The state machine deletes a session's remembered replies once the client has acknowledged them.
@@ -310,7 +310,7 @@ impl CommandContext<'_> {
             // Too many replies are stored for this session's retries, so make the client wait until
             // it has acknowledged some. The client acknowledges replies in order, and can't get
             // past its oldest unanswered request. So the limit is higher by one for that request.
-            Some(Err(crate::retry_later_error(crate::why::RETRY_REASON_REPLY_CACHE_FULL)))
+            Some(Err(crate::deferred(RetryReason::ReplyCacheFull)))
         } else {
             None
         };

@@ -21,7 +21,7 @@ use ebb_dataplane_protocol::{InodeId, MapVersion, PgCount, PgEntry, PgEpoch, Rep
 use ebb_metaplane_protocol::xattr::{
     REPLICAS_XATTR, Xattrs, format_replicas_xattr, replicas_setting,
 };
-use ebb_metaplane_protocol::{FileKind, FsResult};
+use ebb_metaplane_protocol::{FileKind, FsResult, RetryReason};
 
 impl StateReader<'_> {
     /// Returns the number of copies that a directory prescribes for files created in it. `None`:
@@ -122,10 +122,7 @@ impl ClusterMapEditor<'_> {
         }
         debug_assert!(pool < PgCount::PG_POOL_COUNT);
         if !self.reader().shard()?.is_first_shard() {
-            return Err(crate::retry_later_error(&format!(
-                "{}{pool}",
-                crate::why::RETRY_REASON_NEEDS_PG_POOL
-            )));
+            return Err(crate::deferred(RetryReason::NeedsPgPool(pool)));
         }
         self.kv.set_counter(StateCounter::OpenPools, open | 1 << pool);
         if map.pgs.len() < end {

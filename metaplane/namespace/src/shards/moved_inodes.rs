@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::rights::SessionTokenInfo;
 use ebb_metaplane_protocol::shards::shard_of_s3_key;
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::xattr::Xattrs;
-use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_metaplane_protocol::{FsError, FsResult, RetryReason};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -49,7 +49,7 @@ impl StateReader<'_> {
     /// because only one shard's leader at a time may notify the nodes about a file.
     pub fn encode_cross_shard_rename(&self, move_transaction_id: u128) -> FsResult<Vec<u8>> {
         // The transaction was aborted meanwhile; the rename begins again.
-        let gone = || crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS);
+        let gone = || crate::deferred(RetryReason::InodeMoving);
         let root = self.prepared_rename(move_transaction_id)?.ok_or_else(gone)?.subtree_root;
         let root = self.find_inode(root)?.ok_or_else(gone)?;
         let all = self.subtree_inodes(&root)?;
@@ -60,7 +60,7 @@ impl StateReader<'_> {
             let Some((last, _)) = page.last() else { break };
             after_id = *last;
             if page.iter().any(|(_, notice)| moving.contains(&notice.inode())) {
-                return Err(crate::retry_later_error(crate::why::RETRY_REASON_TOO_MANY_TRUNCATES));
+                return Err(crate::deferred(RetryReason::PendingTruncates));
             }
         }
         let source_shard = self.shard()?.index;
@@ -74,7 +74,7 @@ impl StateReader<'_> {
         for id in all {
             let n = self.find_inode(id)?.ok_or_else(|| corrupt_record_error("inode"))?;
             if !n.layout.truncates.is_empty() {
-                return Err(crate::retry_later_error(crate::why::RETRY_REASON_TOO_MANY_TRUNCATES));
+                return Err(crate::deferred(RetryReason::PendingTruncates));
             }
             let mut shard_history = self.shard_history_of_inode(id)?.unwrap_or_default();
             if shard_history.s3_object_in_other_shard.is_none() {

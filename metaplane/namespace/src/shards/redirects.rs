@@ -4,7 +4,7 @@
 use crate::StateReader;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId};
-use ebb_metaplane_protocol::FsResult;
+use ebb_metaplane_protocol::{FsResult, RetryReason};
 
 impl StateReader<'_> {
     /// Returns the metadata shard to which an inode has moved from this shard, if any.
@@ -60,9 +60,7 @@ impl StateReader<'_> {
     /// Returns `Again` while an inode is moving to another shard.
     pub(crate) fn check_inode_not_moving_shards(&self, inode: InodeId) -> FsResult<()> {
         match self.find_inode(inode)? {
-            Some(n) if n.is_moving_shards() => {
-                Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS))
-            }
+            Some(n) if n.is_moving_shards() => Err(crate::deferred(RetryReason::InodeMoving)),
             _ => Ok(()),
         }
     }

@@ -23,7 +23,7 @@ use ebb_metaplane_protocol::shards::{
     HANDLE_SHARD_SHIFT, SHARDS_MAX, ShardIdentity, shard_of_inode, shard_of_root_dir_entry,
 };
 use ebb_metaplane_protocol::touches::NameInDir;
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, RetryReason};
 
 impl StateReader<'_> {
     /// Returns the index of this metadata shard, and the total number of shards.
@@ -144,7 +144,7 @@ impl StateReader<'_> {
                     // The source has just moved to another shard. The retry is handled as a rename
                     // between shards.
                     Err(FsError::CrossDevice) if !touches.exchanges_names => {
-                        Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVED_SHARDS))
+                        Err(crate::deferred(RetryReason::InodeMoved))
                     }
                     same_shard_check => same_shard_check,
                 }

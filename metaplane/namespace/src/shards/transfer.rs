@@ -31,7 +31,7 @@ use ebb_dataplane_protocol::{InodeId, SessionId, codec};
 use ebb_metaplane_protocol::command::{OpOutcome, PrepareCrossShardRename};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use ebb_metaplane_protocol::touches::NameInDir;
-use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{FsError, FsResult, RetryReason, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -99,7 +99,7 @@ impl StateReader<'_> {
                     }
                 }
             }
-            return Ok(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS));
+            return Ok(crate::deferred(RetryReason::InodeMoving));
         }
         Ok(FsError::NotEmpty)
     }
@@ -287,7 +287,7 @@ impl CommandContext<'_> {
         let root = self.reader().load_inode_of_raw_dir_entry(p.source_dir, &p.source_name)?;
         self.reader().refuse_name_in_or_above_volume(&dir, &p.source_name)?;
         if root.dir.as_ref().is_some_and(|d| d.s3_unlisted_dir_count > 0) {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_LISTING));
+            return Err(crate::deferred(RetryReason::NeedsS3Listing));
         }
         if root.is_in_job_dir() {
             return Err(FsError::CrossDevice);
@@ -301,15 +301,15 @@ impl CommandContext<'_> {
                 return Err(FsError::CrossDevice);
             }
             if !n.has_loaded_s3_attrs {
-                return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
+                return Err(crate::deferred(RetryReason::NeedsS3Attrs));
             }
             if n.flush_phase.encode_for_dirty_queue() > 0 {
-                return Err(crate::retry_later_error(crate::why::RETRY_REASON_FLUSH_SEALING));
+                return Err(crate::deferred(RetryReason::FlushSealing));
             }
             self.reader().check_undelegated(&n)?;
         }
         if inline_bytes > CROSS_SHARD_INLINE_DATA_BYTES_MAX {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_EXCESS_INLINE_DATA));
+            return Err(crate::deferred(RetryReason::ExcessInlineData));
         }
         // Recall the source directory and all moving inodes from clients' caches. Otherwise a
         // client could still see the old name after the destination shard serves the new name
@@ -393,7 +393,7 @@ impl CommandContext<'_> {
     ) -> FsResult<OpOutcome> {
         let NameInDir { dir, name } = to;
         if begun < self.reader().counter(StateCounter::OldestTransaction)? {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS));
+            return Err(crate::deferred(RetryReason::InodeMoving));
         }
         let payload: CrossShardRenamePayload = codec::decode(payload)
             .map_err(|_| FsError::Invalid("unreadable transaction".into()))?;
@@ -401,7 +401,7 @@ impl CommandContext<'_> {
             return invalid_request_error("an empty transaction");
         };
         if self.reader().map_version()? < payload.cluster_map_version {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS));
+            return Err(crate::deferred(RetryReason::InodeMoving));
         }
         let target =
             self.reader().target_of_incoming_rename(session, to, flags, first.inode.is_dir())?;
@@ -410,7 +410,7 @@ impl CommandContext<'_> {
                 // An earlier rename has moved this inode out of this shard, but hasn't deleted the
                 // local copy yet. Wait for that cleanup, which would otherwise delete the returning
                 // inode.
-                return Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS));
+                return Err(crate::deferred(RetryReason::InodeMoving));
             }
         }
         let below =

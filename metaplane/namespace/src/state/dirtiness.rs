@@ -8,7 +8,7 @@
 
 use crate::state::inode::Inode;
 use ebb_dataplane_protocol::{Generation, InodeId};
-use ebb_metaplane_protocol::{FsError, UnixNanos};
+use ebb_metaplane_protocol::{FsError, RetryReason, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Where an inode is in the flush cycle, from its first change until S3 has it.
@@ -160,9 +160,7 @@ impl Inode {
 
     pub(crate) fn refuse_while_flush_is_sealing(&self) -> Result<(), FsError> {
         match self.flush_phase {
-            FlushPhase::Sealing(_) => {
-                Err(crate::retry_later_error(crate::why::RETRY_REASON_FLUSH_SEALING))
-            }
+            FlushPhase::Sealing(_) => Err(crate::deferred(RetryReason::FlushSealing)),
             _ => Ok(()),
         }
     }

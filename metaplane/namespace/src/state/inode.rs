@@ -18,7 +18,7 @@ use ebb_dataplane_protocol::{codec, *};
 use ebb_metaplane_protocol::attr::{Permissions, inherited_mode_and_gid};
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::op::EntryName;
-use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, RetryReason, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::ops::{Deref, DerefMut};
 
@@ -469,9 +469,7 @@ impl StateReader<'_> {
     /// shard has it, and with `Again` while it is moving to another shard.
     pub(crate) fn inode(&self, id: InodeId) -> FsResult<LoadedInode> {
         match self.find_inode(id)? {
-            Some(n) if n.is_moving_shards() => {
-                Err(crate::retry_later_error(crate::why::RETRY_REASON_INODE_MOVING_SHARDS))
-            }
+            Some(n) if n.is_moving_shards() => Err(crate::deferred(RetryReason::InodeMoving)),
             Some(n) => Ok(n),
             None => Err(self.missing_inode_error(id)),
         }

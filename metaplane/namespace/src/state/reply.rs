@@ -1,7 +1,7 @@
 //! Helpers that build the state machine's common replies and errors.
 
 use crate::limits::CLIENT_REQUEST_RETRY_DELAY_MS;
-use ebb_metaplane_protocol::{CommandReply, FsError, FsResult};
+use ebb_metaplane_protocol::{CommandReply, FsError, FsResult, RetryAfter, RetryReason};
 
 pub(crate) fn command_reply_from_result(result: FsResult<()>) -> CommandReply {
     match result {
@@ -17,8 +17,12 @@ pub(crate) fn refusal_reply(e: &FsError) -> CommandReply {
     })
 }
 
-/// Builds the error `FsError::Again`, which asks for a retry. `why` is one of the reasons in
-/// [`crate::why`].
+/// The error for a change that can't be decided until `reason` has ended.
+pub fn deferred(reason: RetryReason) -> FsError {
+    FsError::again(reason, RetryAfter::Millis(CLIENT_REQUEST_RETRY_DELAY_MS))
+}
+
+/// The error that asks for a retry, for a reason that only a person reads.
 pub fn retry_later_error(why: &str) -> FsError {
-    FsError::Again { retry_after_ms: CLIENT_REQUEST_RETRY_DELAY_MS, why: why.into() }
+    deferred(RetryReason::Other(why.into()))
 }

@@ -21,7 +21,7 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::attr::{HARD_LINKS_PER_INODE_MAX, Permissions};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{HardLinkTag, HardLinkedFileVersion};
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, RetryReason, UnixNanos};
 
 impl Inode {
     /// Returns the id of the linked file, if this inode only represents an additional name of a
@@ -188,7 +188,7 @@ impl CommandContext<'_> {
             return Err(FsError::TooManyLinks);
         }
         if !n.has_loaded_s3_attrs {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
+            return Err(crate::deferred(RetryReason::NeedsS3Attrs));
         }
         n.check_data_not_lost()?;
         self.reader().check_quota_for_adding_to_dir(&dir, 0, n.used_bytes())?;

@@ -13,7 +13,7 @@ use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::object::DeleteTarget;
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, RetryReason};
 
 impl Inode {
     pub(crate) fn is_dir_without_s3_marker(&self) -> bool {
@@ -121,7 +121,7 @@ impl CommandContext<'_> {
     fn delete_dir_marker(&mut self, mut n: LoadedInode) -> FsResult<OpOutcome> {
         self.reader().check_not_shutting_down()?;
         if !n.has_loaded_s3_attrs {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
+            return Err(crate::deferred(RetryReason::NeedsS3Attrs));
         }
         // Keep the directory's marker object `dir/` in S3 if the directory has extended attributes,
         // such as a write-through policy. The bucket stores these attributes only in that object's
@@ -130,7 +130,7 @@ impl CommandContext<'_> {
             return Ok(OpOutcome::Done);
         }
         if !matches!(n.flush_phase, FlushPhase::Clean | FlushPhase::Dirty) {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_FLUSH_SEALING));
+            return Err(crate::deferred(RetryReason::FlushSealing));
         }
         let (id, key) = (n.id, self.reader().s3_key_of_inode(&n)?);
         // Schedule the delete of the directory's S3 object before saving the inode. The delete's

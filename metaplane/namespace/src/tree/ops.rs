@@ -16,7 +16,7 @@ use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use ebb_metaplane_protocol::op::{HANDLES_PER_RELEASE_MAX, Op, OpenMode, WriteCommitRequest};
 use ebb_metaplane_protocol::shards::ShardMessageBody;
 use ebb_metaplane_protocol::touches::{NameInDir, OpEffects};
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, RetryReason, UnixNanos};
 
 impl StateReader<'_> {
     pub(crate) fn check_not_shutting_down(&self) -> FsResult<()> {
@@ -46,7 +46,7 @@ impl StateReader<'_> {
         if let Some(inode) = touches.target_inode
             && self.delegated_dir_blocking_inode_id(inode, session)?.is_some()
         {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_DIR_DELEGATED));
+            return Err(crate::deferred(RetryReason::DirDelegated));
         }
         for place in touches.removed_name.into_iter().chain(touches.added_name) {
             let Some(dir) = self.find_inode(place.dir)? else { continue };
@@ -334,7 +334,7 @@ impl CommandContext<'_> {
         // leader fetch them from S3 and retry. A read-only open can go ahead without them. For such
         // an open, the leader has already fetched them if it needs them (R108).
         if !n.has_loaded_s3_attrs && (open.write || open.truncate) {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
+            return Err(crate::deferred(RetryReason::NeedsS3Attrs));
         }
         if open.write || open.truncate {
             self.reader().check_not_shutting_down()?;
@@ -480,7 +480,7 @@ impl CommandContext<'_> {
         }
         self.reader().check_not_shutting_down()?;
         if !n.has_loaded_s3_attrs {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
+            return Err(crate::deferred(RetryReason::NeedsS3Attrs));
         }
         let mut notice = None;
         if let Some(size) = set.size {

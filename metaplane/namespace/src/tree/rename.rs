@@ -14,7 +14,7 @@ use ebb_dataplane_protocol::{InodeId, ProtocolVersion, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_KEEP_WRITTEN, RENAME_NOREPLACE};
 use ebb_metaplane_protocol::touches::NameInDir;
-use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{FsError, FsResult, RetryReason, UnixNanos};
 
 impl StateReader<'_> {
     /// Checks that a directory is empty, in S3 too.
@@ -24,7 +24,7 @@ impl StateReader<'_> {
         }
         match &n.dir {
             Some(d) if d.s3_listing_state != S3ListingState::Complete => {
-                Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_LISTING))
+                Err(crate::deferred(RetryReason::NeedsS3Listing))
             }
             _ => self.check_no_unmappable_s3_keys_below(n.id),
         }
@@ -89,7 +89,7 @@ impl StateReader<'_> {
     fn check_rename_into_dir(&self, n: &Inode, to: InodeId, name: &[u8]) -> FsResult<()> {
         let Some(d) = &n.dir else { return self.check_s3_key_length(to, name.len()) };
         if d.s3_unlisted_dir_count > 0 {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_LISTING));
+            return Err(crate::deferred(RetryReason::NeedsS3Listing));
         }
         self.check_no_unmappable_s3_keys_below(n.id)?;
         let below = name.len() + 1 + d.longest_s3_key_suffix_bytes as usize;
@@ -99,7 +99,7 @@ impl StateReader<'_> {
         // the length limit, recall the delegations first.
         let is_long = self.check_s3_key_length(to, below + DELEGATED_DIR_SPARE_KEY_BYTES).is_err();
         match is_long && !self.delegation_holders_and_epochs(n.volume)?.is_empty() {
-            true => Err(crate::retry_later_error(crate::why::RETRY_REASON_SUBTREE_DELEGATED)),
+            true => Err(crate::deferred(RetryReason::SubtreeDelegated)),
             false => Ok(()),
         }
     }

@@ -17,7 +17,7 @@ use crate::state::inode_parts::round_up_to_stripes;
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::{FILE_BYTES_MAX, Generation, LayoutVersion, PendingTruncate};
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
-use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{FsError, FsResult, RetryReason, UnixNanos};
 
 impl Inode {
     /// Checks whether the file may be truncated or extended to `size` bytes now. Fails if `size`
@@ -32,7 +32,7 @@ impl Inode {
             return Err(FsError::TooLarge);
         }
         if self.may_hold_dirty_data() && self.layout.truncates.len() >= PENDING_TRUNCATES_MAX {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_TOO_MANY_TRUNCATES));
+            return Err(crate::deferred(RetryReason::PendingTruncates));
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use crate::state::inode::Inode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, ReplicationPolicy, codec};
 use ebb_metaplane_protocol::xattr::{self, SetXattrCondition, Xattrs};
-use ebb_metaplane_protocol::{Attr, FsResult};
+use ebb_metaplane_protocol::{Attr, FsResult, RetryReason};
 
 impl StateReader<'_> {
     /// The extended attributes of an inode.
@@ -52,7 +52,7 @@ impl CommandContext<'_> {
         let mut n = self.reader().inode(inode)?;
         self.reader().check_not_shutting_down()?;
         if !n.has_loaded_s3_attrs {
-            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
+            return Err(crate::deferred(RetryReason::NeedsS3Attrs));
         }
         let mut xattrs = self.reader().xattrs(&n)?;
         let before = xattr::replicas_setting(&xattrs);

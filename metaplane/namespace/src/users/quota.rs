@@ -20,7 +20,7 @@ use crate::state::inode_parts::{InodeQuotaCharge, QuotaUsage, charged_inline_dat
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{AccessGrantMode, FileAccessGrant, SessionId, VolumeId, codec};
 use ebb_metaplane_protocol::user_table::QuotaLimits;
-use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_metaplane_protocol::{FsError, FsResult, RetryReason};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -182,8 +182,7 @@ impl StateReader<'_> {
                 return Err(FsError::QuotaExceeded);
             }
             if !fits(used.file_bytes, bytes, limits.bytes) {
-                answer =
-                    Err(crate::retry_later_error(crate::why::RETRY_REASON_QUOTA_HELD_BY_UNLINKED));
+                answer = Err(crate::deferred(RetryReason::QuotaHeldByUnlinked));
             }
         }
         answer
@@ -233,7 +232,7 @@ impl StateReader<'_> {
         self.check_quota_headroom(dir.volume, names, bytes, 0)?;
         self.check_unreserved_entry_quota(dir.volume, names)?;
         match self.is_at_unlinked_file_limit(dir.volume)? {
-            true => Err(crate::retry_later_error(crate::why::RETRY_REASON_QUOTA_HELD_BY_UNLINKED)),
+            true => Err(crate::deferred(RetryReason::QuotaHeldByUnlinked)),
             false => Ok(()),
         }
     }
@@ -271,11 +270,7 @@ impl StateReader<'_> {
         // fsck` may have removed a session and left its reserved quota behind, and then retrying
         // would never succeed.
         match is_in_the_way && !self.delegation_holders_and_epochs(id)?.is_empty() {
-            true => Err(crate::retry_later_error(&format!(
-                "{}{}",
-                crate::why::RETRY_REASON_QUOTA_HELD_BY_DELEGATION,
-                id.0
-            ))),
+            true => Err(crate::deferred(RetryReason::QuotaHeldByDelegations(id))),
             false => Ok(()),
         }
     }

@@ -2,11 +2,12 @@
 
 use super::*;
 use crate::common::{READ, WRITE};
+use ebb_metaplane_protocol::RetryReason;
 use ebb_metaplane_protocol::command::{CommandReply, LogEntry, OpOutcome};
 use ebb_metaplane_protocol::op::{
     AtomicFilePublishRequest, FileReplaceCondition, NewFileContentSource,
 };
-use ebb_namespace::{NamespaceStateMachine, why};
+use ebb_namespace::NamespaceStateMachine;
 
 /// The key of the counter of all inline data, and its limit.
 const INLINE_BYTES_KEY: [u8; 2] = [b'M', 46];
@@ -307,9 +308,9 @@ impl Sim {
         Some(())
     }
 
-    fn recall_for(&mut self, c: usize, op: &Op, why: &str) {
+    fn recall_for(&mut self, c: usize, op: &Op, reason: RetryReason) {
         let touches = op.effects();
-        if why == why::RETRY_REASON_DIR_DELEGATED {
+        if reason == RetryReason::DirDelegated {
             touches.affected_names().for_each(|at| _ = self.recall(at.dir, Some(c)));
             let moved =
                 touches.removed_name.and_then(|at| self.model.find(&(at.dir, text(at.name))).ok());
@@ -322,10 +323,10 @@ impl Sim {
             {
                 self.recall(dir, None);
             }
-        } else if let Some(account) = why.strip_prefix(why::RETRY_REASON_QUOTA_HELD_BY_DELEGATION) {
-            self.recall_all(VolumeId(account.parse().expect("a number")));
+        } else if let RetryReason::QuotaHeldByDelegations(account) = reason {
+            self.recall_all(account);
         } else if let Some(at) =
-            touches.added_name.filter(|_| why == why::RETRY_REASON_SUBTREE_DELEGATED)
+            touches.added_name.filter(|_| reason == RetryReason::SubtreeDelegated)
         {
             self.note("waits of long renames", c);
             self.recall_all(self.w.attr(at.dir).volume);
@@ -335,8 +336,8 @@ impl Sim {
     fn mutate(&mut self, c: usize, call: &Call, op: &Op, follows: u64) -> Option<()> {
         let (session, subject) = (self.clients[c].session, call.subject());
         let result = self.w.op(session, op.clone());
-        if let Err(FsError::Again { why, .. }) = &result {
-            self.recall_for(c, op, why);
+        if let Some(reason) = result.as_ref().err().and_then(FsError::retry_reason) {
+            self.recall_for(c, op, reason);
             return None;
         }
         self.note("requests", (c, call, result.as_ref().err()));

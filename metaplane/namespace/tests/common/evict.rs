@@ -3,8 +3,9 @@
 //! subdirectories, because those are never evicted.
 
 use super::*;
+use ebb_metaplane_protocol::RetryReason;
 use ebb_metaplane_protocol::command::{AbsentNames, S3ListingPageRange};
-use ebb_namespace::{ListingGoal, LookupWithoutS3Result, why};
+use ebb_namespace::{ListingGoal, LookupWithoutS3Result};
 
 /// The bucket's reply to a LIST or a HEAD, on its way to the state machine.
 #[derive(Clone, Debug)]
@@ -123,10 +124,16 @@ impl World {
     }
 
     /// Loads what an operation lacks because of evictions, as the leader does. Returns `false` if
-    /// `reason` for its retry is another one.
-    pub(super) fn load_for_op(&mut self, op: &Op, reason: &str, absent: &mut AbsentNames) -> bool {
+    /// `error` has another cause.
+    pub(super) fn load_for_op(
+        &mut self,
+        op: &Op,
+        error: &FsError,
+        absent: &mut AbsentNames,
+    ) -> bool {
+        let Some(reason) = error.retry_reason() else { return false };
         let touches = op.effects();
-        if reason == why::RETRY_REASON_NEEDS_S3_LOOKUP {
+        if reason == RetryReason::NeedsS3Lookup {
             let [removed_name_absent_at, added_name_absent_at] =
                 [touches.removed_name, touches.added_name].map(|place| {
                     match place.and_then(|place| self.send_head(place.dir, place.name)) {
@@ -141,7 +148,7 @@ impl World {
             *absent = AbsentNames { removed_name_absent_at, added_name_absent_at };
             return true;
         }
-        if reason != why::RETRY_REASON_NEEDS_S3_LISTING || !self.lists_for_ops {
+        if reason != RetryReason::NeedsS3Listing || !self.lists_for_ops {
             return false;
         }
         for place in touches.affected_names() {

@@ -177,7 +177,7 @@ impl World {
         let mut absent = AbsentNames::default();
         for _ in 0..8 {
             match self.op_once(session, op.clone(), absent) {
-                Err(FsError::Again { why, .. }) if self.load_for_op(&op, &why, &mut absent) => {}
+                Err(e) if self.load_for_op(&op, &e, &mut absent) => {}
                 result => return result,
             }
         }
