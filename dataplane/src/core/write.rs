@@ -604,6 +604,7 @@ impl<B: Buffer> Core<B> {
 
     pub(crate) fn on_write_durable(&mut self, key: WriteTaskId) {
         let Some(task) = self.writes.get(&key) else { return };
+        debug_assert_eq!(task.state, WriteState::AwaitingJournal, "R10: an ack without a record");
         let (generation, pg, duplicate) = (task.op.write_generation, task.pg, task.is_duplicate);
         let chunk = (task.op.inode, task.op.chunk);
         if duplicate

@@ -233,6 +233,10 @@ pub(crate) fn split_blocks_by_source(
         }
         let data_source = match here {
             Some(e) if !clean || at < valid_blocks => {
+                debug_assert!(
+                    !clean || e.dirty_state == ExtentDirtyState::Clean(backing_object.content_id),
+                    "R34: a read gets cached bytes of another content"
+                );
                 let (a, b) = (
                     (at - e.first_block_in_chunk()) as usize,
                     (stop - e.first_block_in_chunk()) as usize,

@@ -86,7 +86,8 @@ impl Store {
         let id = WriteId(self.next_operation_id);
         self.next_operation_id += 1;
         self.locked_blocks.entry(key).or_default().push((blocks.clone(), id));
-        self.request_sequences_in_flight.insert((op.session, op.request_sequence));
+        let is_first = self.request_sequences_in_flight.insert((op.session, op.request_sequence));
+        debug_assert!(is_first, "R19: a write runs beside its repetition");
         let device_writes = device_writes_for(&device_runs);
         let first_block_in_chunk = blocks.start;
         self.writes_in_flight.insert(
@@ -405,6 +406,10 @@ impl Store {
             block_crcs: crcs.into(),
         });
         let (needs_sync, guard) = (!w.is_data_in_journal, w.block_read_guard.take());
+        debug_assert!(
+            w.is_from_primary || generation >= self.min_writable_generation(scope),
+            "R4: a write is journaled after its generation has ended"
+        );
         if let Some(guard) = guard {
             self.release_read_guard(guard);
         }

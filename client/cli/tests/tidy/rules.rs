@@ -1,4 +1,5 @@
-//! Checks the principles and rules of the protocol: their form, their places, and their citations.
+//! Checks the principles and rules of the protocol: their form, their places, their citations, and
+//! the builds in which their assertions run.
 
 use super::{Source, lines, links, none, page, rule_number, sources, words};
 use std::collections::BTreeSet;
@@ -99,4 +100,18 @@ fn each_cited_rule_exists() {
     let ours = sources.iter().filter(|s| !s.is_foreign());
     let offenders = Vec::from_iter(ours.flat_map(|s| lines(&s.path, &s.text, cites_missing_rule)));
     none("each cited rule exists", &offenders);
+}
+
+/// A failed assertion in `apply` would stop all voters, and again at each replay of the log.
+#[test]
+fn builds_for_users_have_no_debug_assertions() {
+    let sources = sources();
+    let is_for_users = |name: &str| ["release", "quickstart"].iter().any(|p| name.starts_with(p));
+    let profiles = page(&sources, "Cargo.toml").split("\n[profile.").filter(|p| is_for_users(p));
+    let turns_them_on = |line: &str| {
+        line.contains("debug-assertions = true")
+            || line.starts_with("inherits") && !line.contains("release")
+    };
+    let found = profiles.flat_map(str::lines).filter(|line| turns_them_on(line));
+    none("builds for users have no debug assertions", &Vec::from_iter(found.map(str::to_owned)));
 }

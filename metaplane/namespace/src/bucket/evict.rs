@@ -271,6 +271,10 @@ impl CommandContext<'_> {
         let Some(state) = &mut dir.dir else { return Err(corrupt_record_error("directory")) };
         let was_complete = state.is_fully_listed_from_s3();
         for n in files {
+            debug_assert!(
+                n.backing_object_if_clean().is_some() && !n.may_hold_dirty_data(),
+                "R199: the bucket can't restore an evicted file"
+            );
             let Some(object) = &n.layout.backing_object else { continue };
             state.record_eviction(&object.key, n.size, n.command_sequences.last_change_sequence());
             self.clear_s3_key_owner(&object.key, n.id)?;

@@ -120,6 +120,17 @@ pub(crate) struct S3KeyState {
 }
 
 impl S3KeyState {
+    /// Records the key's next request. The caller has checked that it may begin.
+    pub(crate) fn begin_request(&mut self, request: InFlightS3Request) {
+        debug_assert!(self.in_flight_request.is_none(), "R30: two requests for one key");
+        debug_assert!(
+            request.mutation != S3ObjectMutation::Delete
+                || !self.do_dangling_requests_block_delete(),
+            "R33: a delete would let a lost upload land"
+        );
+        self.in_flight_request = Some(request);
+    }
+
     /// Whether S3 may be executing a delete of this key now.
     pub(crate) fn may_be_deleting(&self) -> bool {
         self.needs_delete
@@ -479,8 +490,7 @@ impl CommandContext<'_> {
             if !state.needs_delete || waits || self.s3_key_of_request_nonce(*nonce)?.is_some() {
                 continue;
             }
-            state.in_flight_request =
-                Some(InFlightS3Request::begin(*nonce, S3ObjectMutation::Delete));
+            state.begin_request(InFlightS3Request::begin(*nonce, S3ObjectMutation::Delete));
             self.save_s3_key_state(s3_key, &state)?;
             self.index_s3_request_by_nonce(*nonce, s3_key);
             begun_keys.push(s3_key.clone());
@@ -506,8 +516,7 @@ impl CommandContext<'_> {
             if !due || self.s3_key_of_request_nonce(*nonce)?.is_some() {
                 continue;
             }
-            state.in_flight_request =
-                Some(InFlightS3Request::begin(*nonce, S3ObjectMutation::FinalCheck));
+            state.begin_request(InFlightS3Request::begin(*nonce, S3ObjectMutation::FinalCheck));
             self.save_s3_key_state(s3_key, &state)?;
             self.index_s3_request_by_nonce(*nonce, s3_key);
             begun_keys.push(s3_key.clone());

@@ -221,6 +221,10 @@ impl CommandContext<'_> {
         else {
             return Ok(false);
         };
+        debug_assert!(
+            ended_session_state.is_some() || dir.is_delegated_to(session, delegation_state),
+            "R49: a batch changes a directory that its session doesn't hold"
+        );
         let (s3_key_prefix, last_entry_change_at) = (r.s3_prefix_of_dir(id)?, None);
         let mut pending = DirChangesInProgress {
             session,
@@ -622,6 +626,7 @@ impl CommandContext<'_> {
         }
         let (at, now) = (self.clamp_ctime_if_far_in_future(rename.at), self.now);
         let to = NameInDir { dir: new_dir.id, name: &name };
+        debug_assert_eq!(source.bucket, new_dir.bucket, "R239: a rename leaves its bucket");
         self.move_entry(&source, to, target.as_deref(), at)?;
         pending.last_entry_change_at = Some(rename.at);
         if new_dir.id != pending.dir.id {

@@ -4,6 +4,7 @@
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
+use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::{FsError, FsResult, RetryReason, UnixNanos};
@@ -53,6 +54,17 @@ impl StateReader<'_> {
         session: SessionId,
         mode: AccessGrantMode,
     ) -> FsResult<FileAccessGrant> {
+        if mode == AccessGrantMode::Write {
+            debug_assert!(n.flush_phase != FlushPhase::Clean, "R1: a write grant for a clean file");
+            debug_assert!(
+                n.write_generation > n.highest_unwritable_generation(),
+                "R4: a write grant for a generation that has ended"
+            );
+            debug_assert!(
+                !matches!(n.flush_phase, FlushPhase::Sealing(_)),
+                "R3: a write grant during a seal"
+            );
+        }
         let has_volume =
             mode == AccessGrantMode::Write && self.cluster_version() >= ProtocolVersion(2);
         Ok(FileAccessGrant {

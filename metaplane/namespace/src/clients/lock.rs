@@ -237,6 +237,10 @@ impl CommandContext<'_> {
         }
         let before = held.len();
         apply_lock_request(&mut held, session, open_file_id, lock);
+        debug_assert!(
+            first_conflicting_lock(&held, session, lock).is_none(),
+            "R57: two owners have conflicting locks"
+        );
         // The limit also applies to an unlock in the middle of a range, because that splits the
         // range in two.
         let adds = lock.mode != LockMode::Unlock || held.len() > before;

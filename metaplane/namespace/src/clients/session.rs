@@ -320,6 +320,14 @@ impl CommandContext<'_> {
             }
             return reply;
         }
+        debug_assert!(
+            sequence >= s.lowest_unanswered_sequence,
+            "principle 3: a request runs although its reply may be forgotten"
+        );
+        debug_assert!(
+            s.cached_reply_count <= s.cached_replies_max(),
+            "principle 16: too many remembered replies"
+        );
         let reply = op(self);
         let is_final = !matches!(reply, Err(FsError::Again { .. } | FsError::ShuttingDown));
         if is_final {

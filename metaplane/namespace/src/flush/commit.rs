@@ -195,6 +195,7 @@ impl CommandContext<'_> {
         let is_clean = n.write_generation == f.sealed_generation
             && self.reader().s3_key_of_inode(&n)?.is_none_or(|k| n.matches_s3_object_at(&k));
         n.flush_phase = if is_clean { FlushPhase::Clean } else { FlushPhase::Dirty };
+        debug_assert!(!(is_clean && n.may_hold_dirty_data()), "R8: clean with unflushed writes");
         n.dirtied_at = self.now;
         let (id, is_file) = (n.id, n.is_file());
         let notice = NotificationToPrimary::FlushDone {

@@ -241,6 +241,8 @@ impl CommandContext<'_> {
             FlushPhase::Sealing(f) if f.sealed_generation == s.sealed_generation => f.clone(),
             _ => return Ok(FlushPlan::Gone),
         };
+        debug_assert_eq!(n.write_generation, f.sealed_generation, "R3: a grant during the seal");
+        debug_assert!(n.layout.truncates.is_empty(), "R12: a primary may lack a truncate");
         if f.has_pinned_blocks_on_nodes {
             // The data nodes may have acknowledged writes past the file's recorded size, because a
             // client reports the new size only later. Grow the file to include these writes.
@@ -382,7 +384,7 @@ impl CommandContext<'_> {
             s.request_nonce,
             upload.with_multipart_policy(multipart_policy),
         );
-        state.in_flight_request = Some(InFlightS3Request {
+        state.begin_request(InFlightS3Request {
             upload_method: Some(plan.upload_method()),
             has_short_lived_signature,
             ..attempt

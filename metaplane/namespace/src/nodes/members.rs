@@ -101,7 +101,12 @@ impl ClusterMapEditor<'_> {
                     entry.epoch
                 ));
             }
+            let old_primary = entry.primary();
             change(entry, version)?;
+            debug_assert!(
+                entry.primary() == old_primary || entry.since_map_version == version,
+                "R26: a new primary would accept its predecessor's grants"
+            );
             begin_next_epoch(entry);
             Ok(())
         })
@@ -170,6 +175,7 @@ impl ClusterMapEditor<'_> {
                 ));
             }
             entry.members.retain(|m| *m != member);
+            debug_assert!(!(fewer && entry.members.is_empty()), "R43: the last member is dropped");
             entry.syncing.retain(|m| *m != member);
             Ok(())
         })

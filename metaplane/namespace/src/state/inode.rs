@@ -394,6 +394,7 @@ pub(crate) struct LoadedInode {
     parent_at_load: Option<InodeId>,
     ctime_at_load: UnixNanos,
     content_id_at_load: ContentId,
+    write_generation_at_load: Generation,
     is_new: bool,
 }
 
@@ -403,6 +404,7 @@ impl LoadedInode {
         Self {
             ctime_at_load: inode.ctime,
             content_id_at_load: inode.layout.content_id,
+            write_generation_at_load: inode.write_generation,
             inode,
             dirty_time_and_phase_at_load: None,
             object_bucket_at_load: BucketId::FIRST,
@@ -419,6 +421,25 @@ impl LoadedInode {
     /// Returns how much the inode counted toward its volume's quota before the current changes.
     pub(crate) fn quota_charge_at_load(&self) -> InodeQuotaCharge {
         self.quota_charge_at_load
+    }
+
+    /// Asserts the rules that no command may break, whatever it has changed.
+    fn debug_assert_may_be_saved(&self) {
+        debug_assert!(
+            self.write_generation >= self.write_generation_at_load,
+            "principle 2: a generation goes back"
+        );
+        debug_assert!(
+            self.write_generation >= self.layout.last_flushed_generation,
+            "principle 2: a future generation is flushed"
+        );
+        debug_assert!(
+            self.layout.content_id >= self.content_id_at_load,
+            "R34: a content id goes back"
+        );
+        let is_flushing =
+            matches!(self.flush_phase, FlushPhase::Sealing(_) | FlushPhase::Flushing(_));
+        debug_assert!(!(self.is_moving_shards() && is_flushing), "R64: a frozen inode is flushed");
     }
 }
 impl Deref for LoadedInode {
@@ -461,6 +482,7 @@ impl StateReader<'_> {
             parent_at_load: (inode.nlink > 0).then_some(inode.parent),
             ctime_at_load: inode.ctime,
             content_id_at_load: inode.layout.content_id,
+            write_generation_at_load: inode.write_generation,
             is_new: false,
             inode,
         }))
@@ -528,6 +550,7 @@ impl CommandContext<'_> {
     }
 
     pub(crate) fn save_inode(&mut self, mut n: LoadedInode) -> FsResult<()> {
+        n.debug_assert_may_be_saved();
         if n.is_new {
             let in_job = self.reader().belongs_to_job(&n)?;
             n.set_is_in_job_dir(in_job);
@@ -568,7 +591,6 @@ impl CommandContext<'_> {
             is_new,
             ..
         } = n;
-        debug_assert!(inode.write_generation >= inode.layout.last_flushed_generation);
         let id = be_bytes(inode.id.0);
         let now_queued = inode.dirty_queue_time_and_phase();
         let bucket = inode.bucket_of_own_object();
@@ -591,7 +613,8 @@ impl CommandContext<'_> {
         )?;
         debug_assert!(
             inode.layout.inline_data.0.is_empty()
-                && !(inode.has_inline_data() && inode.layout.backing_object.is_some())
+                && !(inode.has_inline_data() && inode.layout.backing_object.is_some()),
+            "R142: inline data is in the inode's record, or beside an object"
         );
         self.update_inline_data_table(
             inode.id,

@@ -63,6 +63,10 @@ impl Inode {
         self.advance_to_writable_generation();
         self.write_generation =
             self.write_generation.max(truncate.last_truncated_write_generation.next());
+        debug_assert!(
+            self.write_generation > self.highest_unwritable_generation(),
+            "R11: a running flush would miss the truncate"
+        );
         if size < self.size || dirty_data {
             if let Some(b) = &mut self.layout.backing_object {
                 b.truncated_to_bytes = b.truncated_to_bytes.min(size);

@@ -331,6 +331,11 @@ impl CacheLeaseTable {
             done.push(recall);
         }
         let is_renewed = !request.is_idle && client.may_renew_lease(confirmed, now);
+        let is_missed = |r: &UnconfirmedRecall| matches!(r.cause, RecallCause::ChangeWithoutLease);
+        debug_assert!(
+            !(is_renewed && client.unconfirmed_recalls.iter().any(is_missed)),
+            "R173: a lease for a cache that has missed a change"
+        );
         let lease = if is_renewed { CACHE_LEASE_DURATION } else { Duration::ZERO };
         client.lease_expires_at = client.lease_expires_at.max(now + lease);
         self.update_deadline(session);
@@ -717,6 +722,7 @@ impl CacheLeaseTable {
         while let Some(&(_, session)) =
             self.clients_by_deadline.first().filter(|(deadline, _)| *deadline <= now)
         {
+            debug_assert!(!self.has_lease(session, now), "R53: a running lease is forgotten");
             self.remove_session(session);
         }
         self.leases.clean_up();

@@ -88,7 +88,10 @@ pub fn wall_clock() -> UnixNanos {
 pub fn now() -> UnixNanos {
     let ProcessClock { first_used_at, steady } = process_local();
     let mut steady = steady.lock().unwrap_or_else(PoisonError::into_inner);
-    UnixNanos(steady.tick_and_get_unix_ns(wall_clock().0, first_used_at.elapsed()))
+    let before_ns = steady.last_returned_ns;
+    let now_ns = steady.tick_and_get_unix_ns(wall_clock().0, first_used_at.elapsed());
+    debug_assert!(now_ns >= before_ns, "R81: the leader's clock goes back");
+    UnixNanos(now_ns)
 }
 
 /// Sets the clock of a new leader to at least the latest time in the log.
