@@ -1,9 +1,11 @@
-//! Logs that earlier releases have applied give the same replies and the same state today
-//! (docs/change/PROTOCOL-VERSIONS.md, V6, V8). Otherwise voters of two releases would diverge.
+//! The logs of each supported version give the same replies and the same state as in its release
+//! (docs/change/PROTOCOL-VERSIONS.md, V6, V8). Otherwise voters of two releases would diverge. The
+//! logs of versions before [`ProtocolVersion::OLDEST`] have retired, and aren't replayed.
 //!
 //! `scripts/freeze` makes `tests/released/N/logs.bin`. It runs this crate's other tests, which
 //! record their log entries ([`crate::common::record`]). Of those logs it keeps a few that together
-//! have each command and operation, with each kind of reply that any test has seen.
+//! have each command and operation, with each kind of reply that any test has seen. It keeps
+//! only what runs in version N, so that the file still replays when N−1 has retired.
 
 use ebb_dataplane_protocol::released::released_files;
 use ebb_dataplane_protocol::{ProtocolVersion, codec, crc32c, crc32c_append};
@@ -47,6 +49,15 @@ fn kind_of(command: &Command, reply: &CommandReply) -> String {
     format!(" {} ", names.join(" "))
 }
 
+/// Whether `entry` needs a branch of `apply` for an earlier version than this program's own. The
+/// tests format a state before they raise its version, so that step doesn't count.
+fn needs_earlier_version(kv: &MemKv, entry: &LogEntry) -> bool {
+    let state = StateReader(kv);
+    state.cluster_version() < ProtocolVersion::NEWEST
+        && state.is_formatted() == Ok(true)
+        && entry.depends_on_cluster_version()
+}
+
 /// Chooses logs from the directory that `EBB_RECORD_LOGS` names. Takes the log with the most new
 /// kinds of commands for its size, and so on, until none has a new kind.
 fn choose_logs() -> Vec<Log> {
@@ -59,13 +70,17 @@ fn choose_logs() -> Vec<Log> {
         let entry = |line| {
             let entry: LogEntry =
                 codec::decode(&hex::decode(line).expect("digits")).expect("valid");
+            if needs_earlier_version(&kv, &entry) {
+                return None;
+            }
             let version = codec::try_encode(&entry, StateReader(&kv).cluster_version());
             let encoded =
                 version.unwrap_or_else(|_| codec::encode(&entry, ProtocolVersion::NEWEST));
             let (digest, kinds) = apply(&mut kv, &encoded);
-            ((encoded, digest), kinds)
+            Some(((encoded, digest), kinds))
         };
-        (file.file_name().to_string_lossy().into_owned(), Vec::from_iter(text.lines().map(entry)))
+        let entries = Vec::from_iter(text.lines().map_while(entry));
+        (file.file_name().to_string_lossy().into_owned(), entries)
     };
     let recorded = Vec::from_iter(files.into_iter().map(replay));
     let (mut covered, mut chosen) = (BTreeSet::new(), Vec::new());
@@ -93,10 +108,12 @@ fn choose_logs() -> Vec<Log> {
 }
 
 #[test]
-fn the_logs_of_each_release_replay_to_the_same_replies_and_state() {
+fn the_logs_of_each_supported_release_replay_to_the_same_replies_and_state() {
     let layouts = released_files_of_layouts();
     let freeze = || codec::encode(&choose_logs(), ProtocolVersion::FIRST);
-    for ((version, file), layouts) in released_files("logs.bin", freeze).into_iter().zip(layouts) {
+    let released = released_files("logs.bin", freeze).into_iter().zip(layouts);
+    let supported = released.filter(|((version, _), _)| *version >= ProtocolVersion::OLDEST);
+    for ((version, file), layouts) in supported {
         let mut kinds = String::new();
         for (name, entries) in codec::decode::<Vec<Log>>(&file).expect("a released file") {
             let mut kv = MemKv::default();

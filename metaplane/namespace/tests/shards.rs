@@ -139,6 +139,7 @@ impl World {
                 lists_root_from_s3: false,
                 access: Default::default(),
             };
+            w.done(own, Command::RaiseClusterVersion(ProtocolVersion::NEWEST));
             w.done(
                 own,
                 Command::Shard(ShardCommand::SetShardIdentity(ShardIdentity {
