@@ -68,6 +68,12 @@ def upgrade_status(c):
     return json.loads(c.ebb("upgrade", "--json").stdout)
 
 
+def log_versions(c):
+    """The oldest protocol version in the log of each voter, of all shards."""
+    identities = (json.loads(path.read_text()) for path in c.dir.glob("meta*/**/voter.json"))
+    return [identity.get("log_version", 1) for identity in identities]
+
+
 def serve_by_hand(c, program, kind, name):
     """Runs a server of the cluster until it ends by itself."""
     command = [program, "serve", kind, "--config", c.dir / f"run/{name}.toml"]
@@ -358,8 +364,12 @@ def test_the_previous_release_is_upgraded_under_load_with_a_rollback():
         refused(c.ebb(*new_command, ok=False), 1, "needs protocol version 2", "finish the upgrade")
         c.ebb("upgrade", "hold")
         check(upgrade_status(c)["finishes_in_ms"] is None, f"{upgrade_status(c)}")
+        check(log_versions(c) == [before] * 6, f"before the finish: {log_versions(c)}")
         with all_write_during(writers, "the finish"):
             c.ebb("upgrade", "finish")
+            wait_for("the purge of each log", lambda: log_versions(c) == [after] * 6)
+        snapshot_dirs = {path.parent for path in c.dir.glob("meta*/**/*.snapshot")}
+        check(len(snapshot_dirs) == 6, f"a voter has no snapshot: {snapshot_dirs}")
         status = upgrade_status(c)
         check(status["cluster_version"] == after and not status["is_held"], f"{status}")
         check(status["older_client_count"] == 2, f"the old mount and the old wheel: {status}")
@@ -421,6 +431,7 @@ def test_old_servers_that_return_after_an_upgrade_end_and_change_nothing():
             c.kill9("node-1")
             refused(serve_by_hand(c, old, "data", "node-1"), 1, *advice)
         wait_for("the servers", lambda: all(s["is_up"] for s in upgrade_status(c)["servers"]))
+        wait_for("the purge of each log", lambda: log_versions(c) == [after] * 3)
         # Now the voter's directory has the version.
         directory = Path(tomllib.loads((c.dir / f"run/{name}.toml").read_text())["dir"])
         with harness.paused_process(c.pid("controller")):
