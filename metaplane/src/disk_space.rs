@@ -11,6 +11,7 @@
 
 use crate::base::ShardContext;
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
+use ebb_metaplane_protocol::warning::Warning;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -100,11 +101,7 @@ impl ShardContext {
     }
 
     fn disk_nearly_full_message(&self) -> String {
-        let free = self.disk_space.free_bytes() >> 20;
-        format!(
-            "the disk of the metadata has only {free} MiB free: new files and directories are refused \
-             (ENOSPC). Free some space on it"
-        )
+        Warning::metadata_disk_full(self.disk_space.free_bytes()).text
     }
 
     /// Returns the warning for `ebb status` if the metadata disk is nearly full.

@@ -572,7 +572,8 @@ pub struct ClusterStatus {
     pub session_count: u64,
     /// The URL of the cluster's bucket, as `s3://BUCKET/PREFIX`.
     pub bucket: String,
-    /// Warnings, such as features that the S3 server lacks.
+    /// Warnings, such as features that the S3 server lacks. Code tells them apart with
+    /// [`Self::parsed_warnings`].
     pub warnings: Vec<String>,
     /// The warnings that the controller has set with [`AdminCall::SetWarnings`]. They are also in
     /// the `warnings` field, which has all of the cluster's warnings.

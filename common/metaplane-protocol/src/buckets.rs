@@ -141,11 +141,6 @@ impl BucketStatus {
     pub fn id_text(&self) -> String {
         format_id(self.id)
     }
-
-    /// The beginning of each warning about this added bucket in the cluster's status.
-    pub fn warning_prefix(&self) -> String {
-        format!("the bucket of /{}: ", self.directory)
-    }
 }
 
 fn format_id(id: Option<BucketId>) -> String {

@@ -23,7 +23,7 @@
 //! - [`query`]: the calls that read metadata.
 //! - [`node`]: the calls of data nodes.
 //! - [`admin`]: the calls of operators, with their data in [`bill`], [`check`], [`dump`],
-//!   [`history`], [`upgrade`] and [`warm`].
+//!   [`history`], [`upgrade`], [`warm`] and [`warning`].
 //! - [`job`], [`lock`], [`object`], [`xattr`]: the types of one feature each.
 //! - [`placement`]: assigns placement groups to data nodes.
 
@@ -58,6 +58,7 @@ pub mod touches;
 pub mod upgrade;
 pub mod user_table;
 pub mod warm;
+pub mod warning;
 pub mod xattr;
 pub mod zones;
 

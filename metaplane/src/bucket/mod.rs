@@ -55,15 +55,12 @@ use crate::base::ShardContext;
 use ebb_bucket::{Bucket, ErrorKind, EtagForm, S3Capabilities, S3Error};
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::command::FsAccessSettings;
+use ebb_metaplane_protocol::warning::Warning;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use open::OpenBucket;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-
-/// The error text for a remove or a rename, if the credentials may not delete objects.
-pub(crate) const DELETE_DENIED_MESSAGE: &str = "the credentials lack s3:DeleteObject: \
-    files and directories that are in S3 can be overwritten, but not removed or renamed";
 
 /// The leader's access to the buckets: their clients, and the state of listings, scans and bucket
 /// ownership. This part of the server never calls a data node.
@@ -176,44 +173,20 @@ pub(crate) fn fs_error(e: &S3Error) -> FsError {
 fn missing_s3_capability_warnings(
     found: &S3Capabilities,
     config: &ebb_bucket::BucketConfig,
-) -> Vec<String> {
+) -> Vec<Warning> {
     let mut warnings = Vec::new();
-    if !found.unsupported_precondition_names().is_empty() {
-        warnings.push(format!(
-            "the S3 server lacks the conditions {}: a change that another program makes at the \
-                 same moment may be overwritten",
-            found.unsupported_precondition_names().join(", ")
-        ));
+    let conditions = found.unsupported_precondition_names();
+    if !conditions.is_empty() {
+        warnings.push(Warning::store_lacks_conditions(&conditions));
     }
     // Google never has it, and docs/run/CLOUDS.md says what follows.
     if !found.part_copy && !config.store.copies_any_object_as_one_part() {
-        let why = "the S3 server lacks UploadPartCopy: after a rename or a change of a file above \
-                   16 MiB, its unchanged bytes go through the metadata leader";
-        warnings.push(why.into());
+        warnings.push(Warning::store_lacks_part_copy());
     }
-    if found.bare_markers {
-        let why = "the S3 server lacks metadata for folders: after `ebb down`, a directory has \
-                       lost its mode, owner, times and extended attributes. If it is \
-                       SeaweedFS, it may delete a file that gets the name of a directory which was \
-                       removed in the minutes before";
-        warnings.push(why.into());
-    }
-    if found.delete_denied {
-        warnings
-            .push(format!("{DELETE_DENIED_MESSAGE}. The cluster tests this right when it starts"));
-    }
-    if found.tags_denied {
-        let why = "the credentials lack s3:GetObjectTagging: an object may lose its tags when \
-                       its file changes";
-        warnings.push(why.into());
-    }
-    if found.abort_denied {
-        warnings.push(
-            "the credentials lack s3:AbortMultipartUpload: the parts of an upload that fails \
-                 stay in the bucket, and are billed, until a lifecycle rule removes them"
-                .into(),
-        );
-    }
+    warnings.extend(found.bare_markers.then(Warning::store_lacks_folder_metadata));
+    warnings.extend(found.delete_denied.then(Warning::delete_denied));
+    warnings.extend(found.tags_denied.then(Warning::tags_denied));
+    warnings.extend(found.abort_denied.then(Warning::abort_denied));
     warnings
 }
 
@@ -221,7 +194,7 @@ fn missing_s3_capability_warnings(
 /// show. The test objects are deleted afterwards.
 pub async fn probe_bucket_for_warnings(
     bucket: &ebb_bucket::Bucket,
-) -> Result<Vec<String>, crate::MetaError> {
+) -> Result<Vec<Warning>, crate::MetaError> {
     let found = ebb_bucket::probe::probe_s3_capabilities(bucket, "doctor").await;
     found
         .map(|found| missing_s3_capability_warnings(&found, bucket.config()))

@@ -151,7 +151,8 @@ impl OpenBucket {
     /// none until the probe has ended.
     pub(crate) fn capability_warnings(&self) -> Vec<String> {
         let found = self.capabilities.get().filter(|_| !self.config().read_only);
-        found.map_or_else(Vec::new, |f| super::missing_s3_capability_warnings(f, self.config()))
+        let warnings = found.map(|f| super::missing_s3_capability_warnings(f, self.config()));
+        warnings.into_iter().flatten().map(|warning| warning.text).collect()
     }
 
     /// The last error, if the bucket's last requests have failed.

@@ -9,7 +9,6 @@
 
 use super::query::LoadedName;
 use crate::base::fs_error;
-use crate::bucket::DELETE_DENIED_MESSAGE;
 use crate::retry::{Change, NextStep, Retries};
 use crate::service::{MetadataShardService, MutationRequestId};
 use ebb_dataplane_protocol::{AccessGrantMode, InodeId, NAME_BYTES_MAX, SessionId};
@@ -18,6 +17,7 @@ use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::lease::CacheUpdate;
 use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest};
 use ebb_metaplane_protocol::touches::NameInDir;
+use ebb_metaplane_protocol::warning::DELETE_DENIED_MESSAGE;
 use ebb_metaplane_protocol::xattr::S3_REVALIDATION_INTERVAL_XATTR;
 use ebb_metaplane_protocol::{
     Attr, Command, CommandReply, FsError, FsResult, Op, OpReply, OpenFileReply, RetryAfter,

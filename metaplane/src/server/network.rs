@@ -10,6 +10,7 @@ use ebb_dataplane_protocol::stats::BucketReach;
 use ebb_dataplane_protocol::{ClusterMap, NodeInfo, codec};
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::shards::{NetworkFaultReport, ShardCall, ShardReply};
+use ebb_metaplane_protocol::warning::Warning;
 use ebb_metaplane_protocol::{Request, Response, SessionCall, SessionReply};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::server::Peer;
@@ -227,13 +228,8 @@ impl MetadataShardService {
         let nodes = self.nodes.bucket_reach().nodes.cut_off.clone();
         let nodes = nodes.into_iter().filter_map(|id| map.node(id)).map(describe_node);
         let servers = list_some(voters.map(|voter| describe_voter(voter)).chain(nodes));
-        (!servers.is_empty()).then(|| {
-            format!(
-                "the bucket fails for {servers}: no answer comes from {}. Check the route, firewall \
-                 and proxy between that machine and the store",
-                self.config.bucket.url()
-            )
-        })
+        (!servers.is_empty())
+            .then(|| Warning::bucket_unreachable(&servers, &self.config.bucket.url()).text)
     }
 
     fn packet_loss_warning(&self, map: &ClusterMap, voters: &[&VoterStatus]) -> Option<String> {

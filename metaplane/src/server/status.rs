@@ -9,6 +9,7 @@ use ebb_metaplane_protocol::admin::{
     NodeStatus, PgStateCounts, RequestTotals, UnreachableNode, VoterRole,
 };
 use ebb_metaplane_protocol::shards::ShardStats;
+use ebb_metaplane_protocol::warning::Warning;
 use ebb_metaplane_protocol::{ClusterStatus, FsResult};
 use ebb_voter::raft::clock::{now, wall_clock};
 use std::sync::atomic::Ordering;
@@ -57,35 +58,18 @@ fn format_client_limit_warnings(sessions: u64, most: u64, nodes: &[NodeStatus]) 
 
 /// The warning for a disk whose syncs take long.
 fn format_slow_disk_warning(whose: &str, sync_ms: u64, effect: &str) -> Option<String> {
-    (sync_ms >= SLOW_SYNC_MS).then(|| {
-        format!(
-            "the disk of {whose} is slow: a sync takes {sync_ms} ms, and {effect} waits for \
-             one. Look for other load on that disk (`iostat -x 1`), or use a faster one"
-        )
-    })
+    (sync_ms >= SLOW_SYNC_MS).then(|| Warning::slow_disk(whose, sync_ms, effect).text)
 }
 
 /// The warning for a clock that differs from the leader's.
 fn format_clock_skew_warning(whose: &str, ahead_ms: i64) -> Option<String> {
-    let seconds = ahead_ms.abs() / 1000;
-    let way = if ahead_ms < 0 { "behind" } else { "ahead of" };
-    (ahead_ms.abs() > CLOCK_SKEW_WARNING_MS).then(|| {
-        format!(
-            "the clock of {whose} is {seconds} s {way} that of the leading metadata server: times of \
-             files will be wrong, and the bucket refuses requests that are 15 minutes off"
-        )
-    })
+    (ahead_ms.abs() > CLOCK_SKEW_WARNING_MS).then(|| Warning::clock_skew(whose, ahead_ms).text)
 }
 
 /// The warning for a cluster that replicates file data but has only one voter, whose loss would
 /// lose the data anyway.
 fn format_single_voter_warning(copies: u8, voters: usize) -> Option<String> {
-    (copies > 1 && voters == 1).then(|| {
-        format!(
-            "there is only one metadata server, but data has {copies} copies: if that server's \
-             disk is lost, so is each unflushed change. Add two more with `ebb meta add`"
-        )
-    })
+    (copies > 1 && voters == 1).then(|| Warning::single_voter(copies).text)
 }
 
 /// Returns the status warning for a data node whose lease has ended.
@@ -140,7 +124,7 @@ impl MetadataShardService {
         let ((error, age_ms), node) = errors.min_by_key(|((_, age_ms), _)| *age_ms)?;
         let server = format!("metadata server {}", self.config.node_id);
         let who = node.map_or(server, |node| format!("node {node}"));
-        (age_ms < S3_FAILURE_WARNING_TTL_MS).then(|| format!("the bucket fails for {who}: {error}"))
+        (age_ms < S3_FAILURE_WARNING_TTL_MS).then(|| Warning::bucket_fails(&who, &error).text)
     }
 
     pub(crate) async fn status(&self) -> FsResult<ClusterStatus> {
@@ -189,10 +173,7 @@ impl MetadataShardService {
         let mut added_buckets = self.added_bucket_statuses()?;
         added_buckets.extend(others.iter().flat_map(|other| other.added_buckets.clone()));
         added_buckets.sort_by(|a, b| a.directory.cmp(&b.directory));
-        for bucket in &added_buckets {
-            let problems = bucket.error.iter().chain(&bucket.warnings);
-            warnings.extend(problems.map(|why| format!("{}{why}", bucket.warning_prefix())));
-        }
+        warnings.extend(added_buckets.iter().flat_map(|bucket| bucket.warnings_for_cluster()));
         let mut unstored = self.flusher.report_overdue_s3_changes();
         others.iter().for_each(|other| unstored.merge(other.write_back_problems.clone()));
         warnings.extend_from_slice(&unstored.overdue_flush_warnings);
@@ -239,11 +220,7 @@ impl MetadataShardService {
         // an earlier leader was ahead.
         let jumped_ms = (wall_clock().0 - now().0) / 1_000_000;
         if jumped_ms.abs() > CLOCK_SKEW_WARNING_MS {
-            warnings.push(format!(
-                "the clock of the leading metadata server is {} s off the cluster's time. Ages ignore the \
-                 difference, and the times of changes adapt slowly",
-                jumped_ms / 1000
-            ));
+            warnings.push(Warning::leader_clock_jumped(jumped_ms).text);
         }
         let clients_max = self.config.clients_max;
         warnings.extend(format_client_limit_warnings(session_count, clients_max, &nodes));

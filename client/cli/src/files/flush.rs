@@ -229,20 +229,16 @@ fn print_flush_report(
     clean_cut: Option<&str>,
 ) -> Result<(), CliError> {
     let is_lost = conflicts.iter().any(|conflict| conflict.is_data_lost);
-    let conflicts: Vec<&str> =
-        conflicts.iter().map(|conflict| conflict.description.as_str()).collect();
     if cli.json {
+        let conflicts = Vec::from_iter(conflicts.iter().map(|conflict| &conflict.description));
         output::print_json(&serde_json::json!({
             "flushed": report.flushed_inode_count, "bytes": report.uploaded_bytes,
             "remaining": report.dirty_inode_count, "failed": report.failed_paths_and_reasons, "conflicts": conflicts,
             "clean_cut": clean_cut,
         }))?;
     } else {
-        let failures = &report.failed_paths_and_reasons;
-        for conflict in conflicts {
-            if !failures.iter().any(|(_, why)| why == conflict) {
-                output::print_line(conflict)?;
-            }
+        for conflict in conflicts.iter().filter(|conflict| !report.has_conflict(conflict)) {
+            output::print_line(&conflict.description)?;
         }
         output::print_line(&format!(
             "{}, {} to the bucket{}",

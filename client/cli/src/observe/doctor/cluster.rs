@@ -1,6 +1,7 @@
 //! The checks of `ebb doctor` for the S3 bucket and for the running cluster.
 
-use super::{DoctorCheckTargets, Findings, Severity};
+use super::advice::CLOCK_SKEW_ADVICE;
+use super::{DoctorCheckTargets, Findings};
 use crate::cluster::buckets::config_for_this_process;
 use crate::cluster::local::{cluster_dir_if_local, dead_controller_warning};
 use crate::observe::watch::{self, ClusterWatcher, DataSafetyReport};
@@ -16,6 +17,7 @@ use ebb_dataplane_protocol::{ClusterMap, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::UnreachableNode;
 use ebb_metaplane_protocol::buckets::{BucketState, BucketStatus};
+use ebb_metaplane_protocol::warning::WarningKind;
 use ebb_rpc::{CallerIdentity, MetaClient};
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
@@ -27,54 +29,33 @@ const BUCKET_CHECKS_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOCK_SKEW_S_MAX: u64 = 5;
 /// The file from which the systemd units read the servers' environment.
 const SERVERS_ENVIRONMENT_FILE: &str = "/etc/ebb/environment";
-const CLOCK_SKEW_ADVICE: &str = "set the clock: `timedatectl set-ntp true`";
-const TROUBLESHOOTING_DOC_ADVICE: &str =
-    "docs/run/TROUBLESHOOTING.md has more, if this doesn't say what to do";
-const ADD_META_SERVERS_ADVICE: &str =
-    "docs/run/OPERATIONS.md says how to add metadata servers on other machines";
-const BUCKET_REQUIREMENTS_ADVICE: &str =
-    "docs/run/BUCKETS.md has the policy, and what each S3 server supports";
-const ADDED_BUCKET_ADVICE: &str =
-    "check that bucket's server and owner, and the file with its credentials on each server";
 
-/// Classifies the warnings in the cluster's status. Each row has the prefix of a warning's text,
-/// and the check name, severity and advice to report. Only the prefix is compared, because the rest
-/// of a warning may contain any file name.
-const ADVICE_BY_WARNING_PREFIX: [(&str, &str, Severity, &str); 9] = [
-    (
-        "the bucket fails",
-        "bucket",
-        Severity::Error,
-        "check the bucket's server, and the rights of the servers' key",
-    ),
-    ("the S3 server lacks", "bucket", Severity::Warning, BUCKET_REQUIREMENTS_ADVICE),
-    ("the credentials lack", "bucket", Severity::Warning, BUCKET_REQUIREMENTS_ADVICE),
-    ("there is only one metadata server", "copies", Severity::Warning, ADD_META_SERVERS_ADVICE),
-    ("the clock of", "clocks", Severity::Warning, CLOCK_SKEW_ADVICE),
-    (
-        "the disk of the metadata has",
-        "disk",
-        Severity::Error,
-        "`df` on the leader's machine shows it",
-    ),
-    ("the disk of", "disk", Severity::Warning, "`ebb doctor` on that machine times its syncs"),
-    (watch::NO_IO_URING_NOTE, "io_uring", Severity::Warning, TROUBLESHOOTING_DOC_ADVICE),
-    (watch::NO_DIRECT_IO_NOTE, "disk", Severity::Warning, TROUBLESHOOTING_DOC_ADVICE),
-];
+/// What the credentials with which the bucket was checked are good for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Credentials {
+    /// The check needs this shell's credentials, and the shell has none that S3 accepts.
+    Missing,
+    /// They may not delete objects.
+    MayNotDelete,
+    /// Neither of these was found.
+    Usable,
+}
 
-/// Checks the S3 bucket: credentials, permissions, conditional requests and clock skew. Returns
-/// false if the check needs this shell's credentials, and the shell has none that S3 accepts.
-pub(super) async fn check_bucket(targets: &DoctorCheckTargets, findings: &mut Findings) -> bool {
+/// Checks the S3 bucket: credentials, permissions, conditional requests and clock skew.
+pub(super) async fn check_bucket(
+    targets: &DoctorCheckTargets,
+    findings: &mut Findings,
+) -> Credentials {
     let Some(config) = &targets.bucket else {
         findings.add_ok("bucket", format!("not checked: {}", targets.bucket_skip_reason));
-        return true;
+        return Credentials::Usable;
     };
     let is_gateway_key = |key: String| ebb_gateway::is_gateway_access_key(&key);
     let uses_aws_variables = config.store == StoreKind::S3 && config.credentials.is_none();
     if uses_aws_variables && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(is_gateway_key) {
         let found = "the AWS_ variables are those of `ebb env`, not those of the bucket";
         findings.add_warning("credentials", found, "run `ebb doctor` in another shell");
-        return false;
+        return Credentials::Missing;
     }
     let (bucket, name) = (Bucket::connect(config.clone()).await, &config.bucket);
     let checks = async {
@@ -91,42 +72,45 @@ pub(super) async fn check_bucket(targets: &DoctorCheckTargets, findings: &mut Fi
                     other => format!("check {}", other.sources_of_credentials()),
                 };
                 findings.add_error("credentials", e, &advice);
-                return false;
+                return Credentials::Missing;
             }
             Err(e) => {
                 let whose = if config.credentials.is_some() { "the" } else { "this shell's" };
                 let advice = &format!("check the bucket's name, the endpoint, and {whose} key");
                 findings.add_error("bucket", format!("{name} can't be listed: {e}"), advice);
-                return true;
+                return Credentials::Usable;
             }
         }
         if config.store == StoreKind::S3 {
             findings.add_ok("versions", describe_versioning(&bucket).await);
         }
         if config.read_only {
-            return true;
+            return Credentials::Usable;
         }
         match ebb_metaplane::probe_bucket_for_warnings(&bucket).await {
             Ok(lacks) if lacks.is_empty() => {
                 findings.add_ok("bucket", "all rights are there, and all conditions hold");
             }
-            Ok(lacks) => lacks
-                .iter()
-                .for_each(|l| findings.add_warning("bucket", l, BUCKET_REQUIREMENTS_ADVICE)),
+            Ok(lacks) => {
+                lacks.iter().for_each(|warning| findings.add_status_warning(warning));
+                if lacks.iter().any(|warning| warning.kind == WarningKind::DeleteDenied) {
+                    return Credentials::MayNotDelete;
+                }
+            }
             Err(e) => {
                 findings.add_error("bucket", e, "docs/run/BUCKETS.md has the policy for the key")
             }
         }
-        true
+        Credentials::Usable
     };
-    let Ok(has_credentials) = timeout(BUCKET_CHECKS_TIMEOUT, checks).await else {
+    let Ok(credentials) = timeout(BUCKET_CHECKS_TIMEOUT, checks).await else {
         let found = format!("the bucket {name} gave no answer within {BUCKET_CHECKS_TIMEOUT:?}");
         findings.add_error(
             "bucket",
             found,
             "check the endpoint, and a proxy or firewall before it",
         );
-        return true;
+        return Credentials::Usable;
     };
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     if let Some(s3_time) = bucket.server_time_s() {
@@ -141,7 +125,7 @@ pub(super) async fn check_bucket(targets: &DoctorCheckTargets, findings: &mut Fi
             false => findings.add_ok("clocks", "this machine and the bucket agree"),
         }
     }
-    has_credentials
+    credentials
 }
 
 /// Says whether the bucket keeps versions. A bucket without them is no fault.
@@ -248,18 +232,7 @@ async fn check_cluster_status(
     }
     check_added_buckets(&status.added_buckets, local, findings).await;
     for warning in safety.warnings.iter().chain(&safety.notes) {
-        let (added, text) = watch::split_bucket_warning(&status, warning);
-        if let Some(added) = added
-            && matches!(added.state, BucketState::Failing | BucketState::Closed)
-            && added.error.as_deref() == Some(text)
-        {
-            findings.add_error("bucket", warning, ADDED_BUCKET_ADVICE);
-            continue;
-        }
-        match ADVICE_BY_WARNING_PREFIX.iter().find(|(begins, ..)| text.starts_with(begins)) {
-            Some((_, check, level, advice)) => findings.add(*level, check, warning, advice),
-            None => findings.add_warning("cluster", warning, TROUBLESHOOTING_DOC_ADVICE),
-        }
+        findings.add_status_warning(warning);
     }
     Ok(Some(status))
 }

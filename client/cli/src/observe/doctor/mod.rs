@@ -5,11 +5,12 @@
 //! which directories, ports, bucket and cluster to check. Then three checks run at the same time,
 //! and each adds
 //! [`Findings`]: `machine.rs` checks the kernel, limits, FUSE and disks; `cluster.rs` checks the
-//! bucket, and the running cluster. [`doctor_command`] prints the findings. With `--bundle`,
-//! `bundle.rs` also packs the findings, the status, the settings and the logs into an archive
-//! without secrets. With `--thorough`, `thorough.rs` then works on the bucket through a
-//! throw-away cluster, in a prefix of its own.
+//! bucket, and the running cluster, whose warnings get their advice from `advice.rs`.
+//! [`doctor_command`] prints the findings. With `--bundle`, `bundle.rs` also packs the findings,
+//! the status, the settings and the logs into an archive without secrets. With `--thorough`,
+//! `thorough.rs` then works on the bucket through a throw-away cluster, in a prefix of its own.
 
+mod advice;
 mod bundle;
 mod cluster;
 mod machine;
@@ -18,6 +19,7 @@ mod thorough;
 mod workload;
 
 use clap::Args;
+use cluster::Credentials;
 use ebb_bucket::BucketConfig;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
@@ -302,11 +304,11 @@ pub(crate) async fn doctor_command(cli: &GlobalOptions, args: &DoctorArgs) -> Re
     let io = targets.io;
     let machine = tokio::task::spawn_blocking(move || machine::check_machine(&dirs, io));
     let mut cluster_findings = Findings::default();
-    let (status, has_credentials) = tokio::join!(
+    let (status, credentials) = tokio::join!(
         Box::pin(cluster::check_cluster(cli, &targets, &mut cluster_findings)),
         Box::pin(cluster::check_bucket(&targets, &mut bucket_findings))
     );
-    if !has_credentials && status.is_some() && args.bucket.is_none() {
+    if credentials == Credentials::Missing && status.is_some() && args.bucket.is_none() {
         // This shell lacks S3 credentials, which is no fault: the running servers have their own,
         // and the cluster's status reports their S3 errors. So drop the findings about the bucket.
         bucket_findings.0.clear();
@@ -317,10 +319,9 @@ pub(crate) async fn doctor_command(cli: &GlobalOptions, args: &DoctorArgs) -> Re
     if status.is_none() {
         machine::check_ports_are_free(&targets, &mut findings);
     }
-    // A thorough check couldn't remove its objects.
-    let lacks_delete = bucket_findings.0.iter().any(|f| f.found.contains("lack s3:DeleteObject"));
+    // A thorough check must be able to remove its objects.
     let is_bucket_usable =
-        has_credentials && !lacks_delete && bucket_findings.count(Severity::Error) == 0;
+        credentials == Credentials::Usable && bucket_findings.count(Severity::Error) == 0;
     findings.0.extend(bucket_findings.0);
     let is_new = |new: &Finding| !findings.0.iter().any(|old| old.found == new.found);
     cluster_findings.0.retain(is_new);

@@ -64,7 +64,7 @@ fn render_safety_verdict(text: &mut StyledText, safety: &DataSafetyReport) {
     text.add_paragraph("  ", &safety.detail, Style::Plain);
     text.add_paragraph("  ", &safety.disk_loss, Style::Plain);
     for warning in &safety.warnings {
-        text.add_paragraph("  warning: ", warning, Style::Yellow);
+        text.add_paragraph("  warning: ", &warning.text, Style::Yellow);
     }
     for error in &safety.s3_errors {
         let line =
@@ -72,7 +72,7 @@ fn render_safety_verdict(text: &mut StyledText, safety: &DataSafetyReport) {
         text.add_paragraph("  bucket error: ", &line, Style::Dim);
     }
     for note in &safety.notes {
-        text.add_paragraph("  note: ", note, Style::Dim);
+        text.add_paragraph("  note: ", &note.text, Style::Dim);
     }
 }
 
@@ -208,7 +208,7 @@ fn render_node_usage_bars(text: &mut StyledText, cluster: &OperatorOverview, ver
         let dirty_cells = cells(node.dirty_bytes).min(width);
         let clean_cells = cells(node.clean_bytes).min(width - dirty_cells);
         let kind = if node.in_memory { "memory" } else { "node" };
-        let state_style = if node.state == "cut off" { Style::Red } else { Style::Plain };
+        let state_style = if node.is_cut_off { Style::Red } else { Style::Plain };
         let (dirty, clean) = (format_bytes(node.dirty_bytes), format_bytes(node.clean_bytes));
         text.add_line([
             (Style::Plain, format!("  {kind:<6} {:<4}", node.id.0)),

@@ -23,13 +23,12 @@ mod overview;
 mod safety;
 
 pub(crate) use disk_loss::{describe_disk_loss_risk, embedded_s3_disk_loss_warning};
-pub(crate) use fallbacks::{NO_DIRECT_IO_NOTE, NO_IO_URING_NOTE};
 pub(crate) use files::{CacheOperation, ENTRIES_PER_PAGE_MAX, FileBrowserEntry};
 pub(crate) use overview::{
     ChartPoint, ClusterOverview, OperatorOverview, TrafficSummary, TruncatedJsonList,
     node_state_label,
 };
-pub(crate) use safety::{DataSafetyLevel, DataSafetyReport, split_bucket_warning};
+pub(crate) use safety::{DataSafetyLevel, DataSafetyReport};
 
 use crate::cluster::local::check_machine_capacity_if_local;
 use crate::cluster::scale::admin_call_for_node_count;

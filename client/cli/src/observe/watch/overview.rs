@@ -74,6 +74,8 @@ impl ChartPoint {
 pub(crate) struct DataNodeOverview {
     pub(crate) id: NodeId,
     pub(crate) state: String,
+    #[serde(skip)]
+    pub(crate) is_cut_off: bool,
     pub(crate) host: String,
     pub(crate) in_memory: bool,
     pub(crate) groups: usize,
@@ -90,6 +92,7 @@ impl DataNodeOverview {
         Self {
             id: node.id,
             state: if is_cut_off { "cut off".into() } else { node_state_label(s, node) },
+            is_cut_off,
             host: node.host.clone(),
             in_memory: s.map.is_memory_node(node.id),
             groups: s.map.pgs_of_node(node.id).count(),

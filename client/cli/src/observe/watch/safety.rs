@@ -7,7 +7,7 @@ use ebb_cli::output::{self, format_count};
 use ebb_controller::ClusterDir;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
-use ebb_metaplane_protocol::buckets::BucketStatus;
+use ebb_metaplane_protocol::warning::{Warning, WarningKind};
 use serde::Serialize;
 
 /// A metadata server causes a warning if the Raft leader has not heard from it for this many
@@ -54,24 +54,10 @@ pub(crate) struct DataSafetyReport {
     pub(crate) dirty_oldest_ms: u64,
     pub(crate) s3_failing: bool,
     pub(crate) s3_errors: Vec<RecentS3Error>,
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<Warning>,
     /// Warnings that an operator often can't resolve: features that the S3 server or a data node's
     /// machine lacks.
-    pub(crate) notes: Vec<String>,
-}
-
-/// Returns the added bucket that a warning of the status is about, if any, and the warning's text
-/// without that bucket's directory.
-pub(crate) fn split_bucket_warning<'a>(
-    status: &'a ClusterStatus,
-    warning: &'a str,
-) -> (Option<&'a BucketStatus>, &'a str) {
-    for bucket in &status.added_buckets {
-        if let Some(text) = warning.strip_prefix(&bucket.warning_prefix()) {
-            return (Some(bucket), text);
-        }
-    }
-    (None, warning)
+    pub(crate) notes: Vec<Warning>,
 }
 
 /// Judges how safe the data is. Returns the severity, a headline, and a sentence of detail.
@@ -130,7 +116,7 @@ impl DataSafetyReport {
     /// any.
     pub(crate) fn add_warnings(&mut self, warnings: impl IntoIterator<Item = String>) {
         for warning in warnings {
-            self.warnings.push(warning);
+            self.warnings.push(Warning::other(warning));
             self.level = self.level.max(DataSafetyLevel::Warning);
         }
     }
@@ -151,20 +137,21 @@ impl DataSafetyReport {
     pub(crate) fn from_status(s: &ClusterStatus, voters: &[VoterStatus]) -> Self {
         let dirty_bytes = s.nodes.iter().flat_map(|n| &n.cores).map(|c| c.dirty_bytes).sum();
         let (level, headline, detail) = assess_data_safety(s, dirty_bytes);
-        let is_permanent =
-            |text: &String| split_bucket_warning(s, text).1.starts_with("the S3 server lacks");
+        let is_permanent = |warning: &Warning| warning.kind == WarningKind::StoreLacksFeature;
         let (mut notes, mut warnings): (Vec<_>, Vec<_>) =
-            s.warnings.iter().cloned().partition(is_permanent);
+            s.parsed_warnings().partition(is_permanent);
         notes.extend(describe_io_fallbacks(s));
         let is_silent = |v: &&VoterStatus| {
             v.role != VoterRole::Leader && v.heard_ms.is_none_or(|ms| ms > VOTER_SILENCE_WARNING_MS)
         };
         warnings.extend(voters.iter().filter(is_silent).map(
             |VoterStatus { id, address, .. }| {
-                format!("metadata server {id} at {address} doesn't answer: see `ebb meta list`")
+                Warning::other(format!(
+                    "metadata server {id} at {address} doesn't answer: see `ebb meta list`"
+                ))
             },
         ));
-        warnings.extend(s.shutting_down.then(|| "the cluster is shutting down".into()));
+        warnings.extend(s.shutting_down.then(|| Warning::other("the cluster is shutting down")));
         let node_errors = s.nodes.iter().map(|n| (format!("node {}", n.node), &n.s3_error));
         let errors = node_errors.chain([("metadata server".into(), &s.s3_error)]);
         let mut s3_errors: Vec<RecentS3Error> = errors
