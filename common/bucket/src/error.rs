@@ -4,7 +4,8 @@
 //! or may not have changed, so the caller must check it. No code turns such an error into success,
 //! because a file is clean only when S3 has confirmed its object (I3).
 //!
-//! `transport::classify` chooses the kind; callers match on `kind`, never on the text.
+//! `transport::classify` chooses the kind; callers match on `kind`, never on the text. It also
+//! reads the few words of a store that matter beyond the kind: [`ErrorDetail`].
 //! [`ErrorKind::retry_advice`] is the one place that sorts the kinds into "try again" and "never".
 
 use ebb_dataplane_protocol::bucket_key::object_key;
@@ -90,6 +91,22 @@ impl ErrorKind {
     }
 }
 
+/// What a store has said about a failure, where the [`ErrorKind`] is too coarse.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ErrorDetail {
+    /// The reply has neither a code nor a text. The reply to a HEAD has no body.
+    NoReason,
+    /// The rate limit is that of one key, so other requests needn't slow down. Google allows one
+    /// change a second for each name.
+    RateLimitOfOneKey,
+    /// The time of the request's signature is too far from the store's clock.
+    ClockSkew,
+    /// The temporary credentials have expired.
+    ExpiredToken,
+    /// Azure has refused an upload "if absent".
+    BlobExists,
+}
+
 /// A failed call. Its text names no store, because the drivers of all stores return it.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{op} of {}: {kind:?}: {message}", describe_key_or_bucket(.key))]
@@ -101,6 +118,9 @@ pub struct S3Error {
     pub message: String,
     /// The login has failed, so no request was sent to the store.
     pub is_login_failure: bool,
+    /// The status of the store's reply, if the failure is such a reply.
+    pub http_status: Option<u16>,
+    pub(crate) detail: Option<ErrorDetail>,
 }
 
 fn describe_key_or_bucket(key: &str) -> String {
@@ -116,7 +136,12 @@ impl S3Error {
     ) -> Self {
         let cut = |text: &str| text[..text.floor_char_boundary(ERROR_TEXT_BYTES_MAX)].to_owned();
         let (key, message) = (cut(object_key(&key.into())), cut(&message.into()));
-        Self { kind, op, key, message, is_login_failure: false }
+        Self { kind, op, key, message, is_login_failure: false, http_status: None, detail: None }
+    }
+
+    /// The same failure, as one of another kind.
+    pub fn with_kind(self, kind: ErrorKind) -> Self {
+        Self { kind, ..self }
     }
 
     /// Returns whether the mutation may have taken effect despite the error. To find out, the

@@ -151,13 +151,11 @@ impl Connection {
                 HandshakeError::WrongKey => RpcError::WrongKey { address },
                 HandshakeError::Version(theirs) => RpcError::Version { address, theirs },
                 HandshakeError::Full(why) => RpcError::Full(format!("{address}: {why}")),
-                HandshakeError::Refused(why) if why == crate::handshake::INVALID_TOKEN_MESSAGE => {
-                    RpcError::Status {
-                        status: ebb_dataplane_protocol::ReplyStatus::Forbidden,
-                        retry_after_ms: 0,
-                        message: why,
-                    }
-                }
+                HandshakeError::InvalidToken => RpcError::Status {
+                    status: ebb_dataplane_protocol::ReplyStatus::Forbidden,
+                    retry_after_ms: 0,
+                    message: e.to_string(),
+                },
                 e => RpcError::Handshake { address, reason: e.to_string() },
             })
         };

@@ -34,7 +34,8 @@ pub const HANDSHAKE_BYTES_MAX: usize = 8192;
 /// Maximum length in bytes of the body of `Hello`, and of the reply's body.
 const HELLO_BODY_BYTES_MAX: u32 = 4096;
 /// The reason that a server gives for refusing a token whose secret doesn't match its claims.
-pub(crate) const INVALID_TOKEN_MESSAGE: &str =
+/// Released clients know the refusal by this text, so it never changes.
+const INVALID_TOKEN_MESSAGE: &str =
     "the token is damaged or forged: copy it again, or get a new one";
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE_RECORD_TYPE: u8 = 22;
@@ -122,6 +123,9 @@ pub enum HandshakeError {
     /// The server has no room for this caller. The text says which setting to raise.
     #[error("{0}")]
     Full(String),
+    /// The server doesn't accept the caller's token.
+    #[error("{}", INVALID_TOKEN_MESSAGE)]
+    InvalidToken,
     /// The server refused the hello, for this reason.
     #[error("{0}")]
     Refused(String),
@@ -244,10 +248,11 @@ impl ClientHandshake {
         };
         if header.status != ReplyStatus::Ok {
             let why = String::from_utf8_lossy(body).into_owned();
-            if header.status == ReplyStatus::Busy {
-                return Err(HandshakeError::Full(why));
-            }
-            return Err(HandshakeError::Refused(why));
+            return Err(match header.status {
+                ReplyStatus::Busy => HandshakeError::Full(why),
+                _ if why == INVALID_TOKEN_MESSAGE => HandshakeError::InvalidToken,
+                _ => HandshakeError::Refused(why),
+            });
         }
         let is_due = self.has_sent_hello && header.is_reply();
         match codec::decode::<HelloReply>(body) {
@@ -426,7 +431,8 @@ impl ServerHandshake {
             self.refuse_hello(why);
             return Err(match hello.auth_proof {
                 AuthProof::Key(_) => HandshakeError::WrongKey,
-                _ => HandshakeError::Refused(why.into()),
+                AuthProof::Token(..) => HandshakeError::InvalidToken,
+                AuthProof::Pass(..) => HandshakeError::Refused(why.into()),
             });
         }
         if ![ClusterId::default(), self.listener_auth.cluster].contains(&hello.cluster) {

@@ -93,7 +93,7 @@ fn error_of_new_bucket(e: &S3Error, config: &BucketConfig) -> FsError {
             format!("{e}. Check --sse, --sse-kms-key-id and --storage-class")
         }
         // S3 answers a request for another region with 301 or 400.
-        ErrorKind::Invalid if e.message.starts_with("HTTP ") => {
+        ErrorKind::Invalid if e.http_status.is_some() => {
             format!("{e}. Check --region and --endpoint")
         }
         _ if e.is_permanent() => e.to_string(),

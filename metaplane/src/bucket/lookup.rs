@@ -105,7 +105,7 @@ impl BucketManager {
             // The LIST found a key. Either that is another key which begins with `key`, or the 404
             // was wrong. A second HEAD decides.
             Ok(true) => self.head_object(key).await,
-            Err(e) if e.is_not_found() => Err(S3Error { kind: ErrorKind::NoSuchBucket, ..e }),
+            Err(e) if e.is_not_found() => Err(e.with_kind(ErrorKind::NoSuchBucket)),
             Err(e) => Err(e),
         }
     }

@@ -41,7 +41,7 @@ use crate::{
     HttpClient,
     checksums::Checksums,
     config::BucketConfig,
-    error::{ErrorKind, S3Error},
+    error::{ErrorDetail, ErrorKind, S3Error},
     operation::Operation,
     transport::{Transport, UploadBody, classify},
     types::{
@@ -285,7 +285,7 @@ impl AzureDriver {
     /// Makes the failure of "if absent" a lasting one, if a folder blob has the name. Otherwise
     /// the caller's HEAD would find nothing, and it would try again for ever.
     async fn explain_conflict(&self, transport: &Transport, error: S3Error) -> S3Error {
-        if error.message.contains("BlobAlreadyExists")
+        if error.detail == Some(ErrorDetail::BlobExists)
             && let Ok(blob) = self.head_blob(transport, &error.key).await
             && blob.info.etag.is_of_folder_blob()
         {
@@ -473,7 +473,7 @@ impl Driver for AzureDriver {
             // A name that has only uncommitted blocks may exist for Put Blob, but for no other
             // request. A commit has the same condition.
             Err(error)
-                if error.message.contains("BlobAlreadyExists")
+                if error.detail == Some(ErrorDetail::BlobExists)
                     && self.head_blob(transport, key).await.is_err_and(|e| e.is_not_found()) =>
             {
                 metadata.extend(md5.clone().map(|md5| (CONTENT_MD5_HEADER.to_owned(), md5)));

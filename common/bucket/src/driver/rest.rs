@@ -393,7 +393,11 @@ impl RestClient {
         let status = reply.status().as_u16();
         let refusal = Reply { status, headers: reply.headers().clone(), body };
         let (kind, text) = (self.format.classify)(op, &refusal);
-        Err(request.error(kind, format!("HTTP {status} {text}")))
+        Err(S3Error {
+            http_status: Some(status),
+            detail: classify::detail_of(&text),
+            ..request.error(kind, format!("HTTP {status} {text}"))
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use aws_smithy_runtime_api::client::{orchestrator::HttpResponse, result::Connect
 use aws_smithy_types::error::metadata::ProvideErrorMetadata;
 
 use crate::{
-    error::{ErrorKind, S3Error},
+    error::{ErrorDetail, ErrorKind, S3Error},
     operation::Operation,
 };
 
@@ -26,6 +26,7 @@ pub(crate) fn classify_sdk_error<E>(
 where
     E: ProvideErrorMetadata + Error + 'static,
 {
+    let (mut http_status, mut has_no_reason) = (None, false);
     let (kind, mut message) = match &error {
         SdkError::ServiceError(reply) => {
             let status = reply.raw().status().as_u16();
@@ -34,6 +35,8 @@ where
             let code = reply.err().code().or(in_header).unwrap_or_default();
             let text = reply.err().message().unwrap_or_default();
             // Code and text are empty if the reply is a HEAD's, or cannot be parsed.
+            has_no_reason = code.trim().is_empty() && text.trim().is_empty();
+            http_status = Some(status);
             let message = format!("HTTP {status} {code} {text}").trim_end().to_owned();
             (kind_of_reply(op, status, code), message)
         }
@@ -41,6 +44,7 @@ where
             // The reply can't be parsed, mostly because it was cut off. A 4xx status still proves
             // that S3 refused the request.
             let status = reply.raw().status().as_u16();
+            http_status = Some(status);
             let kind = match status {
                 400..=499 => kind_of_reply(op, status, ""),
                 _ => kind_for_unknown_outcome(op, ErrorKind::Server),
@@ -75,6 +79,7 @@ where
         };
     }
     let mut message = truncate_message(message);
+    let detail = if has_no_reason { Some(ErrorDetail::NoReason) } else { detail_of(&message) };
     match kind {
         ErrorKind::Archived => message += "; the object is archived: restore it with an S3 tool",
         ErrorKind::Tls => {
@@ -84,7 +89,7 @@ where
         _ => {}
     }
     let is_login_failure = kind == ErrorKind::Credentials && error.raw_response().is_none();
-    S3Error { is_login_failure, ..S3Error::new(kind, op, key, message) }
+    S3Error { is_login_failure, http_status, detail, ..S3Error::new(kind, op, key, message) }
 }
 
 /// Converts the error for one key in the reply to a DeleteObjects. Such an error has no HTTP status
@@ -96,7 +101,8 @@ pub(crate) fn classify_batch_delete_error(key: &str, error: &aws_sdk_s3::types::
         _ => code.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or(200),
     };
     let message = truncate_message(format!("{code} {}", error.message().unwrap_or_default()));
-    S3Error::new(kind_of_reply(op, status, code), op, key, message)
+    let detail = detail_of(&message);
+    S3Error { detail, ..S3Error::new(kind_of_reply(op, status, code), op, key, message) }
 }
 
 /// Converts the failure of a connection, for a driver without an SDK.
@@ -119,17 +125,22 @@ pub(crate) fn no_reply_error(op: Operation, key: &str) -> S3Error {
     S3Error::new(kind_for_unknown_outcome(op, ErrorKind::Timeout), op, key, "no reply in time")
 }
 
-/// Whether a `Throttled` error is about one key, so that other requests needn't slow down. Google
-/// allows one change a second for each name.
-pub(crate) fn is_rate_limit_of_one_key(error: &S3Error) -> bool {
-    error.message.contains("object mutation operations")
+/// Reads the code and text that a store has sent with a failure.
+pub(crate) fn detail_of(words_of_store: &str) -> Option<ErrorDetail> {
+    let details = [
+        ("object mutation operations", ErrorDetail::RateLimitOfOneKey),
+        ("RequestTimeTooSkewed", ErrorDetail::ClockSkew),
+        ("ExpiredToken", ErrorDetail::ExpiredToken),
+        ("BlobAlreadyExists", ErrorDetail::BlobExists),
+    ];
+    details.into_iter().find(|(words, _)| words_of_store.contains(words)).map(|(_, detail)| detail)
 }
 
 /// Whether S3 refused a HEAD without giving a reason, because the reply to a HEAD has no body.
 /// Expired credentials and a missing permission then look the same.
 pub(crate) fn is_refusal_without_reason(error: &S3Error) -> bool {
-    let words = error.message.split(';').next().unwrap_or_default().split_whitespace().count();
-    matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid) && words == 2
+    matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid)
+        && error.detail == Some(ErrorDetail::NoReason)
 }
 
 /// The texts of an error's causes, without the SDK's dump of its structures.

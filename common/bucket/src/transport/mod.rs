@@ -39,7 +39,7 @@ pub(crate) use short_lived::ServerClock;
 
 use crate::{
     config::{BucketConfig, EtagForm},
-    error::{ErrorKind, S3Error},
+    error::{ErrorDetail, ErrorKind, S3Error},
     operation::Operation,
     types::{KEY_BYTES_MAX, SMALL_PUT_BYTES_MAX},
 };
@@ -379,7 +379,7 @@ impl Transport {
         let error = result.as_ref().err().filter(|_| !self.is_probing_s3_capabilities);
         endpoint.breaker.record_attempt(attempt.record_end(error));
         let throttled = result.as_ref().is_err_and(|e| {
-            e.kind == ErrorKind::Throttled && !classify::is_rate_limit_of_one_key(e)
+            e.kind == ErrorKind::Throttled && e.detail != Some(ErrorDetail::RateLimitOfOneKey)
         });
         endpoint.slowdown_throttle.adjust_delay_after_reply(turn, throttled);
         result
@@ -398,10 +398,10 @@ impl Transport {
             );
             let key = &error.key;
             error.message += &format!("; this needs the right {rights} for {bucket}/{prefix}{key}");
-        } else if error.message.contains("RequestTimeTooSkewed") {
+        } else if error.detail == Some(ErrorDetail::ClockSkew) {
             error.message +=
                 "; the request was under way too long, or this machine's clock is wrong";
-        } else if error.message.contains("ExpiredToken") {
+        } else if error.detail == Some(ErrorDetail::ExpiredToken) {
             error.message += "; renew the credentials. New AWS_ variables take effect only after \
                               `ebb down --keep` and `ebb up`";
         }

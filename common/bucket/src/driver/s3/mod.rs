@@ -129,7 +129,7 @@ impl S3Driver {
             // The GET has failed too. Return its error in place of the HEAD's, because only the
             // GET's reply has S3's reason. A 416 is no failure here: it only means that the object
             // is readable and empty.
-            Err(e) if (e.is_permanent() || e.is_transient()) && !e.message.contains("HTTP 416") => {
+            Err(e) if (e.is_permanent() || e.is_transient()) && e.http_status != Some(416) => {
                 S3Error { op: refused.op, ..e }
             }
             // The GET above, which was sent to learn why S3 refused the HEAD, was not refused
