@@ -1,7 +1,7 @@
 //! Flushes of inodes that may be in another metadata shard.
 
 use super::Flusher;
-use super::flusher::FlushResult;
+use super::result::FlushResult;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply};
 use ebb_metaplane_protocol::{Command, FsResult};
@@ -25,7 +25,7 @@ impl Flusher {
             .collect();
         let results = self.flush_inodes_and_key_occupants(here).await;
         let has_failed = |result: &FlushResult| {
-            matches!(result, FlushResult::Failed(_) | FlushResult::Refused(_))
+            matches!(result, FlushResult::Failed(..) | FlushResult::Refused(_))
         };
         let failed = results.iter().filter(|(_, result)| has_failed(result)).count();
         Ok(failed as u64 + self.spill_in_shard_counting_failures(inodes).await?)

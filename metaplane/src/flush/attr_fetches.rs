@@ -5,7 +5,8 @@
 //! Otherwise a slow S3 would hold up the files that need none (R146).
 
 use super::Flusher;
-use super::flusher::{FLUSH_BATCH_INODES_MAX, FlushResult};
+use super::flusher::FLUSH_BATCH_INODES_MAX;
+use super::result::FlushResult;
 use crate::bucket::open::OpenBucket;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsError;
@@ -47,7 +48,7 @@ impl Flusher {
             return Vec::new();
         };
         if !matches!(error, FsError::S3Refused(_)) {
-            let failed = inodes.into_iter().map(|id| (id, FlushResult::Failed(error.to_string())));
+            let failed = inodes.into_iter().map(|id| (id, FlushResult::failed(error.to_string())));
             let failed: Vec<_> = failed.collect();
             self.record_flush_results(&failed);
             return failed;
@@ -57,7 +58,7 @@ impl Flusher {
         let alone = |inode| async move {
             match self.bucket_manager.fetch_missing_attrs(vec![inode]).await.err()? {
                 FsError::S3Refused(why) => Some((inode, FlushResult::Refused(why))),
-                e => Some((inode, FlushResult::Failed(e.to_string()))),
+                e => Some((inode, FlushResult::failed(e.to_string()))),
             }
         };
         let results = futures::stream::iter(inodes)

@@ -29,16 +29,31 @@ const S3_FAILURE_WARNING_THRESHOLD: Duration = Duration::from_secs(10);
 /// is cleared.
 const REMEMBERED_FAILURES_MAX: usize = 200_000;
 
-/// The kind of failure of an upload or a delete, which decides when it is retried.
+/// Why an upload or a delete has failed. That decides when and how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureCause {
-    /// The failure is transient: a retry may succeed.
+    /// A retry may succeed, and none of the other causes applies.
     Transient,
+    /// The upload needs a placement group that has no data node. The controller starts one.
+    NoDataNode,
+    /// The PUT's signature may have expired. By default it is valid for only seconds, so that S3
+    /// can't execute a lost request much later. The next attempt gets the full lifetime.
+    SignatureExpired,
     /// S3 refuses the upload of a file whose new data exists only in the cluster.
     RefusedData,
     /// S3 refuses a change that uploads no new bytes, such as a rename. No file data is at risk,
     /// and `ebb revert` can undo the change.
     RefusedChange,
+}
+
+impl FailureCause {
+    /// Whether S3 will refuse each retry until an operator fixes the cause.
+    pub(crate) fn is_refusal(self) -> bool {
+        match self {
+            Self::Transient | Self::NoDataNode | Self::SignatureExpired => false,
+            Self::RefusedData | Self::RefusedChange => true,
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -57,14 +72,15 @@ pub(crate) struct S3WriteFailure {
 impl S3WriteFailure {
     /// Whether S3 refuses the request, or it has failed for [`S3_FAILURE_WARNING_THRESHOLD`].
     pub(crate) fn is_overdue(&self, now: Instant) -> bool {
-        self.cause != FailureCause::Transient
-            || now - self.first_failed_at >= S3_FAILURE_WARNING_THRESHOLD
+        self.cause.is_refusal() || now - self.first_failed_at >= S3_FAILURE_WARNING_THRESHOLD
     }
 
     /// Returns a message with the reason for the failure, and what a user can do about it.
     pub(crate) fn message_with_advice(&self) -> String {
         let advice = match self.cause {
-            FailureCause::Transient => "",
+            FailureCause::Transient | FailureCause::NoDataNode | FailureCause::SignatureExpired => {
+                ""
+            }
             FailureCause::RefusedData => {
                 ". The data stays on the nodes: fix the cause and run `ebb flush`, or move the \
                  file. `ebb revert --drop-data` gives the data up"
@@ -79,7 +95,7 @@ impl S3WriteFailure {
 
 fn retry_delay(cause: FailureCause, failing_for: Duration) -> Option<Duration> {
     match cause {
-        FailureCause::Transient => Some(failing_for.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)),
+        _ if !cause.is_refusal() => Some(failing_for.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)),
         FailureCause::RefusedChange if failing_for >= REFUSED_CHANGE_RETRY_TIME_MAX => None,
         _ => Some((failing_for * 3).clamp(S3_REFUSAL_RETRY_DELAY_MIN, S3_REFUSAL_RETRY_DELAY_MAX)),
     }
@@ -186,7 +202,7 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
     }
 
     pub(crate) fn has_permanent_s3_failure(&self) -> bool {
-        self.lock_table().values().any(|failure| failure.cause != FailureCause::Transient)
+        self.lock_table().values().any(|failure| failure.cause.is_refusal())
     }
 
     /// Returns the number of overdue failures (refused by S3, or failing for
@@ -227,7 +243,12 @@ mod tests {
     fn a_refused_change_is_given_up_and_data_never_is() {
         let change = attempts(FailureCause::RefusedChange);
         assert!(change.len() <= 10 && change.last() < Some(&1_800), "{change:?}");
-        for (cause, pause) in [(FailureCause::RefusedData, 300), (FailureCause::Transient, 30)] {
+        for (cause, pause) in [
+            (FailureCause::RefusedData, 300),
+            (FailureCause::Transient, 30),
+            (FailureCause::NoDataNode, 30),
+            (FailureCause::SignatureExpired, 30),
+        ] {
             let all = attempts(cause);
             assert!(all.windows(2).all(|pair| pair[1] - pair[0] <= pause));
             assert!(

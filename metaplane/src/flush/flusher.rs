@@ -15,9 +15,10 @@
 
 use super::Flusher;
 use super::failures::{FailureCause, FailureTable};
-use super::group::{PlannedUpload, SIGNATURE_EXPIRED_ERROR_SUFFIX, UploadBatch};
+use super::group::{PlannedUpload, UploadBatch};
 use super::lanes::{FlushBatchPermit, UploadSizeClass};
 use super::pace::UploadThrottle;
+use super::result::FlushResult;
 use super::round::{DirtyQueueScan, FlushUrgency, InodesDueForFlush, VolumeOrTopLevelDir};
 use super::uploads::RunningMultipartUploads;
 use crate::base::StopSignal;
@@ -71,6 +72,8 @@ pub(super) struct ActiveInodeFlush {
     /// uploads is limited, and each of these subtrees gets a fair share of that limit. `None` if
     /// the upload is expected to be small, and so doesn't count.
     volume_or_top_level_dir: Option<VolumeOrTopLevelDir>,
+    /// Whether the upload has needed a placement group that has no data node.
+    pub(super) lacks_data_node: bool,
 }
 
 /// The flush state of this process: the inodes that are being flushed, and the flushes and deletes
@@ -211,7 +214,7 @@ impl FlushTracker {
         let failure = self.flush_failures.get(&inode);
         failure.is_none_or(|f| {
             f.first_failed_at.elapsed() < SHORT_LIVED_SIGNATURE_FALLBACK_DELAY
-                && !f.error_message.ends_with(SIGNATURE_EXPIRED_ERROR_SUFFIX)
+                && f.cause != FailureCause::SignatureExpired
         })
     }
 
@@ -283,23 +286,6 @@ impl PlannedFlushBatch<'_> {
         batch.results.insert(inode, FlushResult::Skipped);
         batch.uploads.push(upload);
     }
-}
-
-/// The outcome of a flush for one inode.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum FlushResult {
-    /// S3 has all that was dirty when the flush began. The number is the bytes uploaded.
-    Done(u64),
-    /// The flush failed, for this reason.
-    Failed(String),
-    /// S3 refuses the upload for this reason. A retry won't help until an operator fixes the cause.
-    Refused(String),
-    /// The upload must wait, because another inode's S3 object is still at this inode's key, or an
-    /// S3 request for that key has no result yet. The value is that other inode, if it is known.
-    Blocked(Option<InodeId>),
-    /// Nothing was done. For example, the inode was not dirty, another task is already flushing it,
-    /// or too many uploads of its size class are running.
-    Skipped,
 }
 
 impl Flusher {
@@ -470,11 +456,8 @@ impl Flusher {
         for _ in 0..S3_KEY_DEPENDENCY_CHAIN_MAX * 4 {
             let Some(at) = next else { break };
             let via_temporary = chain.contains(&at) || chain.len() >= S3_KEY_DEPENDENCY_CHAIN_MAX;
-            let refused = self
-                .flush_tracker
-                .flush_failures
-                .get(&at)
-                .filter(|f| f.cause != FailureCause::Transient);
+            let refused =
+                self.flush_tracker.flush_failures.get(&at).filter(|f| f.cause.is_refusal());
             if let Some(failure) = refused.filter(|_| self.flush_tracker.is_inode_in_backoff(at)) {
                 let (path, why) = (self.path_text(at), failure.error_message);
                 return FlushResult::Refused(format!("the object of {path} has its key: {why}"));
@@ -590,6 +573,7 @@ impl Flusher {
                 size_class,
                 bucket,
                 volume_or_top_level_dir: tree,
+                lacks_data_node: false,
             }
         };
         let staying = inodes.iter().filter(|inode| !self.departures.contains(**inode));
@@ -610,7 +594,7 @@ impl Flusher {
                 Some(why) => {
                     small
                         .results
-                        .extend(inodes.iter().map(|id| (*id, FlushResult::Failed(why.clone()))));
+                        .extend(inodes.iter().map(|id| (*id, FlushResult::failed(why.clone()))));
                 }
             }
         }
@@ -717,7 +701,7 @@ impl Flusher {
         for t in &tickets {
             let found = match sealed.remove(&t.inode) {
                 Some(Err(why)) => {
-                    results.insert(t.inode, FlushResult::Failed(why));
+                    results.insert(t.inode, FlushResult::failed(why));
                     aborted.push(t.inode);
                     continue;
                 }

@@ -6,8 +6,10 @@
 //! entries. `store.rs` performs each single upload.
 
 use super::Flusher;
-use super::flusher::{CONCURRENT_FLUSH_BATCHES_MAX, FlushResult, FlushingInodesGuard};
+use super::failures::FailureCause;
+use super::flusher::{CONCURRENT_FLUSH_BATCHES_MAX, FlushingInodesGuard};
 use super::lanes::UploadSizeClass;
+use super::result::FlushResult;
 use super::store::object_length_of;
 use crate::base::increment_counter;
 use crate::nodes::seal::SealedGenerationRanges;
@@ -36,10 +38,6 @@ const UPLOAD_RPCS_PER_CORE_MAX: usize = 16;
 /// How long a finished upload waits for other uploads of its batch, so that one Raft log entry can
 /// commit all their outcomes.
 const UPLOAD_RESULT_BATCHING_DELAY: Duration = Duration::from_millis(500);
-/// Appended to the error message of a PUT that may have failed because its signature had expired.
-/// By default, a PUT's signature is valid for only seconds, so that S3 can't execute a lost request
-/// much later. If the next attempt finds this suffix, it uses a signature with the full lifetime.
-pub(super) const SIGNATURE_EXPIRED_ERROR_SUFFIX: &str = "; the next attempt gets more time";
 /// The upload speed, in bytes per second, from which the link to S3 counts as fast.
 const FAST_S3_LINK_BYTES_PER_S: f64 = 8e6;
 /// Below that speed, the link counts as slow once an upload has taken this long. Large PUTs then
@@ -75,7 +73,7 @@ impl UploadBatch<'_> {
     pub(super) fn fail_unfinished(&mut self, why: &str) {
         for inode in &self.flushing_inodes.1 {
             if let Some(result @ FlushResult::Skipped) = self.results.get_mut(inode) {
-                *result = FlushResult::Failed(why.to_owned());
+                *result = FlushResult::failed(why);
             }
         }
     }
@@ -138,7 +136,7 @@ impl Flusher {
                     increment_counter(&self.event_counters.flushed_inodes);
                     self.event_counters.flushed_bytes.fetch_add(*bytes, Ordering::Relaxed);
                 }
-                FlushResult::Failed(_) | FlushResult::Refused(_) => {
+                FlushResult::Failed(..) | FlushResult::Refused(_) => {
                     increment_counter(&self.event_counters.flush_failures)
                 }
                 _ => {}
@@ -167,7 +165,10 @@ impl Flusher {
             }
             Err(why) => {
                 self.submit_server_command(Command::FlushAbort(vec![plan.inode])).await?;
-                Ok(FlushResult::Failed(why))
+                Ok(match self.lacks_data_node(plan.inode) {
+                    true => FlushResult::Failed(FailureCause::NoDataNode, why),
+                    false => FlushResult::failed(why),
+                })
             }
         }
     }
@@ -373,7 +374,7 @@ impl Flusher {
             }
             let flushed = match &outcome {
                 // No operator is needed.
-                S3UploadOutcome::Refused(why) if is_stopped => FlushResult::Failed(why.clone()),
+                S3UploadOutcome::Refused(why) if is_stopped => FlushResult::failed(why.clone()),
                 S3UploadOutcome::Refused(why) => FlushResult::Refused(why.clone()),
                 S3UploadOutcome::BaseGone if self.has_own_flush_replaced_base(&plan) => {
                     FlushResult::Skipped
@@ -381,10 +382,14 @@ impl Flusher {
                 S3UploadOutcome::Failed(_) if self.departures.contains(plan.inode) => {
                     FlushResult::Skipped
                 }
-                S3UploadOutcome::Failed(why) if self.is_put_signature_near_expiry(&plan) => {
-                    FlushResult::Failed(format!("{why}{SIGNATURE_EXPIRED_ERROR_SUFFIX}"))
+                S3UploadOutcome::Failed(why) if self.lacks_data_node(plan.inode) => {
+                    FlushResult::Failed(FailureCause::NoDataNode, why.clone())
                 }
-                _ => flush_result_from_s3_attempt(&result, object_length_of(&plan)),
+                S3UploadOutcome::Failed(why) if self.is_put_signature_near_expiry(&plan) => {
+                    let why = format!("{why}; the next attempt gets more time");
+                    FlushResult::Failed(FailureCause::SignatureExpired, why)
+                }
+                _ => FlushResult::of_upload(&result, object_length_of(&plan)),
             };
             results.insert(plan.inode, flushed);
             if outcome == S3UploadOutcome::BaseGone
@@ -421,25 +426,6 @@ impl Flusher {
             self.record_s3_write_conflict_if_any(inode, &key, source)
         });
         self.finish_stopped_uploads(stopped_uploads).await
-    }
-}
-
-fn flush_result_from_s3_attempt(result: &S3MutationResult, bytes: u64) -> FlushResult {
-    match result {
-        S3MutationResult::Stored { .. } => FlushResult::Done(bytes),
-        S3MutationResult::Failed(why) => FlushResult::Failed(why.clone()),
-        S3MutationResult::Foreign(_) => {
-            FlushResult::Failed("another program's object has its key; it gets another name".into())
-        }
-        S3MutationResult::Missing | S3MutationResult::Deleted => FlushResult::Failed(
-            "another program deleted its object; the next flush stores it".into(),
-        ),
-        S3MutationResult::LateObject(_) => FlushResult::Failed(
-            "S3 applied an earlier, lost request; the next flush stores it again".into(),
-        ),
-        S3MutationResult::Ambiguous => {
-            FlushResult::Failed("no reply from S3; a HEAD follows".into())
-        }
     }
 }
 

@@ -16,8 +16,8 @@
 use super::Flusher;
 use super::checksums::are_checksums_obsolete;
 use super::failures::FailureCause;
-use super::flusher::FlushResult;
 use super::pace::DeleteThrottle;
+use super::result::FlushResult;
 use super::store::{UploadWithUnknownOutcome, is_precondition_enforced_by_s3};
 use crate::base::{StopSignal, fs_error};
 use crate::bucket::open::OpenBucket;
@@ -581,7 +581,7 @@ impl Flusher {
                 let why = format!("a request is in doubt: {e}");
                 // A new leader has no failure of this upload yet, and needs one for R258.
                 if let PendingS3KeyOpKind::Resolve { inode: Some(inode), .. } = w.kind {
-                    self.record_flush_results(&[(inode, FlushResult::Failed(why.clone()))]);
+                    self.record_flush_results(&[(inode, FlushResult::failed(why.clone()))]);
                 }
                 self.record_key_failure(&w.key, FailureCause::Transient, why);
                 return None;

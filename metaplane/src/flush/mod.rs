@@ -12,8 +12,9 @@
 //!    `checksums.rs` stores its checksums.
 //! 5. `group.rs` commits the outcome. `keys.rs` has old objects deleted (`deletes.rs`), and looks
 //!    up the outcome of requests that got no reply.
-//! 6. After a failure, `failures.rs` decides when to retry, and `overdue.rs` tells the user.
-//!    `stuck.rs` counts the data whose upload keeps failing.
+//! 6. `result.rs` says how the flush has ended. After a failure, `failures.rs` decides by its cause
+//!    when to retry, and `overdue.rs` tells the user. `stuck.rs` counts the data whose upload keeps
+//!    failing.
 //!
 //! `rescue.rs` saves the dirty ranges of a file whose object is lost. `spill.rs` uploads files that
 //! are normally not stored in the bucket, such as temporary files. `anywhere.rs` reaches inodes in
@@ -37,6 +38,7 @@ mod pace;
 mod parts;
 mod protected;
 mod rescue;
+pub(crate) mod result;
 pub(crate) mod round;
 mod spill;
 mod store;
@@ -49,9 +51,6 @@ use crate::bucket::open::OpenBucket;
 use crate::nodes::DataNodeManager;
 use flusher::FlushTracker;
 use std::sync::Arc;
-
-/// Why an upload has failed, if it needs a placement group that has no data node.
-pub(crate) const NO_DATA_NODE_ERROR: &str = "no data node holds the file's group";
 
 /// The part of the leader that writes dirty files to S3 and deletes old objects. It also remembers
 /// the flushes that have failed.

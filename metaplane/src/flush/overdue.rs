@@ -4,7 +4,8 @@
 
 use super::Flusher;
 use super::failures::{FailureCause, S3WriteFailure};
-use super::flusher::{FLUSH_BATCH_INODES_MAX, FlushResult};
+use super::flusher::FLUSH_BATCH_INODES_MAX;
+use super::result::FlushResult;
 use crate::base::fs_error;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict, WriteBackProblems};
@@ -106,7 +107,7 @@ impl Flusher {
                     failures.forget(inode);
                     continue;
                 }
-                FlushResult::Failed(why) | FlushResult::Refused(why) => why.clone(),
+                FlushResult::Failed(_, why) | FlushResult::Refused(why) => why.clone(),
                 FlushResult::Blocked(_) => {
                     "its key is busy, or waits for an unanswered request".into()
                 }
@@ -115,6 +116,7 @@ impl Flusher {
             let cause = match result {
                 FlushResult::Refused(_) if change.can_revert => FailureCause::RefusedChange,
                 FlushResult::Refused(_) => FailureCause::RefusedData,
+                FlushResult::Failed(cause, _) => *cause,
                 _ => FailureCause::Transient,
             };
             failures.record_failure(*inode, cause, why, Instant::now());
@@ -147,7 +149,7 @@ impl Flusher {
                         if then.dirtied_at == now.dirtied_at
                             && then.target_s3_key.is_some() == now.target_s3_key.is_some() =>
                     {
-                        if then != now && failure.cause != FailureCause::Transient {
+                        if then != now && failure.cause.is_refusal() {
                             changed.insert(*inode);
                         }
                         failed.insert(*inode, now);

@@ -512,7 +512,7 @@ impl Flusher {
             // primary can be missing while the cluster scales down to zero nodes, because placement
             // groups without dirty data lose their node first.
             None if is_hole => vec![0; part_bytes as usize],
-            None => return self.request_data_node_start(),
+            None => return self.request_data_node_start(plan.inode),
         };
         let sent =
             self.bucket_of(upload.key()).upload_part(upload.key(), &upload.id, number, body).await;

@@ -9,9 +9,10 @@
 //! slot don't use up the share of small files.
 
 use super::Flusher;
-use super::flusher::{FLUSH_BATCH_INODES_MAX, FlushResult, is_ready_to_flush};
+use super::flusher::{FLUSH_BATCH_INODES_MAX, is_ready_to_flush};
 use super::lanes::UploadSizeClass;
 use super::pace::DirtyFile;
+use super::result::FlushResult;
 use crate::base::fs_error;
 use crate::bucket::open::OpenBucket;
 use ebb_dataplane_protocol::{InodeId, VolumeId};
@@ -124,7 +125,7 @@ impl DirtyQueueScan {
     fn note_held_up_flush(&mut self, dirty: &DirtyInode) {
         let since = self.earlier_held_up_since.remove(&dirty.inode).unwrap_or_else(Instant::now);
         if since.elapsed() >= HELD_UP_FLUSH_TIME_MAX {
-            self.new_failures.push((dirty.inode, FlushResult::Failed(why_flush_is_held_up(dirty))));
+            self.new_failures.push((dirty.inode, FlushResult::failed(why_flush_is_held_up(dirty))));
         } else if self.held_up_since.len() < HELD_UP_FLUSHES_PER_QUEUE_SCAN_MAX {
             self.held_up_since.insert(dirty.inode, since);
         }

@@ -8,7 +8,8 @@
 //! `group_moves` also spills these files, before a placement group loses its last data node.
 
 use super::Flusher;
-use super::flusher::{FLUSH_BATCH_INODES_MAX, FlushResult};
+use super::flusher::FLUSH_BATCH_INODES_MAX;
+use super::result::FlushResult;
 use crate::base::{StopSignal, fs_error};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{CoreRef, InodeId};
@@ -164,7 +165,7 @@ impl Flusher {
                 FlushResult::Done(bytes) => {
                     self.event_counters.bytes_spilled_to_s3.fetch_add(bytes, Ordering::Relaxed);
                 }
-                FlushResult::Failed(_) | FlushResult::Refused(_) | FlushResult::Blocked(_) => {
+                FlushResult::Failed(..) | FlushResult::Refused(_) | FlushResult::Blocked(_) => {
                     failed += 1
                 }
                 FlushResult::Skipped => {}

@@ -373,7 +373,7 @@ impl Flusher {
         map: &ClusterMap,
     ) -> Result<(CoreRef, PutObject), S3UploadOutcome> {
         let Some(core) = cores::primary_of_stripe(map, plan.inode, StripeIndex(0)) else {
-            return Err(self.request_data_node_start());
+            return Err(self.request_data_node_start(plan.inode));
         };
         let metadata = self.build_upload_metadata(plan).await?;
         let precondition = self.prepare_upload_precondition(plan).await?;
@@ -731,9 +731,17 @@ impl Flusher {
 
     /// Sets the flag that asks the controller to start data nodes, because a flush needs a
     /// placement group that has no node. Returns the outcome of this attempt.
-    pub(crate) fn request_data_node_start(&self) -> S3UploadOutcome {
+    pub(crate) fn request_data_node_start(&self, inode: InodeId) -> S3UploadOutcome {
+        if let Some(flush) = self.flush_tracker.lock_active_flushes().get_mut(&inode) {
+            flush.lacks_data_node = true;
+        }
         self.node_manager.is_node_start_requested.store(true, std::sync::atomic::Ordering::Release);
-        S3UploadOutcome::Failed(super::NO_DATA_NODE_ERROR.into())
+        S3UploadOutcome::Failed("no data node holds the file's group".into())
+    }
+
+    /// Whether the inode's running flush has called [`Self::request_data_node_start`].
+    pub(super) fn lacks_data_node(&self, inode: InodeId) -> bool {
+        self.flush_tracker.lock_active_flushes().get(&inode).is_some_and(|f| f.lacks_data_node)
     }
 }
 

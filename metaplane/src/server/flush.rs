@@ -4,9 +4,9 @@
 use super::write_through::S3PathPrefix;
 use crate::base::fs_error;
 use crate::bucket::keys::start_after_to_include_key;
-use crate::flush::NO_DATA_NODE_ERROR;
 use crate::flush::failures::FailureCause;
-use crate::flush::flusher::{FlushResult, is_ready_to_flush};
+use crate::flush::flusher::is_ready_to_flush;
+use crate::flush::result::FlushResult;
 use crate::flush::round::why_flush_is_held_up;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, ProtocolVersion};
@@ -386,9 +386,7 @@ impl MetadataShardService {
         let failures = &self.flusher.flush_tracker.failures_by_s3_key;
         let asked_at = deletes.asked_at;
         let is_refused = |key: &String| {
-            failures
-                .get(key)
-                .is_some_and(|f| f.cause != FailureCause::Transient && f.last_failed_at >= asked_at)
+            failures.get(key).is_some_and(|f| f.cause.is_refusal() && f.last_failed_at >= asked_at)
         };
         let (mut progressed, mut sender) = (Instant::now(), None::<JoinHandle<()>>);
         while !due.is_empty() && !deletes.has_stalled {
@@ -649,12 +647,12 @@ impl MetadataShardService {
                         (0, "it can't be flushed now".into())
                     }
                     // The controller starts a node, which takes longer than a few attempts.
-                    FlushResult::Failed(why) if why.contains(NO_DATA_NODE_ERROR) => {
+                    FlushResult::Failed(FailureCause::NoDataNode, why) => {
                         let waited = no_node_since.get_or_insert_with(Instant::now).elapsed();
                         failed = true;
                         (usize::from(waited >= REQUESTED_FLUSH_STALL_TIMEOUT), why)
                     }
-                    FlushResult::Failed(why) | FlushResult::Refused(why) => (1, why),
+                    FlushResult::Failed(_, why) | FlushResult::Refused(why) => (1, why),
                     FlushResult::Blocked(_) => (0, "its key is busy".into()),
                 };
                 failed |= !paused || attempts > 0;

@@ -7,7 +7,7 @@
 
 use super::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::base::fs_error;
-use crate::flush::failures::{FailureCause, S3WriteFailure};
+use crate::flush::failures::S3WriteFailure;
 use crate::flush::overdue::path_has_conflict_suffix;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, SessionId};
@@ -363,10 +363,7 @@ impl MetadataShardService {
             };
             let still_there =
                 |key| format!("'{}' is still in the bucket: {}", self.key_text(key), reason());
-            if failure
-                .as_ref()
-                .is_some_and(|f| f.cause != FailureCause::Transient && f.last_failed_at >= asked)
-            {
+            if failure.as_ref().is_some_and(|f| f.cause.is_refusal() && f.last_failed_at >= asked) {
                 return Err(FsError::S3Refused(still_there(&key)));
             }
             if key != waited_for {
