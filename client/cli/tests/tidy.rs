@@ -7,6 +7,8 @@
 mod imports;
 #[path = "tidy/layouts.rs"]
 mod layouts;
+#[path = "tidy/messages.rs"]
+mod messages;
 #[path = "tidy/output.rs"]
 mod output;
 #[path = "tidy/rules.rs"]
