@@ -11,6 +11,7 @@ import harness
 from harness import also_delegated, check, cluster, directory, kill_mount, slow, wait_for
 from locks import FLOCK
 from semantics import expect
+from shared import shared_cluster
 
 
 def test_a_command_ends_its_session_at_a_signal_and_at_a_closed_pipe():
@@ -117,7 +118,7 @@ def test_a_directory_that_another_mount_removed_has_no_names():
 
 @also_delegated
 def test_no_lock_is_shown_after_its_close():
-    with cluster(nodes=1) as c:
+    with shared_cluster() as c:
         a, b = directory(c.mount("a") / "d"), c.mount("b") / "d"
         (a / "f").touch()
         whole = struct.pack(FLOCK, fcntl.F_WRLCK, 0, 0, 0, 0)

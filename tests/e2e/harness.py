@@ -170,7 +170,7 @@ def waits_for_mount(process):
 def slow(test):
     """Puts a test into the long form. It is for tests that take more than about 5 s of processor
     time, that repeat another test in another way, or that work only if the machine keeps up with a
-    clock. Each feature and each kind of fault keeps a test in the short form."""
+    clock. Each feature keeps a test in the short form, and each kind of fault one in core.py."""
     test.slow = True
     return test
 

@@ -141,7 +141,7 @@ def test_the_librarys_example_sorts_with_worker_processes():
     stays."""
     with cluster(nodes=2) as c:
         sort = Path(harness.EBB).parent / "examples/sort"
-        check(sort.exists(), "there is no example: `cargo test --workspace --no-run` builds it")
+        check(sort.exists(), "there is no example: `scripts/test` builds it")
         done = subprocess.run([sort], env=c.env(), capture_output=True, text=True, timeout=120)
         check(done.returncode == 0, f"it sorts: {done.stdout}{done.stderr}")
         m = c.mount()

@@ -30,6 +30,7 @@ from harness import (
     slow,
     wait_for,
 )
+from shared import shared_cluster
 from small_files import archive, grep
 
 MIB, PAGE = 1 << 20, mmap.PAGESIZE
@@ -127,7 +128,7 @@ def test_one_thread_answers_the_quick_requests_of_one_program():
 def test_a_reader_and_a_mapping_see_each_write_to_a_new_write_only_file():
     """Such writes bypass the page cache. Another process changes a write's last page through a
     mapping, and has that page written back all the time."""
-    with cluster(nodes=1) as c:
+    with shared_cluster() as c:
         m, rounds, size = c.mount(), 20, 3 * MIB
         sync_file_range, start_writeback = CDLL(None).sync_file_range, 2
         with open(m / "f", "xb", 0) as writer, open(m / "f", "r+b", 0) as reader:
@@ -356,7 +357,7 @@ def test_a_slow_reader_gets_no_error_after_the_truncate_of_another_mount():
         # This is statx(2) with AT_EMPTY_PATH and AT_STATX_FORCE_SYNC.
         LIBC.statx(fd, b"", 0x3000, 0x7FF, create_string_buffer(PAGE))
 
-    with cluster(nodes=1) as c:
+    with shared_cluster() as c:
         m, other = c.mount(), c.mount("other")
         for name, mode, call in ("f", "rb", stat), ("g", "r+b", lambda fd: os.pwrite(fd, b"x", 0)):
             (other / name).write_bytes(b"x" * 20 * PAGE)

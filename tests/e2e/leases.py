@@ -31,6 +31,7 @@ from harness import (
     time_limit,
     wait_for,
 )
+from shared import shared_cluster
 from supervisor import finish, python
 from voters import leader
 
@@ -230,7 +231,7 @@ def test_a_mount_can_at_once_use_directories_that_another_moved_or_filled():
     """A mount can at once move directories that another mount has just moved, also to where they
     came from, and finds files that it has just made. While a program writes a file, it sees
     attributes that others set."""
-    with cluster() as c:
+    with shared_cluster() as c:
         a, b = c.mount("a"), c.mount("b")
         for d in ("p/dir", "q", "r"):
             (a / d).mkdir(parents=True)

@@ -23,6 +23,7 @@ from harness import (
     time_limit,
     wait_for,
 )
+from shared import shared_cluster
 from voters import complete, leader
 
 # struct flock on 64-bit Linux: type, whence, start, length, pid.
@@ -95,7 +96,7 @@ def refused(call, *args):
 
 
 def test_a_childs_copy_of_a_closed_descriptor_ends_no_later_lock():
-    with cluster(nodes=1) as c:
+    with shared_cluster() as c:
         a, b = c.mount("a") / "f", c.mount("b") / "f"
         with open(a, "w") as old:
             fcntl.lockf(old, fcntl.LOCK_EX)
@@ -130,7 +131,7 @@ def test_programs_on_two_mounts_exclude_each_other():
 
 
 def test_ranges_are_as_posix_has_them():
-    with cluster() as c:
+    with shared_cluster() as c:
         a, b = c.mount("a"), c.mount("b")
         fa, fb = (os.open(m / "f", os.O_RDWR | os.O_CREAT) for m in (a, b))
         fcntl.lockf(fa, fcntl.LOCK_EX, 10, 0)

@@ -23,7 +23,7 @@ from harness import Skipped, check, cluster, free_port, slow
 
 ROOT = Path(__file__).resolve().parents[2]
 TOOLS = Path(os.environ.get("EBB_TOOLS", ROOT / "target/tools"))
-# scripts/test makes this environment, with PyTorch, dask and `datasets`.
+# `scripts/test all` makes this environment, with PyTorch, dask and `datasets`.
 LARGE = TOOLS / "conda/pytorch-cpu/bin/python"
 
 # Commands with one of these texts don't run.
@@ -182,7 +182,7 @@ def test_distributed_checkpoints_of_pytorch():
 
 @slow
 def test_spark_through_the_gateway():
-    # scripts/test has downloaded the connector into this directory.
+    # `scripts/test all` has downloaded the connector into this directory.
     ivy = shlex.quote(f"spark.jars.ivy={TOOLS / 'ivy'}")
     before = f'spark-submit() {{ command spark-submit --conf {ivy} "$@"; }}'
     return run("docs/use/SPARK.md", before, s3="any", needs=["java", "spark-submit"])

@@ -1,13 +1,15 @@
 #!/usr/bin/env python3
-"""Runs the end-to-end tests: every function test_* of the modules below, each with clusters and a
-process of its own.
+"""Runs the end-to-end tests: every function test_* of the modules below, each in a process of its
+own.
 
-    tests/e2e/run.py --ebb target/debug/ebb [--form short|long] [--only PART] [--soak N] [--jobs N]
+    tests/e2e/run.py --ebb target/debug/ebb [--form FORM] [--only PART] [--soak N] [--jobs N]
 
-The short form takes about five minutes, with four tests at a time. Each change must pass it.
+Each change must pass the short form, which has two parts: the core (core.py) and the integrations.
 It checks counts and orders, and no time that a slow machine can miss. The long form has the tests
 with the marker `slow`, and the second runs of those with `also_delegated` or `also_timed`.
 The large form has the counts at full size, for a release build. harness.py explains the markers.
+
+If EBB_COSTS names a file, the processor time of each test is appended to it.
 
 The output of a test is printed when it has ended. Tests mostly wait (for leases, elections, S3), so
 several can run at a time. A test that hangs fails: its output shows where each thread waits, and
@@ -15,6 +17,7 @@ the next test runs.
 """
 
 import argparse
+import contextlib
 import faulthandler
 import functools
 import importlib
@@ -33,8 +36,11 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
 import buckets  # noqa: E402
+import core  # noqa: E402
 import harness  # noqa: E402
 import network  # noqa: E402
+import processor_time  # noqa: E402
+import shared  # noqa: E402
 
 # The tests run in this order. Modules with long tests come first.
 MODULES = [
@@ -128,6 +134,7 @@ MODULES = [
     "foreign_s3",
     "benches",
     "many_files",
+    "core",
     "kubernetes_releases",
     "kubernetes",
 ]
@@ -145,6 +152,9 @@ ON_REAL_S3 = [
 ]
 # The ends of the names of second runs, by their markers in harness.py. All are in the long form.
 SECOND_RUNS = {"also_delegated": ".delegated", "also_timed": ".timed"}
+FORMS = ["core", "integrations", "long", "large", "kubernetes"]
+# `--form short` means both of these.
+SHORT_FORMS = ["core", "integrations"]
 # If this many tests hang, all tests have the same problem.
 MOST_HUNG = 3
 # The exit code of a test that this machine can't run, as in Automake.
@@ -177,7 +187,9 @@ def form_of(name):
     if hasattr(test_named(name), "large"):
         return "large"
     is_long = hasattr(test_named(name), "slow") or name.endswith(tuple(SECOND_RUNS.values()))
-    return "long" if is_long else "short"
+    if is_long:
+        return "long"
+    return "core" if name in core.TESTS else "integrations"
 
 
 def check_markers(test):
@@ -194,6 +206,8 @@ def check_markers(test):
 
 def run_one(name):
     """Runs a test in this process; the exit code says how it went."""
+    if processor_time.is_wanted():
+        processor_time.continue_in_counted_child(name)
     # SIGTERM still removes mounts, servers and namespaces. SIGUSR1 prints where each thread is.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     faulthandler.register(signal.SIGUSR1, all_threads=True)
@@ -201,7 +215,7 @@ def run_one(name):
     if name.split(".")[0] in ON_REAL_S3 and os.environ["EBB_E2E_S3"] != "ebb":
         os.environ["EBB_E2E_S3_ALWAYS"] = "1"
     harness.IS_DELEGATED_RUN = name.endswith(SECOND_RUNS["also_delegated"])
-    harness.IS_SHORT_FORM = form_of(name) == "short"
+    harness.IS_SHORT_FORM = form_of(name) in SHORT_FORMS
     try:
         try:
             said = test_named(name)()
@@ -313,9 +327,7 @@ def main():
         metavar="PART,…",
         help="tests whose name contains one of these; real-s3: those of ON_REAL_S3",
     )
-    parser.add_argument(
-        "--form", choices=["short", "long", "large", "kubernetes"], help="only what this form has"
-    )
+    parser.add_argument("--form", choices=["short", *FORMS], help="only what this form has")
     parser.add_argument(
         "--share",
         type=float,
@@ -364,11 +376,8 @@ def main():
             for part in args.only.split(",")
         )
 
-    chosen = {
-        n: f
-        for n, f in tests_of(*MODULES).items()
-        if is_wanted(n) and args.form in (None, form_of(n))
-    }
+    forms = {None: FORMS, "short": SHORT_FORMS}.get(args.form, [args.form])
+    chosen = {n: f for n, f in tests_of(*MODULES).items() if is_wanted(n) and form_of(n) in forms}
     if args.list:
         for name, test in chosen.items():
             print(f"{name:50} {(test.__doc__ or '').strip().partition(chr(10))[0]}")
@@ -376,9 +385,9 @@ def main():
     names = list(chosen)
     if args.share is not None:
         random.Random(time.strftime("%F")).shuffle(names)
-    ended = run_all(
-        names, limit, max(1, args.jobs), args.share if args.share is not None else float("inf")
-    )
+    start_within_seconds = float("inf") if args.share is None else args.share
+    with shared.running_for_all() if args.form == "core" else contextlib.nullcontext():
+        ended = run_all(names, limit, max(1, args.jobs), start_within_seconds)
     passed, skipped, left_out = (ended.count(how) for how in ("ok", "skipped", "left out"))
     due = len(chosen) - skipped - left_out
     print(

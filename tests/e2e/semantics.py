@@ -7,6 +7,7 @@ import os
 import subprocess
 
 from harness import check, cluster, digest, kill_mount, same, slow
+from shared import shared_cluster
 
 
 def expect(codes, call, what):
@@ -25,7 +26,7 @@ def expect(codes, call, what):
 def test_everyday_calls():
     """Create, link, rename, truncate, append, statfs, and files that are used after an unlink, with
     the errors of each."""
-    with cluster() as c:
+    with shared_cluster() as c:
         m = c.mount()
         (m / "d/e").mkdir(parents=True)
         (m / "d/f").write_text("hello")
@@ -86,7 +87,7 @@ def test_everyday_calls():
 
 def test_two_mounts_are_close_to_open_consistent():
     """After one mount has closed a file, the other sees its content at the next open."""
-    with cluster() as c:
+    with shared_cluster() as c:
         a, b = c.mount("a"), c.mount("b")
         for i in range(30):
             (a / "f").write_text(f"version {i}" * (i + 1))
@@ -202,7 +203,7 @@ def opened_by_handle(m, handle):
 
 
 def test_a_tmpfile_in_a_set_group_id_directory_has_its_group():
-    with cluster() as c:
+    with shared_cluster() as c:
         d = c.mount() / "d"
         d.mkdir()
         os.chown(d, -1, 4242)
@@ -336,7 +337,7 @@ def test_files_from_the_future_can_be_changed():
 
 
 def test_differences_from_posix_are_as_documented():
-    with cluster(nodes=1) as c:
+    with shared_cluster() as c:
         m, size = c.mount(), 8 << 20
         with open(m / "sparse", "wb") as file:
             file.truncate(size)
@@ -352,7 +353,7 @@ def test_differences_from_posix_are_as_documented():
 
 
 def test_inotify_reports_only_the_changes_through_its_own_mount():
-    with cluster(nodes=1) as c:
+    with shared_cluster() as c:
         m, other, libc, in_create = c.mount(), c.mount("other"), ctypes.CDLL(None), 0x100
         with open(libc.inotify_init(), "rb", buffering=0) as events:
             check(libc.inotify_add_watch(events.fileno(), bytes(m), in_create) > 0, "a watch")

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 
 from harness import check, cluster, same, slow, wait_for
+from shared import shared_cluster
 
 BINARY = bytes(range(256))
 # The most bytes of a file's attributes, as text in its object's metadata.
@@ -54,7 +55,7 @@ def fill(root):
 
 
 def test_calls_answer_as_linux_says():
-    with cluster() as c:
+    with shared_cluster() as c:
         m = c.mount()
         f = m / "f"
         f.write_bytes(b"data")
