@@ -15,7 +15,13 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
+  # The parts of .ci/run, in parallel.
   test:
+    name: ${{ matrix.command }}
+    strategy:
+      fail-fast: false
+      matrix:
+        command: [scripts/test, scripts/lint, scripts/test integrations, scripts/test share]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
@@ -32,4 +38,4 @@ jobs:
         with:
           init-shell: none
       - run: .ci/prepare
-      - run: .ci/run
+      - run: ${{ matrix.command }}

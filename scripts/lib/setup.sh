@@ -6,6 +6,13 @@ ebb_tools="${EBB_TOOLS:-$ebb_root/target/tools}"
 export PATH="$ebb_tools/venv/bin:$ebb_tools/bin:$HOME/.cargo/bin:$PATH"
 # All crates but the two for Kubernetes, whose dependencies take minutes to build.
 ebb_crates=(--workspace --exclude ebb-csi --exclude ebb-kubernetes)
+# The packages whose tests are in the core (scripts/test). Of the others it builds only the
+# libraries that these need.
+ebb_core_packages=(
+  ebb ebbtide ebb-client ebb-fuse ebb-controller ebb-metaplane ebb-namespace ebb-dataplane ebb-store
+  ebb-rpc ebb-dataplane-protocol ebb-metaplane-protocol ebb-sim ebb-scripted
+)
+ebb_core_crates=("${ebb_core_packages[@]/#/--package=}")
 
 say()  { printf '\033[1m==> %s\033[0m\n' "$*"; }
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
