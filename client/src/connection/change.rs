@@ -8,7 +8,7 @@ use crate::journal::call::{
 };
 use crate::journal::saved::MutationOrigin;
 use crate::journal::sequence::UnansweredRequestGuard;
-use crate::metadata_cache::shared::MutationCacheInvalidations;
+use crate::metadata_cache::own_changes::MutationCacheInvalidations;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{InodeId, RequestId, Sequence, SessionId};
 use ebb_metaplane_protocol::lock::LockMode;
@@ -354,6 +354,8 @@ impl ClusterClientState {
             let sequence = sequence_guard
                 .get_or_insert_with(|| self.allocate_request_sequence(purpose))
                 .request_sequence();
+            let MutationCacheInvalidations { dropped_cache_leases, recall_exemptions } =
+                &*cache_invalidations;
             let request = Request::Mutate {
                 session,
                 sequence,
@@ -361,8 +363,8 @@ impl ClusterClientState {
                     .metadata_request_sequences
                     .lowest_unanswered_sequence(),
                 op: op.clone(),
-                dropped_from_cache: cache_invalidations.dropped_cache_leases.clone(),
-                recall_exempt: cache_invalidations.inodes_not_to_recall_with_cache_epoch.clone(),
+                dropped_from_cache: dropped_cache_leases.iter().map(|l| l.to_wire()).collect(),
+                recall_exempt: recall_exemptions.iter().map(|e| e.to_wire()).collect(),
             };
             let id = RequestId(session, sequence);
             let span = tracing::debug_span!(target: RequestId::LOG_TARGET, "mutate", request = %id);

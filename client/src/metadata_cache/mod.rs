@@ -11,9 +11,12 @@
 //! entry, and tells the kernel's cache. Only then does the next watch call (the long poll that
 //! renews the cache lease) confirm the recall. `activity.rs` knows whether the cache is in use, and
 //! so whether the lease is worth renewing. `many.rs` stores the leases of many files at once.
+//!
+//! This client's own changes need no recall: `own_changes.rs` drops their entries beforehand.
 
 mod activity;
 pub(crate) mod contents;
 pub mod lease;
 mod many;
+pub(crate) mod own_changes;
 pub(crate) mod shared;

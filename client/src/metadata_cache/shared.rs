@@ -12,17 +12,14 @@ use crate::metadata_cache::lease::{
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
-use ebb_metaplane_protocol::batch::{DelegatedChange, DelegatedChangeKind};
-use ebb_metaplane_protocol::lease::{
-    CacheLease, CacheUpdate, RecallWatchReply, RecallWatchRequest, shard_of_lease_or_cache_epoch,
-};
+use ebb_metaplane_protocol::lease::{CacheLease, RecallWatchReply, RecallWatchRequest};
 use ebb_metaplane_protocol::query::{
     DIR_PAGE_ENTRIES_MAX, LeasedDirPage, OpenPrefetchRequest, OpenWithLeaseReply,
 };
-use ebb_metaplane_protocol::touches::{NameInDir, OpEffects};
-use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
+use ebb_metaplane_protocol::touches::NameInDir;
+use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use futures::future::BoxFuture;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
@@ -103,44 +100,6 @@ pub(crate) trait OpenFileTable: Send + Sync {
     fn has_unregistered_open(&self, file: InodeId) -> bool;
 }
 
-/// The cache entries that this client has dropped before sending a metadata mutation. The
-/// mutation's request lists them, so that the leader needn't recall their leases from this client.
-#[derive(Clone, Default)]
-pub(crate) struct MutationCacheInvalidations {
-    /// The inodes of which the client no longer caches anything, each with the serial number of the
-    /// lease under which it was cached.
-    pub(crate) dropped_cache_leases: Vec<(InodeId, u64)>,
-    /// All inodes that the mutation changes. The leader needn't recall them from this client,
-    /// because the client doesn't cache them until [`MetadataCache::end_local_mutation`]. Each
-    /// inode is paired with the cache epoch, a number that changes when the client's cache is
-    /// reset. The exemption holds only in that epoch.
-    pub(crate) inodes_not_to_recall_with_cache_epoch: Vec<(InodeId, u64)>,
-}
-
-/// The inodes behind the directory entries that a metadata mutation, such as a rename, removes or
-/// adds. Only inodes known from this client's caches are included.
-#[derive(Clone, Copy)]
-pub(crate) struct InodesOfChangedDirEntries {
-    /// The inode that loses a link, because the metadata mutation removes or replaces its directory
-    /// entry.
-    pub(crate) unlinked_inode: Option<InodeId>,
-    source_and_destination_inodes: [Option<InodeId>; 2],
-}
-
-impl InodesOfChangedDirEntries {
-    pub(crate) fn lookup_changed_entries(
-        touches: &OpEffects<'_>,
-        lookup: impl Fn(NameInDir<'_>) -> Option<InodeId>,
-    ) -> Self {
-        let source_and_destination_inodes =
-            [touches.removed_name, touches.added_name].map(|place| lookup(place?));
-        Self {
-            unlinked_inode: touches.unlinked_name().and_then(lookup),
-            source_and_destination_inodes,
-        }
-    }
-}
-
 /// The client's cache of names and attributes. It also tracks the leases under which the client may
 /// open files for reading.
 #[derive(Default)]
@@ -210,7 +169,7 @@ impl MetadataCache {
         OpenFileLease { lease: PLACEHOLDER_LEASE_AFTER_CRASH, request_start }
     }
 
-    fn cache(&self) -> MutexGuard<'_, LeasedMetadataCache> {
+    pub(super) fn cache(&self) -> MutexGuard<'_, LeasedMetadataCache> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -341,46 +300,6 @@ impl MetadataCache {
             self.reset();
         }
         attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into())
-    }
-
-    /// Ends a metadata mutation of this client, so that the inodes in `invalidated` may be cached
-    /// again. `store_reply` caches the mutation's reply. Call this once for each
-    /// [`Self::begin_local_mutation`].
-    pub(crate) fn end_local_mutation(
-        &self,
-        invalidated: &mut MutationCacheInvalidations,
-        store_reply: impl FnOnce(&mut LeasedMetadataCache),
-    ) {
-        let inodes = Vec::from_iter(
-            invalidated.inodes_not_to_recall_with_cache_epoch.drain(..).map(|(inode, _)| inode),
-        );
-        self.cache().end_local_mutation(&inodes, store_reply);
-    }
-
-    /// Caches the changed attributes from the reply to this client's mutation `op`. While `op` was
-    /// in flight, caching was suspended for the inodes that it changes. This function resumes it,
-    /// by calling [`Self::end_local_mutation`].
-    pub(crate) fn store_mutation_reply(
-        &self,
-        invalidated: &mut MutationCacheInvalidations,
-        request_start: CacheStateAtRequestStart,
-        op: &Op,
-        changed: &CacheUpdate,
-    ) {
-        self.end_local_mutation(invalidated, |cache| {
-            for attr in &changed.attrs {
-                cache.store_attr(request_start, changed.lease, attr);
-            }
-            if let (Some(place), Some(attr)) = (op.effects().added_name, &changed.new_entry_attr) {
-                cache.store_dir_entry(
-                    request_start,
-                    changed.lease,
-                    place.dir,
-                    place.name,
-                    Some(attr),
-                );
-            }
-        });
     }
 
     /// Begins an open for reading, and says whether the client must ask the metadata leader. No
@@ -586,7 +505,7 @@ impl MetadataCache {
 
     /// Invalidates `inodes` in the dependent caches, such as the kernel's. Returns the latest time
     /// until which any of those caches may still use directory entries of the inodes.
-    fn run_invalidation_callbacks(
+    pub(super) fn run_invalidation_callbacks(
         &self,
         inodes: &[InodeId],
         why: CacheInvalidationCause,
@@ -623,111 +542,6 @@ impl MetadataCache {
             let inode = cache.last_known_inode(dir, name)?;
             cache.name_lease_remaining(dir, name, inode, now).map(|_| inode)
         })
-    }
-
-    /// Drops the cache entries that a metadata mutation is certain to change. Call this before the
-    /// mutation is sent. Returns the dropped entries: the request lists them, so that the leader
-    /// needn't recall them (R84).
-    ///
-    /// `shard` is the metadata shard that is expected to get the mutation. Another shard gets it if
-    /// the inodes have moved there.
-    pub(crate) fn begin_local_mutation(
-        &self,
-        touches: &OpEffects<'_>,
-        target_inodes: InodesOfChangedDirEntries,
-        shard: u8,
-    ) -> MutationCacheInvalidations {
-        let mut invalidated = MutationCacheInvalidations::default();
-        let mut cache = self.cache_for_use();
-        // `unlinked_inode` is the inode that the mutation unlinks, and that is dropped from the
-        // cache completely. A directory with cached children is exempt: removing a non-empty
-        // directory will fail, so the kernel may go on using its entries.
-        let unlinked_inode =
-            target_inodes.unlinked_inode.filter(|inode| !cache.has_cached_children(*inode));
-        let stay = target_inodes
-            .source_and_destination_inodes
-            .into_iter()
-            .flatten()
-            .chain(touches.target_inode.filter(|_| touches.may_change_attrs));
-        let own: Vec<InodeId> = stay.filter(|inode| Some(*inode) != unlinked_inode).collect();
-        let changed = touches.affected_names().map(|place| (place.dir, place.name));
-        let mut leases = BTreeMap::new();
-        for (inode, name) in changed.chain(own.into_iter().map(|inode| (inode, &b""[..]))) {
-            let lease: &mut Option<_> = leases.entry(inode).or_default();
-            *lease = cache.invalidate_dir_entry_and_attr(inode, name).or(*lease);
-        }
-        if let Some(unlinked_inode) = unlinked_inode {
-            let lease =
-                cache.invalidate_inodes(&[unlinked_inode]).pop().map(|(_, number)| (number, false));
-            leases.insert(unlinked_inode, lease.or(leases.get(&unlinked_inode).copied().flatten()));
-        }
-        for (inode, lease) in &leases {
-            if let Some((number, false)) = lease {
-                invalidated.dropped_cache_leases.push((*inode, *number));
-            }
-            // A lease number encodes the metadata shard that issued the lease. But the root
-            // directory has a lease from every shard, so for the root use the shard that gets the
-            // mutation.
-            let lease = lease.filter(|_| *inode != InodeId::ROOT);
-            let shard = lease.map_or(shard, |(number, _)| shard_of_lease_or_cache_epoch(number));
-            invalidated
-                .inodes_not_to_recall_with_cache_epoch
-                .push(cache.begin_local_mutation(*inode, shard));
-        }
-        // The mutation may reach any metadata shard. Each shard knows this client's cache by a
-        // different number, the cache epoch. List the epochs of all shards, so that any shard
-        // recognises the mutation as this client's own (R84, R176).
-        if let Some(first) = leases.keys().next() {
-            for other in cache.shards_with_registered_cache() {
-                if invalidated
-                    .inodes_not_to_recall_with_cache_epoch
-                    .iter()
-                    .all(|(_, epoch)| *epoch != cache.cache_epoch(other))
-                {
-                    invalidated
-                        .inodes_not_to_recall_with_cache_epoch
-                        .push(cache.begin_local_mutation(*first, other));
-                }
-            }
-        }
-        drop(cache);
-        let inodes: Vec<InodeId> = leases.into_keys().collect();
-        self.run_invalidation_callbacks(&inodes, CacheInvalidationCause::Own);
-        invalidated
-    }
-
-    /// Drops the cached names and attributes that `change` modifies. `change` is a create, removal
-    /// or attribute change that the client has queued in a delegated directory. If nothing of an
-    /// inode stays cached, adds the inode and its lease number to `dropped_cache_leases`.
-    pub(crate) fn drop_entries_modified_by_change(
-        &self,
-        change: &DelegatedChange,
-        dropped_leases: &mut Vec<(InodeId, u64)>,
-    ) {
-        let mut cache = self.cache();
-        let (inode, name) = match &change.kind {
-            DelegatedChangeKind::Return { .. } => return,
-            DelegatedChangeKind::Set { .. } | DelegatedChangeKind::Commit { .. } => {
-                (change.inode, &b""[..])
-            }
-            DelegatedChangeKind::Rename(rename) => {
-                let replaced = rename.replaced.map(|(inode, _)| inode);
-                let files = Vec::from_iter(replaced.into_iter().chain([change.inode]));
-                dropped_leases.extend(cache.invalidate_inodes(&files));
-                (change.dir, &rename.name[..])
-            }
-            DelegatedChangeKind::Make { name, .. } => (change.dir, &name[..]),
-            DelegatedChangeKind::Remove { name, .. } => {
-                dropped_leases.extend(cache.invalidate_inodes(&[change.inode]));
-                (change.dir, &name[..])
-            }
-        };
-        let new_name = change.as_rename().map(|rename| (rename.new_dir, &rename.new_name[..]));
-        for (inode, name) in new_name.into_iter().chain([(inode, name)]) {
-            if let Some((number, false)) = cache.invalidate_dir_entry_and_attr(inode, name) {
-                dropped_leases.push((inode, number));
-            }
-        }
     }
 
     /// Drops the whole cache, and invalidates the dependent caches, such as the kernel's. Used, for

@@ -3,7 +3,7 @@
 //! (docs/change/PROTOCOL.md, R84 and R162).
 
 use crate::Result;
-use crate::metadata_cache::shared::{InodesOfChangedDirEntries, MutationCacheInvalidations};
+use crate::metadata_cache::own_changes::{InodesOfChangedDirEntries, MutationCacheInvalidations};
 use crate::queue::state::ChangeQueue;
 use ebb_metaplane_protocol::Op;
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
@@ -28,7 +28,7 @@ pub(crate) struct PendingMutationGuard<'a> {
 impl Drop for PendingMutationGuard<'_> {
     fn drop(&mut self) {
         self.queue.lock().delegations.end_mutation(self.local_mutation_id);
-        if !self.cache_invalidations.inodes_not_to_recall_with_cache_epoch.is_empty() {
+        if !self.cache_invalidations.recall_exemptions.is_empty() {
             if !self.is_outcome_known {
                 // The metadata leader may still apply the mutation later. The request told the
                 // leader not to recall this client's leases on the affected inodes (R84), so the

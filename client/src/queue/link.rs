@@ -5,7 +5,7 @@
 
 use crate::Result;
 use crate::journal::sequence::UnansweredRequestGuard;
-use crate::metadata_cache::shared::MutationCacheInvalidations;
+use crate::metadata_cache::own_changes::MutationCacheInvalidations;
 use crate::queue::delegations::StagedBytes;
 use crate::queue::state::SharedQueue;
 use ebb_dataplane_protocol::{ClusterMap, Generation, InodeId, RequestId, SessionId, SignedGrant};

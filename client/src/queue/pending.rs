@@ -3,6 +3,7 @@
 
 use crate::base::budget::BufferMemory;
 use crate::journal::file::Journal;
+use crate::metadata_cache::lease::DroppedLease;
 use crate::metadata_cache::shared::MetadataCache;
 use crate::queue::delegations::{ChangedItems, QueuedChangeObserver, StagedBytes};
 use crate::queue::journal::{JournaledBatch, JournaledStagedFile};
@@ -24,10 +25,9 @@ pub(super) struct PendingChangeBatch {
     pub(super) last_change_queued_at: Instant,
     /// The time of the first change, on the clock of the calls' deadlines.
     pub(super) began_at: awake::Instant,
-    /// The cache leases that the client has dropped because this batch changes their inodes, as
-    /// pairs of inode and lease number. The list is sent with the batch, so that the metadata
-    /// leader needn't recall these leases.
-    pub(super) dropped_cache_leases: Vec<(InodeId, u64)>,
+    /// The cache leases that the client has dropped because this batch changes their inodes. The
+    /// list is sent with the batch, so that the metadata leader needn't recall these leases.
+    pub(super) dropped_cache_leases: Vec<DroppedLease>,
     /// The directories that this batch changes inside a job, a temporary directory tree that ends
     /// with its program. If the job has ended, the metadata leader drops the changes in them, and
     /// the client doesn't report that as a loss (R87).

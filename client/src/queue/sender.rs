@@ -6,7 +6,8 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::metadata_cache::shared::MutationCacheInvalidations;
+use crate::metadata_cache::lease::DroppedLease;
+use crate::metadata_cache::own_changes::MutationCacheInvalidations;
 use crate::queue::link::{ClusterLink, QueueRequest};
 use crate::queue::pending::StagedFiles;
 use crate::queue::state::{ChangeQueue, QueueState};
@@ -53,7 +54,7 @@ pub(super) async fn run_batch_sender(connection: Arc<dyn ClusterLink>) {
 struct OutgoingBatch {
     batch: ChangeBatch,
     staged_files: StagedFiles,
-    dropped_cache_leases: Vec<(InodeId, u64)>,
+    dropped_cache_leases: Vec<DroppedLease>,
     modified_temporary_dirs: BTreeSet<InodeId>,
 }
 
@@ -139,7 +140,7 @@ impl<'a> BatchSender<'a> {
         &mut self,
         batch: &ChangeBatch,
         files: &StagedFiles,
-        dropped_cache_leases: &[(InodeId, u64)],
+        dropped_cache_leases: &[DroppedLease],
     ) -> Result<BatchReply> {
         let queue = self.queue;
         loop {
@@ -173,7 +174,7 @@ impl ChangeQueue<'_> {
     pub(super) async fn send_until_answered(
         self,
         op: &Op,
-        dropped_cache_leases: &[(InodeId, u64)],
+        dropped_cache_leases: &[DroppedLease],
     ) -> Result<(OpReply, u64)> {
         let dropped_cache_leases =
             dropped_cache_leases.iter().copied().take(CACHE_DROPS_PER_MUTATION_MAX).collect();

@@ -3,6 +3,7 @@
 
 use super::ahead::{DirScanDetector, OpenAfterLookupDetector};
 use super::open_leases::OpenLeases;
+use super::own_changes::{DroppedLease, InvalidatedLease, RecallExemption};
 use super::stats::MetadataCacheStats;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
@@ -704,22 +705,23 @@ impl LeasedMetadataCache {
     }
 
     /// Removes from the cache the inodes that a metadata mutation is about to change. Returns the
-    /// inodes that were cached, each with the serial number of its lease. The mutation's request
-    /// includes this list, so that the leader needn't recall those leases.
-    pub fn invalidate_inodes(&mut self, inodes: &[InodeId]) -> Vec<(InodeId, u64)> {
-        inodes.iter().filter_map(|i| Some((*i, self.invalidate_inode(*i)?))).collect()
+    /// leases of those that were cached.
+    pub fn invalidate_inodes(&mut self, inodes: &[InodeId]) -> Vec<DroppedLease> {
+        let dropped = inodes.iter().filter_map(|&inode| {
+            Some(DroppedLease { inode, lease_number: self.invalidate_inode(inode)? })
+        });
+        dropped.collect()
     }
 
     /// Removes the entry `name` and the attributes of `dir` from the cache, before a mutation
     /// changes both. With an empty `name`, removes only the attributes.
     ///
-    /// Returns the number by which the leader identifies this client's latest lease on `dir`, and
-    /// whether other entries of `dir` stay cached. If none do, the caller can give that lease back.
+    /// Returns this client's latest lease on `dir`, if it has one.
     pub fn invalidate_dir_entry_and_attr(
         &mut self,
         dir: InodeId,
         name: &[u8],
-    ) -> Option<(u64, bool)> {
+    ) -> Option<InvalidatedLease> {
         self.record_invalidation(dir);
         self.evict_cached_open_lease(dir);
         let number = self.invalidate_attr(dir);
@@ -730,27 +732,26 @@ impl LeasedMetadataCache {
             ..
         }) = self.dirs.get_mut(&dir)
         else {
-            return Some((number?, false));
+            return number.map(InvalidatedLease::unused);
         };
         *fully_listed_at = None;
         self.dir_entry_count -= usize::from(entry_and_shard_by_name.remove(name).is_some());
         *latest = number.unwrap_or(0).max(*latest);
-        let (latest, keeps) = (*latest, !entry_and_shard_by_name.is_empty());
-        if !keeps {
+        let is_still_used = !entry_and_shard_by_name.is_empty();
+        let lease = InvalidatedLease { lease_number: *latest, is_still_used };
+        if !is_still_used {
             self.drop_dir_entries_returning_lease(dir);
         }
-        Some((latest, keeps))
+        Some(lease)
     }
 
     /// Stops caching an inode until [`Self::end_local_mutation`], because this client is about to
     /// change the inode. The caller must already have invalidated what was cached for it.
     ///
-    /// Returns a pair for the mutation's request: `inode`, and the number by which `shard` knows
-    /// this client's cache (the cache epoch). The pair tells the leader not to recall the inode
-    /// from this client.
-    pub fn begin_local_mutation(&mut self, inode: InodeId, shard: u8) -> (InodeId, u64) {
+    /// Returns the exemption for the mutation's request to `shard`.
+    pub fn begin_local_mutation(&mut self, inode: InodeId, shard: u8) -> RecallExemption {
         *self.in_flight_mutation_count_by_inode.entry(inode).or_default() += 1;
-        (inode, self.cache_epoch(shard))
+        RecallExemption { inode, cache_epoch: self.cache_epoch(shard) }
     }
 
     /// Lets `inodes` be cached again, after this client's mutation of them has finished.

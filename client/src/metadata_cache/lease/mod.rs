@@ -12,7 +12,8 @@
 //!
 //! An open for reading needs no request if `open_leases` has a cached lease on the file. Otherwise
 //! `ahead` decides which other files the request prefetches. `recent` has the map that stores these
-//! cached leases, and evicts the old ones.
+//! cached leases, and evicts the old ones. `own_changes` has what the client sends with a change,
+//! in place of recalls.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -25,6 +26,7 @@ mod grace_tests;
 #[cfg(test)]
 mod open_lease_tests;
 mod open_leases;
+mod own_changes;
 mod recent;
 mod stats;
 #[cfg(test)]
@@ -33,5 +35,6 @@ pub(crate) mod tests;
 pub use ahead::NeighbourFiles;
 pub use cache::{CacheStateAtRequestStart, LeasedMetadataCache};
 pub use open_leases::FileOpenedUnderLease;
+pub use own_changes::{DroppedLease, InvalidatedLease, RecallExemption};
 pub use recent::TwoGenerationCache;
 pub use stats::MetadataCacheStats;

@@ -44,15 +44,15 @@ impl Sim {
             match name_of(item) {
                 None => dropped.extend(cache.invalidate_inodes(&[inode])),
                 Some(name) => {
-                    let lease = cache
-                        .invalidate_dir_entry_and_attr(inode, &name)
-                        .filter(|(_, keeps)| !keeps);
-                    dropped.extend(lease.map(|(number, _)| (inode, number)));
+                    let lease = cache.invalidate_dir_entry_and_attr(inode, &name);
+                    dropped.extend(lease.and_then(|lease| lease.dropped(inode)));
                 }
             }
         }
+        let dropped = Vec::from_iter(dropped.into_iter().map(DroppedLease::to_wire));
         let mut inodes = ids(&changes);
-        let exempted = inodes.iter().map(|id| cache.begin_local_mutation(*id, shard as u8));
+        let exempted =
+            inodes.iter().map(|id| cache.begin_local_mutation(*id, shard as u8).to_wire());
         // Without an epoch, this simulation's first inode would stand for all.
         let exempted = Vec::from_iter(
             exempted
