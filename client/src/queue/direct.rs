@@ -4,7 +4,8 @@
 
 use crate::Result;
 use crate::metadata_cache::own_changes::{InodesOfChangedDirEntries, MutationCacheInvalidations};
-use crate::queue::state::ChangeQueue;
+use crate::queue::delegations::BegunMutation;
+use crate::queue::state::{ChangeQueue, QueueState};
 use ebb_metaplane_protocol::Op;
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
@@ -54,62 +55,25 @@ impl<'a> ChangeQueue<'a> {
         deadline: awake::Instant,
     ) -> Result<PendingMutationGuard<'a>> {
         let touches = op.effects();
-        let sets_replica_count = matches!(op, Op::SetXattr { name, .. } if name == REPLICAS_XATTR);
-        let sets_only_times =
-            matches!(op, Op::SetAttr { set, .. } if [set.mode, set.uid, set.gid] == [None; 3]);
-        let (number, open, named) = loop {
+        let may_return = touches.unlinked_name().is_some() || sets_replica_count(op);
+        let (begun, named) = loop {
             let batch = {
                 let mut state = self.lock();
-                let may_return = touches.unlinked_name().is_some() || sets_replica_count;
-                match state
-                    .delegations
-                    .batch_requesting_delegations()
-                    .filter(|_| may_return && !state.is_stalled())
-                {
-                    Some(batch) => batch,
-                    None => {
-                        touches
-                            .affected_names()
-                            .for_each(|place| state.report_loss_in_dir(place.dir));
-                        let named =
-                            InodesOfChangedDirEntries::lookup_changed_entries(&touches, |place| {
-                                state
-                                    .delegations
-                                    .last_known_inode(place)
-                                    .or_else(|| self.shared.metadata_cache.last_known_inode(place))
-                            });
-                        if matches!(op, Op::EndJob { .. })
-                            && state.delegations.delegated_dir_count() > 0
-                        {
-                            state.delegations.handle_recall(
-                                shard_of_root_dir_entry(
-                                    RESERVED_DIR_NAME,
-                                    self.connection.shard_count(),
-                                ),
-                                ALL_DELEGATED_DIRS_WILDCARD,
-                            );
-                        }
-                        let ends = if sets_replica_count {
-                            touches.target_inode
-                        } else {
-                            named.unlinked_inode
-                        };
-                        let (number, open) =
-                            state.delegations.begin_mutation(&touches, ends, sets_only_times);
-                        self.start_tasks(&mut state);
-                        break (number, open, named);
-                    }
+                // No delegation is returned while a request for more of them is unanswered.
+                match state.delegations.batch_requesting_delegations() {
+                    Some(batch) if may_return && !state.is_stalled() => batch,
+                    _ => break self.begin_mutation_in_delegated_dirs(&mut state, op),
                 }
             };
             Box::pin(self.wait_for_batch_reply(batch, |_| false, deadline)).await?;
         };
         let mut pending = PendingMutationGuard {
             queue: self,
-            local_mutation_id: number,
+            local_mutation_id: begun.id,
             cache_invalidations: MutationCacheInvalidations::default(),
             is_outcome_known: false,
         };
-        for file in open {
+        for file in begun.files_to_open {
             self.shared.metadata_cache.acquire_leader_handles(file).await?;
             let mut state = self.lock();
             touches.affected_names().for_each(|place| {
@@ -123,4 +87,33 @@ impl<'a> ChangeQueue<'a> {
         );
         Ok(pending)
     }
+
+    /// Forgets what `op` changes in the delegated directories, and begins to return the delegations
+    /// that it ends. Also returns the inodes that its names had before.
+    fn begin_mutation_in_delegated_dirs(
+        self,
+        state: &mut QueueState,
+        op: &Op,
+    ) -> (BegunMutation, InodesOfChangedDirEntries) {
+        let touches = op.effects();
+        touches.affected_names().for_each(|place| state.report_loss_in_dir(place.dir));
+        let named = InodesOfChangedDirEntries::lookup_changed_entries(&touches, |place| {
+            let delegated = state.delegations.last_known_inode(place);
+            delegated.or_else(|| self.shared.metadata_cache.last_known_inode(place))
+        });
+        if matches!(op, Op::EndJob { .. }) && state.delegations.delegated_dir_count() > 0 {
+            let shard = shard_of_root_dir_entry(RESERVED_DIR_NAME, self.connection.shard_count());
+            state.delegations.handle_recall(shard, ALL_DELEGATED_DIRS_WILDCARD);
+        }
+        let ends = if sets_replica_count(op) { touches.target_inode } else { named.unlinked_inode };
+        let sets_only_times =
+            matches!(op, Op::SetAttr { set, .. } if [set.mode, set.uid, set.gid] == [None; 3]);
+        let begun = state.delegations.begin_mutation(&touches, ends, sets_only_times);
+        self.start_tasks(state);
+        (begun, named)
+    }
+}
+
+fn sets_replica_count(op: &Op) -> bool {
+    matches!(op, Op::SetXattr { name, .. } if name == REPLICAS_XATTR)
 }

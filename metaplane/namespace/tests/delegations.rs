@@ -217,7 +217,7 @@ fn an_open_file_gets_a_handle_before_a_request_removes_its_conflict_name() {
         panic!("asks")
     };
     let unlink = Op::Unlink { parent: d, name: format!("f.conflict-{:x}", file.inode.0).into() };
-    assert_eq!(core.begin_mutation(&unlink.effects(), None, false).1, [file.inode]);
+    assert_eq!(core.begin_mutation(&unlink.effects(), None, false).files_to_open, [file.inode]);
 }
 
 #[test]

@@ -5,8 +5,9 @@
 //! If a change might fail, the caller is told to send it to the leader, which decides.
 
 use super::{
-    CachedInode, DelegatedDir, DelegationTable, MonotonicAndWallTime, QueuedChangeObserver,
-    S3_REVALIDATION_INTERVAL, StagedBytes,
+    CachedInode, DelegatedDir, DelegationTable, IdleTimerPause, LeaderClockSample,
+    MonotonicAndWallTime, QueuedChangeObserver, QueuedRemoval, S3_REVALIDATION_INTERVAL,
+    StagedBytes,
 };
 use ebb_dataplane_protocol::{ContentId, Generation, InlineData, InodeId, Lineage};
 use ebb_metaplane_protocol::attr::{
@@ -173,12 +174,14 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// estimates an earliest and a latest value for the leader's clock from the last reply, and
     /// clamps its own time to that range.
     pub(super) fn timestamp_for_change(&self, now: MonotonicAndWallTime) -> UnixNanos {
-        let Some((leader, sent, received)) = self.leader_clock_sample else {
+        let Some(LeaderClockSample { leader_time, sent_at, received_at }) =
+            self.leader_clock_sample
+        else {
             return now.wall_clock;
         };
         let since = |then| now.monotonic.saturating_duration_since(then).as_nanos() as i64;
-        let at = |then| UnixNanos(leader.0.saturating_add(since(then)));
-        now.wall_clock.max(at(received)).min(at(sent))
+        let at = |then| UnixNanos(leader_time.0.saturating_add(since(then)));
+        now.wall_clock.max(at(received_at)).min(at(sent_at))
     }
 
     pub(super) fn has_room_for_more_entries(&self) -> bool {
@@ -215,8 +218,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         staged: Option<StagedBytes>,
         now: Instant,
     ) {
-        self.last_unlink_dir_and_time =
-            matches!(change.kind, DelegatedChangeKind::Remove { .. }).then_some((change.dir, now));
+        self.last_removal = matches!(change.kind, DelegatedChangeKind::Remove { .. })
+            .then_some(QueuedRemoval { dir: change.dir, queued_at: now });
         // Mark the directory and its delegated ancestors as used. An unused delegation is soon
         // given back to the leader, but a program that works through a tree will come back to the
         // ancestors.
@@ -229,7 +232,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                     .map(|cached_inode| cached_inode.parent_dir);
             }
         }
-        self.idle_timer_timestamps = Some((now, now));
+        self.idle_timer_pause = Some(IdleTimerPause::after_work_at(now));
         self.batch_queue.push_change(self.session, self.shard_state.shard, change, |batch, new| {
             self.change_observer.on_change_queued(batch, new, staged)
         });

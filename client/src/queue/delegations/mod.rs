@@ -184,6 +184,55 @@ struct PendingMutation {
     is_finished_waiting_for_reply: bool,
 }
 
+/// What [`DelegationTable::begin_mutation`] returns.
+#[derive(Debug)]
+pub struct BegunMutation {
+    /// The id to pass to [`DelegationTable::end_mutation`].
+    pub id: u64,
+    /// The affected files that are open here without the leader's knowledge. The caller must open
+    /// them at the leader before it sends the mutation.
+    pub files_to_open: Vec<InodeId>,
+}
+
+/// The changes that this client has made in a row in one directory.
+#[derive(Clone, Copy, Debug)]
+struct ChangeStreak {
+    change_count: u32,
+    last_change_at: Instant,
+}
+
+/// An unlink or rmdir that has joined the queue.
+#[derive(Clone, Copy, Debug)]
+struct QueuedRemoval {
+    dir: InodeId,
+    queued_at: Instant,
+}
+
+/// An idle delegation is given back, but time spent waiting for the leader doesn't count as idle.
+#[derive(Clone, Copy, Debug)]
+struct IdleTimerPause {
+    /// When the client last queued a change or got a delegation. The idle timers pause for at most
+    /// [`DELEGATION_IDLE_TIMER_PAUSE_MAX`] after this instant.
+    last_work_at: Instant,
+    /// When `extend_idle_timeouts_while_blocked` last ran.
+    accounted_until: Instant,
+}
+
+impl IdleTimerPause {
+    fn after_work_at(now: Instant) -> Self {
+        Self { last_work_at: now, accounted_until: now }
+    }
+}
+
+/// The leader's wall-clock time in its last reply to a batch. The leader read its clock between the
+/// two local instants, which lets the client estimate the leader's current time.
+#[derive(Clone, Copy, Debug)]
+struct LeaderClockSample {
+    leader_time: UnixNanos,
+    sent_at: Instant,
+    received_at: Instant,
+}
+
 /// The directories that the metadata leader has delegated to this client for exclusive use, and the
 /// queue of the changes that the client has made in them locally.
 #[derive(Debug)]
@@ -211,27 +260,16 @@ pub struct DelegationTable<O = ()> {
     /// a request for more delegations is unanswered. While this flag is set, the client makes no
     /// new such request, so that it can't postpone the return for ever.
     is_delegation_return_postponed: bool,
-    /// For each directory that is not delegated to this client: how many changes this client has
-    /// made there in a row, and the time of the last change. After enough changes, the client asks
-    /// for the directory's delegation.
-    change_count_and_last_time_by_dir: HashMap<InodeId, (u32, Instant)>,
-    /// The directory and the time of the last queued change, if that change was a removal. Used to
-    /// recognise `rm -r`.
-    last_unlink_dir_and_time: Option<(InodeId, Instant)>,
-    /// An idle delegation is given back, but time spent waiting for the leader doesn't count as
-    /// idle. The two instants for that are:
-    ///
-    /// 1. When the client last queued a change or got a delegation. The idle timers pause for at
-    ///    most [`DELEGATION_IDLE_TIMER_PAUSE_MAX`] after this instant.
-    /// 2. When `extend_idle_timeouts_while_blocked` last ran.
-    idle_timer_timestamps: Option<(Instant, Instant)>,
+    /// The changes in each directory that is not delegated to this client. After enough of them,
+    /// the client asks for the directory's delegation.
+    change_streaks_by_dir: HashMap<InodeId, ChangeStreak>,
+    /// The last queued change, if it was a removal. Used to recognise `rm -r`.
+    last_removal: Option<QueuedRemoval>,
+    idle_timer_pause: Option<IdleTimerPause>,
     /// The last time at which the periodic maintenance found this client waiting for the metadata
     /// leader's reply to a mutation.
     last_waited_for_leader_at: Option<Instant>,
-    /// The metadata leader's wall-clock time from its last reply to a change batch, followed by the
-    /// local instants at which the batch was sent and the reply arrived. The leader read its clock
-    /// between these two instants, which lets the client estimate the leader's current time.
-    leader_clock_sample: Option<(UnixNanos, Instant, Instant)>,
+    leader_clock_sample: Option<LeaderClockSample>,
     is_s3_delete_denied: bool,
     is_memory_node_space_low: bool,
 }
@@ -252,9 +290,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             last_pending_mutation_id: 0,
             batch_requesting_delegations: None,
             is_delegation_return_postponed: false,
-            change_count_and_last_time_by_dir: HashMap::default(),
-            last_unlink_dir_and_time: None,
-            idle_timer_timestamps: None,
+            change_streaks_by_dir: HashMap::default(),
+            last_removal: None,
+            idle_timer_pause: None,
             last_waited_for_leader_at: None,
             leader_clock_sample: None,
             is_s3_delete_denied: false,
@@ -445,18 +483,12 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// `ends` is the directory whose delegation the mutation would end, such as the target of an
     /// rmdir. If that directory is empty, its delegation is given back first. A mutation of a
     /// delegated directory ends its delegation too, unless it `sets_only_times`.
-    ///
-    /// Returns:
-    ///
-    /// 1. The mutation's id, to pass to [`Self::end_mutation`].
-    /// 2. The affected files that are open here without the leader's knowledge. The caller must
-    ///    open them at the leader before it sends the mutation.
     pub fn begin_mutation(
         &mut self,
         touches: &OpEffects<'_>,
         ends: Option<InodeId>,
         sets_only_times: bool,
-    ) -> (u64, Vec<InodeId>) {
+    ) -> BegunMutation {
         let own = touches.unlinked_name().and_then(|at| self.last_known_inode(at));
         if let Some(dir) = own.or(ends) {
             self.return_delegation_if_empty(dir);
@@ -490,7 +522,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.invalidate_affected_entries(&mutation);
         self.last_pending_mutation_id += 1;
         self.pending_mutations_by_id.insert(self.last_pending_mutation_id, mutation);
-        (self.last_pending_mutation_id, open)
+        BegunMutation { id: self.last_pending_mutation_id, files_to_open: open }
     }
 
     /// Ends the tracking that [`Self::begin_mutation`] started. Call this when the metadata leader

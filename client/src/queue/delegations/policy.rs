@@ -15,8 +15,8 @@
 //! 10 s.
 
 use super::{
-    CachedInode, DelegatedDir, DelegationTable, KERNEL_CACHE_TTL, QueuedChangeObserver,
-    S3_REVALIDATION_INTERVAL, ShardDelegationState,
+    CachedInode, ChangeStreak, DelegatedDir, DelegationTable, IdleTimerPause, KERNEL_CACHE_TTL,
+    LeaderClockSample, QueuedChangeObserver, S3_REVALIDATION_INTERVAL, ShardDelegationState,
 };
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
@@ -97,8 +97,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             return self.request_delegations_ahead_of_rm(dir, now);
         }
         // A program that has emptied a delegated directory is likely to continue in its parent.
-        let emptied = self.last_unlink_dir_and_time.take_if(|(last, _)| {
-            self.delegated_dirs.get(last).is_some_and(|held| held.entries.is_empty())
+        let emptied = self.last_removal.take_if(|last| {
+            self.delegated_dirs.get(&last.dir).is_some_and(|held| held.entries.is_empty())
         });
         let change_count = self
             .recent_dir_change_count(dir)
@@ -129,16 +129,14 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         // client ask for its delegation.
         let inherited =
             if self.cached_inodes.contains_key(&dir) { DELEGATE_AFTER_CHANGE_COUNT - 1 } else { 0 };
-        self.change_count_and_last_time_by_dir
-            .get(&dir)
-            .map_or(inherited, |(change_count, _)| *change_count)
+        self.change_streaks_by_dir.get(&dir).map_or(inherited, |streak| streak.change_count)
     }
 
     fn set_recent_dir_change_count(&mut self, dir: InodeId, change_count: u32, now: Instant) {
-        if self.change_count_and_last_time_by_dir.len() >= DIRS_WITH_CHANGE_COUNTERS_MAX {
-            self.change_count_and_last_time_by_dir.clear();
+        if self.change_streaks_by_dir.len() >= DIRS_WITH_CHANGE_COUNTERS_MAX {
+            self.change_streaks_by_dir.clear();
         }
-        self.change_count_and_last_time_by_dir.insert(dir, (change_count, now));
+        self.change_streaks_by_dir.insert(dir, ChangeStreak { change_count, last_change_at: now });
     }
 
     /// Records that this client has created `dir` in `parent` through the metadata leader. The
@@ -170,8 +168,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Must be called before a listing, and before a lookup in a delegated directory. These calls
     /// show where the program goes next.
     pub fn request_delegations_ahead_of_rm(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
-        let (last, _) =
-            self.last_unlink_dir_and_time.filter(|(_, at)| now < *at + DELEGATION_IDLE_TIMEOUT)?;
+        let last =
+            self.last_removal.filter(|last| now < last.queued_at + DELEGATION_IDLE_TIMEOUT)?.dir;
         let Some(held) = self.delegated_dirs.get_mut(&dir) else {
             let dirs = self.predict_next_dirs_to_remove(dir)?;
             return self.queue_delegation_request(DelegationRequest {
@@ -280,8 +278,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 ..
             }) => {
                 self.is_memory_node_space_low = is_memory_node_space_low;
-                (self.leader_clock_sample, self.is_s3_delete_denied) =
-                    (Some((leader_time, sent, now)), is_s3_delete_denied);
+                self.is_s3_delete_denied = is_s3_delete_denied;
+                self.leader_clock_sample =
+                    Some(LeaderClockSample { leader_time, sent_at: sent, received_at: now });
                 let shard_state = &mut self.shard_state;
                 shard_state.needs_final_delegation_return |= !applied.delegated_dirs.is_empty();
                 shard_state.reserved_inodes = applied.reserved_inodes;
@@ -358,9 +357,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             }
         }
         self.total_dir_entry_count += held.entries.len();
-        self.change_count_and_last_time_by_dir.remove(&dir);
+        self.change_streaks_by_dir.remove(&dir);
         self.delegated_dirs.insert(dir, held);
-        self.idle_timer_timestamps = Some((now, now));
+        self.idle_timer_pause = Some(IdleTimerPause::after_work_at(now));
     }
 
     fn remove_delegated_dir(&mut self, dir: InodeId) -> Option<DelegatedDir> {
@@ -445,27 +444,27 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     }
 
     /// Whether [`Self::return_due_and_list_blocking_opens`] must still be called periodically. It
-    /// has work while the client may hold delegations, and while
-    /// `change_count_and_last_time_by_dir` has counts that must expire.
+    /// has work while the client may hold delegations, and while `change_streaks_by_dir` has
+    /// counts that must expire.
     pub fn needs_periodic_maintenance(&self) -> bool {
-        !self.change_count_and_last_time_by_dir.is_empty()
-            || self.shard_state.needs_final_delegation_return
+        !self.change_streaks_by_dir.is_empty() || self.shard_state.needs_final_delegation_return
     }
 
     /// Keeps waiting time from counting as idle time, after which a delegation is given back. The
     /// client may be waiting for the metadata leader, or for a program to close a new file. If so,
     /// this function advances each delegation's `last_used_at` by the time since it last ran.
     fn extend_idle_timeouts_while_blocked(&mut self, now: Instant) {
-        let Some((worked, accounted)) = &mut self.idle_timer_timestamps else { return };
-        let end = now.min(*worked + DELEGATION_IDLE_TIMER_PAUSE_MAX);
-        let waited = end.saturating_duration_since(std::mem::replace(accounted, now));
+        let Some(pause) = &mut self.idle_timer_pause else { return };
+        let end = now.min(pause.last_work_at + DELEGATION_IDLE_TIMER_PAUSE_MAX);
+        let waited =
+            end.saturating_duration_since(std::mem::replace(&mut pause.accounted_until, now));
         let is_asking =
             self.batch_queue.has_batch_in_flight() || !self.pending_mutations_by_id.is_empty();
         if is_asking
             || self.delegated_dirs.values().any(|held| !held.local_only_open_files.is_empty())
         {
             self.delegated_dirs.values_mut().for_each(|held| held.last_used_at += waited);
-            self.last_unlink_dir_and_time.iter_mut().for_each(|(_, at)| *at += waited);
+            self.last_removal.iter_mut().for_each(|last| last.queued_at += waited);
         }
     }
 
@@ -482,9 +481,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let is_waiting =
             self.last_waited_for_leader_at.is_some_and(|at| now < at + DELEGATION_IDLE_TIMEOUT);
         let latest = self
-            .change_count_and_last_time_by_dir
+            .change_streaks_by_dir
             .values()
-            .map(|(_, last)| *last)
+            .map(|streak| streak.last_change_at)
             .max()
             .filter(|_| is_waiting);
         let limit = |last| {
@@ -494,7 +493,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 DELEGATION_IDLE_TIMEOUT
             }
         };
-        self.change_count_and_last_time_by_dir.retain(|_, (_, last)| now < *last + limit(*last));
+        self.change_streaks_by_dir
+            .retain(|_, streak| now < streak.last_change_at + limit(streak.last_change_at));
     }
 
     /// Whether a delegation is no longer needed (R161).

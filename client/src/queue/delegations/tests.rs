@@ -65,7 +65,7 @@ fn a_client_that_waits_for_a_reply_is_not_idle_for_some_seconds() {
         let (mut core, now) =
             (DelegationTable::new(ChangeBatchQueue::new(0, 999), ()), Instant::now());
         ask(&mut core, dir_in(0), now).expect("it asks");
-        let (request, _) = core.begin_mutation(&OpEffects::default(), None, false);
+        let request = core.begin_mutation(&OpEffects::default(), None, false).id;
         let returned = (0..9_000).step_by(10).find(|ms| {
             core.return_due_and_list_blocking_opens(now + Duration::from_millis(*ms));
             if *ms == waits_ms {
@@ -87,7 +87,7 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
             let now = now + Duration::from_secs(*second);
             let batch = core.request_delegation_if_busy_dir(dir_in(0), now);
             let request =
-                is_waiting.then(|| core.begin_mutation(&OpEffects::default(), None, false).0);
+                is_waiting.then(|| core.begin_mutation(&OpEffects::default(), None, false).id);
             core.return_due_and_list_blocking_opens(now + Duration::from_millis(900));
             request.into_iter().for_each(|request| core.end_mutation(request));
             core.return_due_and_list_blocking_opens(now + Duration::from_millis(990));

@@ -235,9 +235,8 @@ impl Sim {
                     }
                     let place = touches.unlinked_name().map(|at| (at.dir, text(at.name)));
                     let cached = place.and_then(|at| self.model.find(&at).ok());
-                    let (number, open) =
-                        core.begin_mutation(&touches, cached.filter(|_| p == 1), false);
-                    Stage::Announced(number, open)
+                    let begun = core.begin_mutation(&touches, cached.filter(|_| p == 1), false);
+                    Stage::Announced(begun.id, begun.files_to_open)
                 }
             },
             Stage::Announced(number, mut open) => {
