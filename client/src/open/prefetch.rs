@@ -8,12 +8,12 @@
 //! is retried. If a prefetch fails, the file's first read sends its own request, and reports any
 //! error. Files that the local cache has need no request.
 //!
-//! **R169 An open lease may be cached, and fetched ahead** *(`client/src/lease/ahead_tests.rs`,
-//! `tests/scripted/tests/it/client/ahead.rs`)*. The client's cache keeps an open lease and its
-//! grant beside the file's attributes, until a recall. With a *cached open lease*, an open needs no
-//! request, if the file was compared with its object within the last second. A whole listing is
-//! valid for a second, as a missing name is (R52). An open by path gets its last name and the file
-//! with one request.
+//! **R169 An open lease may be cached, and fetched ahead**
+//! *(`client/src/metadata_cache/lease/ahead_tests.rs`, `tests/scripted/tests/it/client/ahead.rs`)*.
+//! The client's cache keeps an open lease and its grant beside the file's attributes, until a
+//! recall. With a *cached open lease*, an open needs no request, if the file was compared with its
+//! object within the last second. A whole listing is valid for a second, as a missing name is
+//! (R52). An open by path gets its last name and the file with one request.
 //!
 //! While a program opens files in the order of a listing, each open that needs a request also gets
 //! the next files and listings, depth first, under the same lease. The leader adds only what the

@@ -41,8 +41,8 @@
 //!   If the leader has to drop a change, later changes and syncs fail (`loss.rs`).
 //! - **A mount's server process** (`journal.rs`). The next one sends the batches from the journal.
 //!   The kernel resends its unanswered calls, and `enqueue.rs` recognises them.
-//! - **The client's machine.** The unsent changes are lost, but never an earlier one without all
-//!   later ones.
+//! - **The client's machine.** The unsent changes are lost. No change is ever applied without those
+//!   before it.
 //!
 //! # Beside the path
 //!
