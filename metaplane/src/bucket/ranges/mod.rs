@@ -24,7 +24,7 @@ mod usage;
 
 pub(super) use self::usage::Access;
 
-use self::budget::{Budget, Order, URGENT_LATENESS};
+use self::budget::{Budget, URGENT_LATENESS};
 use self::usage::Usage;
 use super::keys::{Keys, keys_below};
 use ebb_dataplane_protocol::VolumeId;
@@ -126,8 +126,8 @@ pub(super) struct Page {
     /// The start of the range for which the page was chosen.
     range: Position,
     chosen_at: Instant,
-    /// The fragments that wait for this page.
-    fragment_of: Option<Order>,
+    /// The range's volume, if the range is a fragment.
+    fragment_of: Option<VolumeId>,
 }
 
 /// Whether metadata is young enough for a reply.

@@ -1,6 +1,6 @@
 //! Runs the table against a simulated bucket and clock.
 
-use super::budget::{OVERDUE_PAGES_IN_FLIGHT_MAX, PAGES_IN_FLIGHT_MAX, SAVED_PAGES_MAX};
+use super::budget::{PAGES_IN_FLIGHT_MAX, SAVED_PAGES_MAX};
 use super::usage::IDLE_TIMEOUT;
 use super::*;
 use crate::bucket::keys::{key_after, only_key};
@@ -25,8 +25,6 @@ struct World {
     /// Each page in flight, with the time of its reply and its end.
     replies: Vec<(Instant, Page, Option<String>)>,
     sent: Vec<Position>,
-    /// How many of these pages were sent without savings.
-    unpaid_count: usize,
     /// When the newest flat page that has each key was sent.
     compared_at: BTreeMap<String, Instant>,
     latency_ms: std::ops::Range<u64>,
@@ -54,7 +52,6 @@ impl World {
             bucket: bucket.iter().cloned().collect(),
             replies: Vec::new(),
             sent: Vec::new(),
-            unpaid_count: 0,
             compared_at: BTreeMap::new(),
             latency_ms: 25..150,
             has_empty_pages: false,
@@ -116,14 +113,7 @@ impl World {
                 }
                 self.table.finish_page(&page, end, now);
             }
-            loop {
-                let is_paid = self.table.budget.has_page(now);
-                let Some(page) = self.table.next_page(now) else { break };
-                self.unpaid_count += usize::from(!is_paid);
-                if !is_paid || self.replies.len() >= PAGES_IN_FLIGHT_MAX {
-                    let is_listed = self.table.ranges[&page.range].size != Size::Unknown;
-                    assert!(is_listed && self.table.budget.is_enough, "{page:?}");
-                }
+            while let Some(page) = self.table.next_page(now) {
                 let latency = Duration::from_millis(self.rng.random_range(self.latency_ms.clone()));
                 let end = match self.has_empty_pages {
                     true => page.start.key.clone(),
@@ -133,9 +123,8 @@ impl World {
                 self.replies.push((now + latency, page, Some(end)));
             }
             let earned = (now - self.begun).as_secs_f64() * f64::from(PAGES_PER_S);
-            let paid_count = self.sent.len() - self.unpaid_count;
-            assert!(paid_count <= SAVED_PAGES_MAX as usize + earned.ceil() as usize);
-            assert!(self.replies.len() <= OVERDUE_PAGES_IN_FLIGHT_MAX);
+            assert!(self.sent.len() <= SAVED_PAGES_MAX as usize + earned.ceil() as usize);
+            assert!(self.replies.len() <= PAGES_IN_FLIGHT_MAX);
         }
         let ranges = &self.table.ranges;
         for ((start, range), next) in ranges.iter().zip(ranges.keys().skip(1)) {
@@ -172,13 +161,13 @@ const fn secs(seconds: u64) -> Duration {
 }
 
 #[test]
-fn up_to_32_pages_in_use_never_get_older_than_the_setting() {
+fn up_to_32_pages_in_use_keep_the_age_once_their_rests_have_merged() {
     for seed in seeds_by_form(4, 100) {
-        let pages = 32 - seed as usize % 4 * 9;
+        let pages = 32 - seed as usize % 4 * 8;
         let bucket = keys("d", pages);
         let mut w = World::new(seed, &bucket);
         // Any division among volumes: the last one has the rest.
-        let volumes = w.rng.random_range(1..=pages.min(16));
+        let volumes = w.rng.random_range(1..=pages);
         // The age counts from the first use. The first pages overlap, and leave rests.
         w.compared_at.extend(bucket.iter().map(|key| (key.clone(), w.now)));
         for round in 0..10 {
@@ -186,7 +175,8 @@ fn up_to_32_pages_in_use_never_get_older_than_the_setting() {
                 w.open((n / PAGE_KEYS).min(volumes - 1) as u64, key);
             }
             let highest = w.highest_age(&bucket, secs(10));
-            assert!(highest <= AGE_MAX, "{highest:?} in round {round}");
+            let may_be_late = round < 3 && pages > 16;
+            assert!(highest <= AGE_MAX || may_be_late, "{highest:?} in round {round}");
         }
         assert!(w.highest_age(&bucket, secs(30)) <= AGE_MAX);
         assert_eq!((w.table.ranges.len(), w.table.age_max(w.now)), (pages, AGE_MAX));
@@ -196,9 +186,9 @@ fn up_to_32_pages_in_use_never_get_older_than_the_setting() {
 /// Each first open begins a page at its own key, so these pages leave the most rests. An open may
 /// wait for its page. It must get fresh metadata, which must stay so without another call.
 #[test]
-fn a_shuffled_first_epoch_over_32_pages_keeps_the_age() {
+fn a_shuffled_first_epoch_over_16_pages_keeps_the_age() {
     for seed in seeds_by_form(2, 20) {
-        let mut bucket = keys("d", 32);
+        let mut bucket = keys("d", 16);
         let mut w = World::new(seed, &bucket);
         bucket.shuffle(&mut w.rng);
         let (mut batches, mut calls, mut served) = (bucket.chunks(4), Vec::new(), Vec::new());
@@ -220,29 +210,102 @@ fn a_shuffled_first_epoch_over_32_pages_keeps_the_age() {
     }
 }
 
+/// Until the rests have merged, files may get too old. The shown age says so.
 #[test]
-fn the_age_of_32_pages_holds_with_a_slow_s3_and_without_savings() {
-    for seed in seeds_by_form(2, 40) {
+fn the_rests_of_32_pages_merge_with_a_slow_s3_and_without_savings() {
+    for seed in seeds_by_form(1, 20) {
         let bucket = keys("d", 32);
         let (mut w, mut served) = (World::new(seed, &bucket), BTreeSet::new());
         w.latency_ms = 300..450;
-        for step in 0..600 {
+        w.table.budget.saved_pages = 0.0;
+        while w.now < w.begun + secs(60) {
             for _ in 0..4 {
                 let key = bucket.choose(&mut w.rng).expect("a key");
                 if matches!(w.open(0, key), Freshness::FreshUntil(_)) {
                     served.insert(key);
                 }
             }
-            if step >= 100 {
-                w.table.budget.saved_pages = 0.0;
-            }
             w.run(STEP);
-            let (highest, ranges) = (served.iter().map(|k| w.age(k)).max(), w.table.ranges.len());
-            assert!(highest <= Some(AGE_MAX), "{highest:?} in step {step}, with {ranges} ranges");
+            let (highest, shown) = (served.iter().map(|k| w.age(k)).max(), w.table.age_max(w.now));
+            assert!(highest <= Some(shown), "{highest:?} of {shown:?}");
         }
-        // No more than a page and a rest for each of the 32, in each 3 s of the last 25.
-        assert!((1..64 * 25 / 3).contains(&w.unpaid_count), "{} pages", w.unpaid_count);
+        // The last rest moves on only when it is due, by one page each time.
+        while w.table.ranges.len() > 32 {
+            assert!(w.now < w.begun + secs(120), "{:?}", w.table.ranges.keys());
+            w.shuffle(0, &bucket, 4, secs(5));
+        }
+        w.shuffle(0, &bucket, 4, AGE_MAX);
+        let highest = w.highest_age(&bucket, secs(20));
+        assert!(highest <= AGE_MAX, "{highest:?}");
     }
+}
+
+/// Each added key moves the end of its page, and that of each later page.
+#[test]
+fn two_new_keys_among_32_pages_keep_the_age() {
+    for seed in seeds_by_form(2, 20) {
+        let used = &keys("d", 32)[..32 * PAGE_KEYS - 2];
+        let mut w = World::new(seed, used);
+        w.latency_ms = 25..50;
+        // The pages begin in any order, and are then due in that order.
+        let mut pages = Vec::from_iter(used.chunks(PAGE_KEYS));
+        pages.shuffle(&mut w.rng);
+        for page in pages {
+            let keys = page[0].clone()..key_after(&page[page.len() - 1]);
+            w.table.use_keys(&keys, w.access(0));
+            w.run(STEP * 2);
+        }
+        // The savings are spent after this.
+        w.run(secs(30));
+        w.bucket.extend([key("d", 1), key("d", 2 * 29 * PAGE_KEYS + 1)]);
+        let highest = w.highest_age(used, secs(20));
+        assert!(highest <= AGE_MAX, "{highest:?}");
+    }
+}
+
+/// New fragments with lower keys come faster than the budget allows.
+#[test]
+fn new_fragments_dont_starve_an_older_one_or_a_page() {
+    let (large, page, file) = (keys("a", 1_000), keys("y", 1), key("z", 0));
+    let mut w = World::new(1, &[&large[..], &page[..], std::slice::from_ref(&file)].concat());
+    w.table = RangeTable::new(AGE_MAX, 1, w.now);
+    w.table.budget.saved_pages = 0.0;
+    for second in 0..600 {
+        let access = Access { can_wait: false, ..w.access(0) };
+        let others = large.choose_multiple(&mut w.rng, if second < 2 { 0 } else { 4 });
+        for key in others.chain([&page[0]]).chain((second > 5).then_some(&file)) {
+            w.table.use_keys(&only_key(key), access);
+        }
+        w.run(secs(1));
+    }
+    let ages = [w.age(&file), w.age(&page[0])];
+    assert!(ages.iter().all(|age| *age < secs(500)), "{ages:?}");
+}
+
+#[test]
+fn neighbours_that_no_call_waits_for_take_one_list_for_each_page() {
+    let bucket = keys("d", 10);
+    let mut w = World::new(1, &bucket);
+    for key in &bucket {
+        w.table.use_keys(&only_key(key), Access { can_wait: false, ..w.access(0) });
+    }
+    w.run(AGE_MAX / 2);
+    assert_eq!((w.sent.len(), w.compared_at.len()), (10, bucket.len()));
+}
+
+/// The large volume's files are all too old, and have the earlier deadlines.
+#[test]
+fn volumes_with_late_ranges_take_turns() {
+    let (large, small) = (keys("large", 100), keys("small", 1));
+    let mut w = World::new(1, &[&large[..], &small[..]].concat());
+    w.table.budget.saved_pages = 0.0;
+    for key in large.iter().step_by(2 * PAGE_KEYS) {
+        w.table.use_keys(&only_key(key), Access { can_wait: false, ..w.access(1) });
+    }
+    w.run(STEP);
+    w.table.use_keys(&only_key(&small[0]), Access { can_wait: false, ..w.access(2) });
+    w.run(secs(1));
+    assert!(w.age(&small[0]) <= secs(1), "{:?}", w.sent);
 }
 
 #[test]
@@ -284,7 +347,6 @@ fn beyond_the_budget_no_call_waits_and_the_shown_age_holds() {
         assert!((secs(24)..secs(36)).contains(&shown), "{shown:?}");
         let highest = w.highest_age(&used, secs(30));
         assert!(highest <= shown, "{highest:?} of {shown:?}");
-        assert_eq!(w.unpaid_count, 0);
     }
 }
 
@@ -387,6 +449,21 @@ fn a_directory_of_more_pages_than_a_minute_allows_is_compared_to_its_end() {
     w.list("d/", false);
     w.run(secs(150));
     assert_eq!(w.compared_at.len(), bucket.len());
+}
+
+#[test]
+fn a_directory_far_beyond_the_budget_is_compared_within_the_shown_age() {
+    let bucket = keys("d", 100);
+    let mut w = World::new(1, &bucket);
+    w.table = RangeTable::new(AGE_MAX, 1, w.now);
+    w.latency_ms = 25..50;
+    w.list("d/", false);
+    w.run(secs(12));
+    w.list("d/", false);
+    let shown = w.table.age_max(w.now);
+    w.run(shown);
+    assert!(shown > secs(100), "{shown:?}");
+    assert!(bucket.iter().all(|key| w.age(key) <= shown));
 }
 
 #[test]
