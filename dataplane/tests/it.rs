@@ -1,5 +1,5 @@
-//! Data nodes on real rings and devices, and two simulations of their cores (`simulation` and
-//! `replication`). One binary, as each takes half a minute to build.
+//! Data nodes on real rings and devices, and a simulation of their cores (`simulation`). One
+//! binary, as each takes half a minute to build.
 
 mod common;
 mod devices;
@@ -9,9 +9,7 @@ mod peers;
 mod power_loss;
 mod read_many;
 mod refusals;
-mod repl;
 mod replicated;
-mod replication;
 mod serving;
 mod sim;
 mod simulation;

@@ -1,28 +1,14 @@
-//! The faults of the replication simulator, and its metadata plane: leases, takeovers, and members
-//! that are dropped, added and made in-sync.
+//! The metadata plane's work on groups: leases, takeovers, hand-overs, and members that are
+//! dropped, added and made in-sync.
 
+use super::faults::Soon;
 use super::*;
-use ebb_dataplane_protocol::control::ControlRequest;
 
 /// A step of a hand-over.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Stage {
     Freeze,
     Yield,
-}
-
-/// Faults that come soon after others, while the recovery is still in progress.
-#[derive(Clone, Copy, Debug)]
-pub enum Soon {
-    Crash(u32),
-    /// The node starts again immediately.
-    Restart(u32),
-    Lose(u32),
-    CutOff(u32),
-    /// Its links to other nodes end.
-    Flap(u32),
-    /// A planned drop of a group's member.
-    Drop(usize, u32),
 }
 
 /// A hand-over in progress.
@@ -34,234 +20,25 @@ pub struct HandOver {
 }
 
 impl World {
-    // --- trouble ---------------------------------------------------------------------------------
-
-    pub(super) fn trouble(&mut self) {
-        let n = self.rng.random_range(1..=NODES);
-        match self.rng.random_range(0..20) {
-            10 | 11 => {
-                let pairs: Vec<(u32, u32)> = self.links.keys().copied().collect();
-                if !pairs.is_empty() {
-                    let pair = pairs[self.rng.random_range(0..pairs.len())];
-                    self.link_failed(pair);
-                }
-            }
-            12 => self.planned_drop(),
-            0..4 => {
-                let down = self.time_down();
-                self.crash(n, down);
-            }
-            14 | 15 => {
-                let m = self.rng.random_range(1..=NODES);
-                if m != n {
-                    self.tally.slow_links += 1;
-                    self.slow_links.insert((n, m));
-                    self.trace(|| format!("slow {n} - {m}"));
-                }
-            }
-            16 | 17 => self.cut_off(n),
-            18 => self.fill_device(n),
-            19 => self.begin_new_terms(n),
-            4..6 => {
-                let m = self.rng.random_range(1..=NODES);
-                if m != n {
-                    self.tally.partitions += 1;
-                    self.cut_links.insert((n, m));
-                    self.trace(|| format!("cut {n} - {m}"));
-                }
-            }
-            6..8 => {
-                self.cut_links.clear();
-                self.slow_links.clear();
-                self.flaky_links.clear();
-                self.nodes.values_mut().for_each(|n| n.cut_off = false);
-            }
-            8 => self.cut_off(n),
-            _ => self.lose(n),
-        }
-    }
-
-    fn time_down(&mut self) -> u64 {
-        let most = if self.rng.random_bool(0.4) { 40 } else { 1500 };
-        self.rng.random_range(0..most)
-    }
-
-    /// Cuts a node off from the metadata plane; its links to other nodes stay.
-    fn cut_off(&mut self, n: u32) {
-        self.tally.partitions += 1;
-        self.nodes.get_mut(&n).expect("known").cut_off = true;
-        self.trace(|| format!("node {n} is cut off"));
-        if self.rng.random_bool(0.5) {
-            self.flaky_links.extend((1..=NODES).flat_map(|m| [(n, m), (m, n)]));
-        }
-    }
-
-    /// A node that has just returned or become primary may soon fail again, before others have
-    /// caught up.
-    pub(super) fn relapse(&mut self, n: u32) {
-        if !self.calm && self.rng.random_bool(0.4) {
-            let next = match self.rng.random_range(0..10) {
-                0..4 => Soon::Crash(n),
-                4..7 => Soon::Lose(n),
-                _ => Soon::CutOff(n),
-            };
-            let most = if self.rng.random_bool(0.5) { 100 } else { 500 };
-            self.after(most, next);
-        }
-    }
-
-    /// After a broken link, one of its nodes may soon fail.
-    pub(super) fn link_failed(&mut self, pair: (u32, u32)) {
-        self.tally.link_drops += 1;
-        self.trace(|| format!("link {pair:?} breaks"));
-        self.break_link(pair);
-        if self.rng.random_bool(0.15) {
-            let n = if self.rng.random_bool(0.5) { pair.0 } else { pair.1 };
-            let next = match self.rng.random_range(0..3) {
-                0 => Soon::Crash(n),
-                1 => Soon::Lose(n),
-                _ => Soon::CutOff(n),
-            };
-            self.after(200, next);
-        }
-    }
-
-    fn after(&mut self, most: u64, next: Soon) {
-        let due = self.now + self.rng.random_range(0..most);
-        self.soon.push((due, next));
-    }
-
-    /// Runs the faults and orders that are due.
-    pub(super) fn what_follows(&mut self) {
-        let now = self.now;
-        let due: Vec<Soon> = self.soon.extract_if(.., |s| s.0 <= now).map(|s| s.1).collect();
-        for next in due {
-            self.tally.relapses += 1;
-            match next {
-                Soon::Crash(n) => {
-                    let down = self.time_down();
-                    self.crash(n, down);
-                }
-                Soon::Restart(n) => {
-                    let down = self.rng.random_range(0..20);
-                    self.crash(n, down);
-                }
-                Soon::Lose(n) => self.lose(n),
-                Soon::CutOff(n) => self.cut_off(n),
-                Soon::Flap(n) => {
-                    let pairs: Vec<_> = self.links.keys().filter(|p| p.0 == n).copied().collect();
-                    pairs.into_iter().for_each(|pair| self.break_link(pair));
-                }
-                Soon::Drop(at, n) => self.drop_member(at, core(n)),
-            }
-        }
-        let due: Vec<_> = self.discards.extract_if(.., |d| d.0 <= now).collect();
-        for (_, n, pg, epoch, was_in_sync) in due {
-            self.tally.discards += 1;
-            self.meta_ask(n, &ControlRequest::DiscardPg(pg, epoch, was_in_sync), Asked::Discard);
-        }
-    }
-
-    pub(super) fn crash(&mut self, n: u32, down: u64) {
-        let Some(node) = self.nodes.get_mut(&n) else { return };
-        let Some(core) = node.core.take() else { return };
-        self.tally.crashes += 1;
-        node.back_at = self.now + down;
-        for command in std::mem::take(&mut node.in_flight) {
-            match command {
-                IoCommand::Write { offset, buf, range, .. } => {
-                    self.tally.torn += 1;
-                    node.device.tear(offset, &buf[range], &mut self.rng);
-                }
-                IoCommand::WriteMeta { offset, bytes, .. } => {
-                    self.tally.torn += 1;
-                    node.device.tear(offset, &bytes, &mut self.rng);
-                }
-                _ => {}
-            }
-        }
-        node.device.crash(&mut self.rng);
-        drop(core);
-        self.trace(|| format!("CRASH of node {n} for {down}"));
-        let pairs: Vec<(u32, u32)> =
-            self.links.keys().filter(|p| p.0 == n || p.1 == n).copied().collect();
-        self.late.retain(|pair, _| pair.1 != n);
-        for pair in pairs {
-            if pair.0 == n {
-                if let Some(link) = self.links.remove(&pair) {
-                    self.late.insert(pair, (link.id, link.calls));
-                }
-            } else {
-                self.break_link(pair);
-            }
-        }
-        let lost: Vec<u64> =
-            self.asked.iter().filter(|(_, (at, _))| *at == n).map(|(id, _)| *id).collect();
-        for id in lost {
-            if let Some((_, asked)) = self.asked.remove(&id) {
-                self.lost(asked);
+    /// A new process registered: in groups that it leads, the old one's requests are void (R45).
+    pub fn registered(&mut self, n: u32) {
+        for at in self.setup.file_groups() {
+            let e = &self.map.pgs[at];
+            if e.primary() == Some(core(n)) && e.members.len() + e.syncing.len() > 1 {
+                let version = MapVersion(self.map.version.0 + 1);
+                self.change(at, |e| e.since_map_version = version);
             }
         }
     }
 
-    /// Loses a node with its device, if every group keeps an in-sync member.
-    pub(super) fn lose(&mut self, n: u32) {
-        let gone = core(n);
-        let others = |m: &CoreRef| *m != gone && self.nodes[&m.node.0].back_at != u64::MAX;
-        let shared = &self.map.pgs[..usize::from(SHARED)];
-        if !shared.iter().all(|pg| pg.members.iter().any(others)) {
-            return;
-        }
-        self.tally.losses += 1;
-        let down = self.rng.random_range(500..2500);
-        self.crash(n, down);
-        self.trace(|| format!("node {n} LOST its device"));
-        // The node that replaces it has a new store. It becomes a member only when the metadata
-        // plane says so: the lost one must be dropped or replaced first.
-        let node = self.nodes.get_mut(&n).expect("known");
-        node.device = fresh(n, u128::from(n) + u128::from(self.now) * 16);
-        node.back_at = u64::MAX;
-    }
-
-    /// A late order to drop a group reaches a member that was out of the group, is in-sync again,
-    /// and has just restarted. Then the group's primary is lost.
-    pub fn a_late_order_meets_a_restarted_member(&mut self) {
-        let (first, member) = (1, 2);
-        for _ in 0..400 {
-            self.client_step();
-            self.turn();
-        }
-        self.calm = true;
-        self.retry_until_quiet();
-        let (pg, epoch) = (PgId(0), self.map.pgs[0].epoch);
-        assert_eq!(self.map.pgs[0].members, [core(first), core(member)]);
-        self.crash(member, 0);
-        let node = self.nodes.get_mut(&member).expect("known");
-        node.core = Some(open(&mut node.device));
-        self.registered(member);
-        self.meta_ask(member, &ControlRequest::DiscardPg(pg, epoch, false), Asked::Discard);
-        for _ in 0..100 {
-            self.end_turn(member);
-            self.one_thing();
-        }
-        self.crash(first, 0);
-        self.nodes.get_mut(&first).expect("known").back_at = u64::MAX;
-        self.now += LEASE_MS + DRIFT_MS;
-        self.heartbeats();
-        self.take_over(0);
-        self.check_all("after a late order");
-    }
-
-    // --- the metadata plane ----------------------------------------------------------------------
-
-    pub(super) fn heartbeats(&mut self) {
-        (1..=NODES).for_each(|n| self.heartbeat(n));
+    pub fn heartbeats(&mut self) {
+        self.setup.nodes().for_each(|n| self.heartbeat(n));
     }
 
     /// A node reports its requests, and gets its lease and the map.
-    pub(super) fn heartbeat(&mut self, n: u32) {
-        let until = self.now + LEASE_MS;
-        let node = self.nodes.get_mut(&n).expect("known");
+    pub fn heartbeat(&mut self, n: u32) {
+        let until = self.now + self.setup.lease_ms;
+        let node = self.node(n);
         let Some(running) = node.core.as_ref().filter(|_| !node.cut_off) else { return };
         let membership_requests = running.heartbeat_report().pg_membership_requests;
         (node.refresh, node.lease_until) = (false, until);
@@ -284,19 +61,19 @@ impl World {
         self.handle(n, CoreEvent::Placement { me: core(n), map, lease_until_ms: until });
     }
 
-    pub(super) fn in_contact(&self, m: &CoreRef) -> bool {
+    pub fn in_contact(&self, m: &CoreRef) -> bool {
         let node = &self.nodes[&m.node.0];
         node.core.is_some() && !node.cut_off
     }
 
     /// The last in-sync member in contact is never dropped (R43).
-    pub(super) fn may_leave(&self, at: usize, gone: CoreRef) -> bool {
+    pub fn may_leave(&self, at: usize, gone: CoreRef) -> bool {
         let e = &self.map.pgs[at];
         !e.members.contains(&gone) || e.members.iter().any(|m| *m != gone && self.in_contact(m))
     }
 
     /// A core begins new primary terms in all its groups, and so forgets minimum generations (R96).
-    pub(super) fn begin_new_terms(&mut self, n: u32) {
+    pub fn begin_new_terms(&mut self, n: u32) {
         self.map.version = MapVersion(self.map.version.0 + 1);
         for at in 0..self.map.pgs.len() {
             if self.map.pgs[at].primary() == Some(core(n)) {
@@ -307,8 +84,8 @@ impl World {
     }
 
     /// Drops a random member by plan.
-    pub(super) fn planned_drop(&mut self) {
-        let at = self.rng.random_range(0..usize::from(SHARED));
+    pub fn planned_drop(&mut self) {
+        let at = self.rng.random_range(self.setup.file_groups());
         let e = &self.map.pgs[at];
         let others: Vec<CoreRef> = e.members.iter().skip(1).chain(&e.syncing).copied().collect();
         if !others.is_empty() {
@@ -317,7 +94,7 @@ impl World {
         }
     }
 
-    fn drop_member(&mut self, at: usize, gone: CoreRef) {
+    pub fn drop_member(&mut self, at: usize, gone: CoreRef) {
         if self.map.pgs[at].primary() != Some(gone) && self.may_leave(at, gone) {
             self.tally.planned_drops += 1;
             self.was_in_sync = self.map.pgs[at].members.contains(&gone);
@@ -329,7 +106,7 @@ impl World {
         }
     }
 
-    pub(super) fn change(&mut self, pg: usize, f: impl FnOnce(&mut PgEntry)) {
+    pub fn change(&mut self, pg: usize, f: impl FnOnce(&mut PgEntry)) {
         self.map.version = MapVersion(self.map.version.0 + 1);
         let entry = &mut self.map.pgs[pg];
         entry.epoch = PgEpoch(entry.epoch.0 + 1);
@@ -347,7 +124,7 @@ impl World {
     }
 
     /// The work of a leader: requested changes of members, takeovers, new members.
-    pub(super) fn meta_step(&mut self) {
+    pub fn meta_step(&mut self) {
         let now = self.now;
         let (due, later) =
             std::mem::take(&mut self.membership_requests).into_iter().partition(|w| w.0 <= now);
@@ -382,7 +159,7 @@ impl World {
                 });
             }
         }
-        for at in 0..usize::from(SHARED) {
+        for at in self.setup.file_groups() {
             let entry = self.map.pgs[at].clone();
             let Some(primary) = entry.primary() else { continue };
             let lapsed = self.nodes[&primary.node.0].lease_until + DRIFT_MS < self.now;
@@ -393,7 +170,7 @@ impl World {
                 && (self.calm || self.rng.random_bool(0.2))
                 || (!self.steady && self.rng.random_bool(0.02))
             {
-                let free = (1..=NODES).map(core).find(|s| {
+                let free = self.setup.nodes().map(core).find(|s| {
                     let up = self.nodes[&s.node.0].core.is_some();
                     up && !entry.members.contains(s) && !entry.syncing.contains(s)
                 });
@@ -412,11 +189,11 @@ impl World {
             .collect();
         for n in waiting {
             let counts = |e: &PgEntry| e.members.contains(&core(n)) || e.syncing.contains(&core(n));
-            if !self.map.pgs[..usize::from(SHARED)].iter().any(counts) {
-                self.nodes.get_mut(&n).expect("known").back_at = self.now;
+            if !self.map.pgs[self.setup.file_groups()].iter().any(counts) {
+                self.node(n).back_at = self.now;
             } else {
                 // The leader drops a lost node from groups in which it is not the primary.
-                for at in 0..usize::from(SHARED) {
+                for at in self.setup.file_groups() {
                     let e = &self.map.pgs[at];
                     if e.primary() != Some(core(n)) && counts(e) && self.may_leave(at, core(n)) {
                         self.change(at, |e| {
@@ -431,8 +208,8 @@ impl World {
 
     // --- hand-overs ------------------------------------------------------------------------------
 
-    pub(super) fn hand_over_step(&mut self) {
-        let at = self.rng.random_range(0..usize::from(SHARED));
+    pub fn hand_over_step(&mut self) {
+        let at = self.rng.random_range(self.setup.file_groups());
         match self.hand_overs.get_mut(&at) {
             None if self.rng.random_bool(0.2) => self.begin_hand_over(at),
             None => {}
@@ -442,7 +219,7 @@ impl World {
         }
     }
 
-    pub(super) fn begin_hand_over(&mut self, at: usize) {
+    pub fn begin_hand_over(&mut self, at: usize) {
         let e = &self.map.pgs[at];
         if e.members.len() > 1 && e.members.iter().all(|m| self.in_contact(m)) {
             let epoch = e.epoch;
@@ -464,7 +241,7 @@ impl World {
         self.change(at, |e| e.moving = false);
     }
 
-    pub(super) fn drive_hand_over(&mut self, at: usize) {
+    pub fn drive_hand_over(&mut self, at: usize) {
         let Some(h) = self.hand_overs.get(&at).filter(|h| !h.asked).cloned() else { return };
         let (pg, e) = (PgId(at as u16), &self.map.pgs[at]);
         let Some(primary) = e.primary().filter(|_| e.epoch == h.epoch) else {
@@ -477,11 +254,11 @@ impl World {
             Stage::Yield => ControlRequest::Yield(pg, h.epoch),
         };
         self.hand_overs.get_mut(&at).expect("known").asked = true;
-        self.meta_ask(primary.node.0, &control, Asked::Hand(at, h.epoch, h.stage));
+        self.send_control(primary.node.0, &control, Purpose::Hand(at, h.epoch, h.stage));
     }
 
     /// A primary answered an order, or never will.
-    pub(super) fn handed(&mut self, at: usize, epoch: PgEpoch, stage: Stage, done: bool) {
+    pub fn handed(&mut self, at: usize, epoch: PgEpoch, stage: Stage, done: bool) {
         let same = |h: &&mut HandOver| h.epoch == epoch && h.stage == stage && h.asked;
         let Some(h) = self.hand_overs.get_mut(&at).filter(same) else { return };
         h.asked = false;
@@ -515,7 +292,7 @@ impl World {
     }
 
     /// Another in-sync member that is in contact becomes the primary (R44).
-    pub(super) fn take_over(&mut self, at: usize) {
+    pub fn take_over(&mut self, at: usize) {
         let e = &self.map.pgs[at];
         let alive: Vec<usize> =
             (1..e.members.len()).filter(|i| self.in_contact(&e.members[*i])).collect();

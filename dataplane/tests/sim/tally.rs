@@ -34,11 +34,18 @@ pub struct Tally {
     pub full_for_long: u64,
     pub discards: u64,
     pub relapses: u64,
+    pub late_writes: u64,
+    pub duplicates: u64,
+    pub old_reads: u64,
+    pub evictions: u64,
+    pub peer_reads: u64,
+    pub dram_hits: u64,
+    pub continued_gets: u64,
 }
 
 impl Tally {
-    /// Whether every kind of event happened.
-    pub fn everything_happened(&self) -> bool {
+    /// Whether every kind of event of a replicated run happened.
+    pub fn has_all_replicated_events(&self) -> bool {
         [
             self.acked,
             self.reads,
@@ -74,6 +81,14 @@ impl Tally {
         .all(|n| *n > 0)
     }
 
+    /// The same for the events that only a run of one core has. Copies in memory must have answered
+    /// many reads.
+    pub fn has_all_events_of_one_core(&self) -> bool {
+        let of_requests = [self.late_writes, self.duplicates, self.old_reads, self.evictions];
+        let of_fetches = [self.peer_reads, self.continued_gets];
+        !of_requests.contains(&0) && !of_fetches.contains(&0) && self.dram_hits > 100
+    }
+
     pub fn add(&mut self, o: &Tally) {
         self.acked += o.acked;
         self.reads += o.reads;
@@ -104,5 +119,12 @@ impl Tally {
         self.no_space += o.no_space;
         self.discards += o.discards;
         self.relapses += o.relapses;
+        self.late_writes += o.late_writes;
+        self.duplicates += o.duplicates;
+        self.old_reads += o.old_reads;
+        self.evictions += o.evictions;
+        self.peer_reads += o.peer_reads;
+        self.dram_hits += o.dram_hits;
+        self.continued_gets += o.continued_gets;
     }
 }

@@ -17,15 +17,15 @@ struct Value {
 /// Times are numbers of events; each event has another one.
 #[derive(Clone, Debug)]
 pub struct History {
-    /// Value 0 stands for the zeros before the first write and after a truncate.
+    /// Value 0 stands for the bytes before the first write, and after a reset.
     values: BTreeMap<u64, Value>,
-    truncates: u64,
+    resets: u64,
 }
 
 impl Default for History {
     fn default() -> Self {
-        let zeros = Value { asked: 0, known: Some(0), gone: None };
-        Self { values: BTreeMap::from([(0, zeros)]), truncates: 0 }
+        let first = Value { asked: 0, known: Some(0), gone: None };
+        Self { values: BTreeMap::from([(0, first)]), resets: 0 }
     }
 }
 
@@ -37,13 +37,18 @@ impl History {
         value
     }
 
-    pub fn truncates(&self) -> u64 {
-        self.truncates
+    pub fn resets(&self) -> u64 {
+        self.resets
     }
 
-    /// The cell is truncated, so it is zero from now on. No write may be pending.
-    pub fn truncate(&mut self, now: u64) {
-        self.truncates += 1;
+    /// The values that a read may return now.
+    pub fn possible_values(&self) -> Vec<u64> {
+        self.values.iter().filter(|(_, v)| v.gone.is_none()).map(|(value, _)| *value).collect()
+    }
+
+    /// The cell has value 0 from now on: it is truncated, or moves. No write may be pending.
+    pub fn reset(&mut self, now: u64) {
+        self.resets += 1;
         self.values.values_mut().for_each(|v| v.gone = v.gone.or(Some(now)));
         self.values.insert(0, Value { asked: now, known: Some(now), gone: None });
     }

@@ -1,8 +1,8 @@
 //! A member whose device stays full (R56): its effect on the clients of the group's primary, and
 //! what happens to the member.
 
-use super::*;
-use crate::repl::core;
+use crate::sim::ballast::{PIECE_BYTES, PIECES};
+use crate::sim::*;
 
 /// The group, its primary, and its full member.
 const GROUP: usize = 0;
@@ -17,16 +17,17 @@ impl World {
     /// Fills the member's device to its last block, with data of another group. It stays full.
     fn fill_to_the_end(&mut self) {
         self.fill_device(FULL);
-        let (inode, ..) = self.files.ballast[&FULL];
+        let ballast = self.ballast.get_mut(&FULL).expect("just begun");
         // Keeps `drive_ballast` from writing more pieces.
-        self.files.ballast.insert(FULL, (inode, PIECES, false));
+        ballast.next_piece = PIECES;
+        let inode = ballast.inode;
         let (mut at, mut sequence) = (0, 0);
         for size in SIZES {
             let before = self.tally.full;
             while self.tally.full == before {
-                if !self.asked.values().any(|a| matches!(a.1, Request::Ballast)) {
+                if !self.asked.values().any(|a| matches!(a.1, Purpose::Ballast)) {
                     sequence += 1;
-                    self.write_ballast(FULL, inode, at, size as usize, sequence);
+                    self.write_ballast(FULL, inode, at..at + size, sequence);
                     at += size;
                 }
                 self.heartbeats();
@@ -36,8 +37,10 @@ impl World {
     }
 
     fn cells_of_group(&self) -> Vec<(usize, usize)> {
-        let all = (0..FILES as usize).flat_map(|f| (0..CELLS.len()).map(move |c| (f, c)));
-        all.filter(|(f, c)| usize::from(self.pg_of(*f, *c).0) == GROUP).collect()
+        let cell_count = self.setup.shape.cell_count();
+        let all = (0..self.files.all.len()).flat_map(|f| (0..cell_count).map(move |c| (f, c)));
+        let start = |f: usize, c: usize| self.files.all[f].cells[c].range.start;
+        all.filter(|(f, c)| self.group_at(*f, start(*f, *c)) == GROUP).collect()
     }
 
     fn unanswered_writes(&self) -> usize {
