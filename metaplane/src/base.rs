@@ -10,6 +10,7 @@ use ebb_dataplane_protocol::{
     SignedGrant,
 };
 use ebb_metaplane_protocol::shards::ShardIdentity;
+use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::StateReader;
 use ebb_voter::Voter;
@@ -206,6 +207,7 @@ pub(crate) struct ShardContext {
     pub(crate) event_counters: ShardEventCounters,
     /// The decoded cluster map, with its [`StateReader::map_edit_count`].
     pub(crate) decoded_map: Mutex<(u64, Arc<ClusterMap>)>,
+    pub(crate) decoded_user_table: Mutex<Arc<UserTable>>,
 }
 
 impl ShardContext {
@@ -233,6 +235,42 @@ impl ShardContext {
             return Ok(());
         }
         self.voter.raise_cluster_version(version).await.map_err(fs_error)
+    }
+
+    /// Reads this server's state machine, which may lag behind the Raft log.
+    pub(crate) fn read_state<T>(
+        &self,
+        read: impl FnOnce(StateReader<'_>) -> FsResult<T>,
+    ) -> FsResult<T> {
+        self.voter.read_local_state(|_, r| read(r)).map_err(fs_error)?
+    }
+
+    pub(crate) fn current_namespace_status(&self) -> FsResult<ebb_namespace::NamespaceStatus> {
+        self.read_state(|r| r.namespace_status())
+    }
+
+    /// Fails unless this server is still the Raft leader in `term`. Calls that take long, such as a
+    /// flush, pass the term in which they began. After the error, the caller repeats its call at
+    /// the new leader.
+    pub(crate) fn check_still_leader(&self, term: Option<u64>) -> FsResult<()> {
+        match self.voter.serving_term_or_leader_hint() {
+            Ok(_) if self.voter.leading_term() == term => Ok(()),
+            other => Err(FsError::NotLeader(other.err().flatten())),
+        }
+    }
+
+    /// Returns the user table from this server's state machine.
+    pub(crate) fn user_table(&self) -> FsResult<Arc<UserTable>> {
+        self.read_state(|r| self.load_user_table_cached(r))
+    }
+
+    /// Returns the user table of the state `r`. Decodes it only if its version has changed.
+    pub(crate) fn load_user_table_cached(&self, r: StateReader<'_>) -> FsResult<Arc<UserTable>> {
+        let mut decoded = self.decoded_user_table.lock().unwrap_or_else(PoisonError::into_inner);
+        if decoded.version != r.user_table_version()? {
+            *decoded = Arc::new(r.user_table()?);
+        }
+        Ok(Arc::clone(&decoded))
     }
 
     /// Signs a grant, in the version that all data nodes support.

@@ -1,9 +1,13 @@
-//! Sends requests to the leaders of the other metadata shards. [`crate::shards`] answers them.
+//! Finds the leaders and voters of the metadata shards, and sends requests to the leaders of the
+//! other shards. [`crate::shards`] answers them.
 
-use crate::base::ShardContext;
+use crate::base::{ShardContext, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::auth::CallerRole;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardIdentity, ShardReply};
+use ebb_metaplane_protocol::admin::VoterStatus;
+use ebb_metaplane_protocol::shards::{
+    ShardCall, ShardIdentity, ShardReply, unexpected_shard_reply_error,
+};
 use ebb_metaplane_protocol::{FsError, FsResult, Request, Response};
 use ebb_rpc::{CallerIdentity, LeaderClient};
 use futures::future::join_all;
@@ -132,5 +136,48 @@ impl ShardContext {
             Ok(Err(FsError::Elsewhere { shard, .. })) => Some(shard),
             _ => None,
         }
+    }
+
+    /// Returns the status of this metadata shard's voters, after confirming that this server leads.
+    pub(crate) async fn voters_of_this_shard(&self) -> FsResult<Vec<VoterStatus>> {
+        self.voter.read(|_, _| ()).await.map_err(fs_error)?;
+        Ok(self.voter.voters())
+    }
+
+    /// Returns the status of the voters of every metadata shard, indexed by the shard's number.
+    pub(crate) async fn voters_by_shard(&self) -> FsResult<Vec<Vec<VoterStatus>>> {
+        let others = self.shard.other_shard_indexes().map(|shard| async move {
+            match self.call_shard_leader(shard, ShardCall::Voters).await? {
+                ShardReply::Voters(voters) => Ok(voters),
+                other => unexpected_shard_reply_error(&other),
+            }
+        });
+        let (own, others) = futures::join!(self.voters_of_this_shard(), join_all(others));
+        [own].into_iter().chain(others).collect()
+    }
+
+    /// Returns the Raft log index of this metadata shard's membership, and the addresses of the
+    /// shard's voters.
+    ///
+    /// A server that has never been in the shard's Raft group doesn't know the voters. Such a
+    /// server returns index 0 and all metadata servers that it knows, because one of them will know
+    /// the leader.
+    pub(crate) fn membership_index_and_voter_addresses(&self) -> (u64, Vec<String>) {
+        let (membership, voters) = self.voter.membership_index_and_voter_addresses();
+        if voters.is_empty() {
+            (0, self.shard_leader_clients.known_voter_addresses(self.shard.index))
+        } else {
+            (membership, voters)
+        }
+    }
+
+    /// Finds the address of this metadata shard's leader by asking other servers. Only a server
+    /// that isn't in the shard's Raft group needs this. A member of the group learns of the leader
+    /// through Raft, and returns `None` here.
+    pub(crate) async fn leader_address_via_other_servers(&self) -> Option<String> {
+        if !self.voter.membership_index_and_voter_addresses().1.is_empty() {
+            return None;
+        }
+        self.shard_leader_clients.find_leader_address(self.shard.index).await
     }
 }

@@ -246,6 +246,7 @@ impl ProcessResources {
             loop_wakeups: Default::default(),
             event_counters: Default::default(),
             decoded_map: Default::default(),
+            decoded_user_table: Default::default(),
         });
         let fair_queue = Arc::clone(&self.fair_queue);
         let bucket_manager =

@@ -21,7 +21,7 @@ use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{
     Command, CommandReply, FileKind, FsError, FsResult, RetryAfter, RetryReason, UnixNanos,
 };
-use ebb_namespace::{ListingGoal, S3ListingState, StateReader};
+use ebb_namespace::{ListingGoal, S3ListingState};
 use ebb_voter::raft::clock::now;
 use futures::StreamExt;
 use std::collections::HashMap;
@@ -175,13 +175,6 @@ impl BucketManager {
             listed = listing => listed,
             error = self.wait_until_s3_ping_fails(&bucket) => Err(super::fs_error(&error)),
         }
-    }
-
-    pub(crate) fn read_state<T>(
-        &self,
-        read: impl FnOnce(StateReader<'_>) -> FsResult<T>,
-    ) -> FsResult<T> {
-        self.voter.read_local_state(|_, r| read(r)).map_err(crate::base::fs_error)?
     }
 
     /// Lists the page of `dir` that begins after the key `continuation`, and imports it. Adds the

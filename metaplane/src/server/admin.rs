@@ -238,16 +238,6 @@ impl MetadataShardService {
         }
     }
 
-    /// Fails unless this server is still the Raft leader in `term`. Calls that take long, such as a
-    /// flush, pass the term in which they began. After the error, the caller repeats its call at
-    /// the new leader.
-    pub(crate) fn check_still_leader(&self, term: Option<u64>) -> FsResult<()> {
-        match self.voter.serving_term_or_leader_hint() {
-            Ok(_) if self.voter.leading_term() == term => Ok(()),
-            other => Err(FsError::NotLeader(other.err().flatten())),
-        }
-    }
-
     /// Fails if a cluster of `nodes` data nodes couldn't accept writes, because writes need more
     /// in-sync replicas than that. Zero nodes are always allowed.
     async fn check_node_count_allows_writes(&self, nodes: u32) -> FsResult<()> {
@@ -262,10 +252,6 @@ impl MetadataShardService {
             )));
         }
         Ok(())
-    }
-
-    pub(super) fn current_namespace_status(&self) -> FsResult<ebb_namespace::NamespaceStatus> {
-        self.voter.read_local_state(|_, r| r.namespace_status()).map_err(fs_error)?
     }
 
     async fn set_node_state(&self, node: NodeId, state: NodeState) -> FsResult<()> {

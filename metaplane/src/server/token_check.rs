@@ -118,20 +118,6 @@ pub(super) fn error_response(request: &Request, error: FsError) -> Response {
 }
 
 impl MetadataShardService {
-    /// Returns the present user table, from the cache if the table's version hasn't changed.
-    pub(crate) fn user_table(&self) -> FsResult<Arc<UserTable>> {
-        self.voter.read_local_state(|_, r| self.load_user_table_cached(r)).map_err(fs_error)?
-    }
-
-    pub(super) fn load_user_table_cached(&self, r: StateReader<'_>) -> FsResult<Arc<UserTable>> {
-        let mut known = self.rights_cache.rights_cache();
-        if known.user_table.version != r.user_table_version()? {
-            known.user_table = Arc::new(r.user_table()?);
-            known.rights_by_token_identity_hash.clear();
-        }
-        Ok(Arc::clone(&known.user_table))
-    }
-
     /// Whether this is a read-only cluster that may have missed a revocation (R260).
     fn may_lack_change_of_users(&self, r: StateReader<'_>) -> FsResult<bool> {
         if !self.config.bucket.read_only || r.user_table_version()? == 0 {
@@ -208,6 +194,9 @@ impl MetadataShardService {
         }
         let table = self.load_user_table_cached(r)?;
         let mut known = self.rights_cache.rights_cache();
+        if std::mem::replace(&mut known.user_table_version, table.version) != table.version {
+            known.rights_by_token_identity_hash.clear();
+        }
         if !self.shard.is_first_shard()
             && known.user_table_fetched_at.is_none_or(|at| at.elapsed() > USER_TABLE_AGE_MAX)
         {
@@ -215,11 +204,7 @@ impl MetadataShardService {
                 "this metadata shard may have an old user table",
             ));
         }
-        let rights = match known
-            .rights_by_token_identity_hash
-            .get(&token_identity_hash)
-            .filter(|r| r.user_table_version == table.version)
-        {
+        let rights = match known.rights_by_token_identity_hash.get(&token_identity_hash) {
             Some(rights) => Arc::clone(rights),
             None => {
                 let rights = Arc::new(table.rights(claims)?);

@@ -2,15 +2,15 @@
 //! the cache, and uses it to check requests.
 
 use ebb_metaplane_protocol::rights::TokenRights;
-use ebb_metaplane_protocol::user_table::UserTable;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// The user table, and the rights that follow from it.
+/// The rights that follow from the user table, and how current that table is.
 #[derive(Default)]
 pub(crate) struct RightsCache {
-    pub(crate) user_table: Arc<UserTable>,
+    /// The version of the user table from which the cached rights follow.
+    pub(crate) user_table_version: u64,
     /// The rights of each recently used token, keyed by the hash that identifies the token.
     pub(crate) rights_by_token_identity_hash: HashMap<u128, Arc<TokenRights>>,
     /// When this metadata shard last requested a copy of the user table, with success, from the
