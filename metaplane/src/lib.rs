@@ -29,6 +29,7 @@ pub mod error;
 mod background;
 mod base;
 mod bucket;
+mod clients;
 mod data_dir;
 mod disk_space;
 mod flush;

@@ -17,18 +17,18 @@ use crate::base::ShardContext;
 use crate::bucket::BucketManager;
 use crate::bucket::fair_queue::S3RequestFairQueue;
 use crate::bucket::owner::s3_down_error;
+use crate::clients::ClientServices;
 use crate::config::MetaConfig;
-use crate::data_dir;
 use crate::error::MetaError;
 use crate::flush::Flusher;
 use crate::metrics::ServerMetrics;
 use crate::nodes::DataNodeManager;
-use crate::numbering;
 use crate::peers::ShardLeaderClients;
 use crate::server::RpcHandler;
 use crate::server::network::watch_network;
 use crate::service::MetadataShardService;
 use crate::service::network::{NetworkFaults, NetworkState};
+use crate::{data_dir, numbering};
 use ebb_bucket::{Bucket, BucketPinger, ErrorKind, HttpClient, S3Capabilities, S3Error};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
@@ -252,13 +252,18 @@ impl ProcessResources {
         let bucket_manager =
             Arc::new(BucketManager::new(Arc::clone(&base), self.bucket.clone(), fair_queue));
         let nodes = Arc::new(DataNodeManager::new(Arc::clone(&base), self.rpc_identity.clone()));
-        let flusher =
-            Flusher::new(Arc::clone(&base), Arc::clone(&bucket_manager), Arc::clone(&nodes));
+        let flusher = Arc::new(Flusher::new(
+            Arc::clone(&base),
+            Arc::clone(&bucket_manager),
+            Arc::clone(&nodes),
+        ));
+        let clients = ClientServices::new(&base, &bucket_manager, &flusher);
         Ok(MetadataShardService {
             shard_context: base,
             bucket_manager,
             nodes,
-            flusher: Arc::new(flusher),
+            flusher,
+            clients,
             rpc_counters: Arc::clone(&self.rpc_counters),
             rights_cache: Default::default(),
             user_limiter: Default::default(),
@@ -268,13 +273,11 @@ impl ProcessResources {
             command_permits: tokio::sync::Semaphore::new(
                 crate::server::CLIENT_COMMANDS_IN_FLIGHT_MAX,
             ),
-            lock_waits: Default::default(),
             network: NetworkState::new(
                 Arc::clone(&self.bucket_pinger),
                 Arc::clone(&self.network_faults),
                 identity,
             ),
-            session_renewals: Default::default(),
             term_open_to_heartbeats: Default::default(),
             compensated_leader_stall_time: Default::default(),
             last_shutdown_request_time: Default::default(),
@@ -282,7 +285,6 @@ impl ProcessResources {
             node_count_change_reason: Default::default(),
             load_history: Default::default(),
             controller_warnings: Default::default(),
-            delegation_backoff: Default::default(),
             upgrade_timer: Default::default(),
             warm_runs: Default::default(),
             current_fsck: Default::default(),

@@ -51,6 +51,12 @@ use crate::bucket::open::OpenBucket;
 use crate::nodes::DataNodeManager;
 use flusher::FlushTracker;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a requested flush waits for a blocked upload or delete. The cause may be an S3 key that
+/// another file still uses, an unanswered S3 request, or a data node that doesn't reply or has yet
+/// to start. Time in which another flush is uploading the file doesn't count.
+pub(crate) const REQUESTED_FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The part of the leader that writes dirty files to S3 and deletes old objects. It also remembers
 /// the flushes that have failed.

@@ -31,9 +31,7 @@ mod followed_users;
 pub(crate) mod group_moves;
 mod handover;
 mod history;
-pub(crate) mod open_leases;
 pub(crate) mod planner;
-mod sessions;
 mod shares;
 mod shutdown;
 mod upgrade;
@@ -181,7 +179,7 @@ fn spawn_leader_background_loops(
     task!(update_own_raft_address);
     task!(run_leadership_handover);
     task!(nodes.run_primary_notification_loop);
-    task!(run_unlinked_file_removal);
+    task!(clients.unlinked_files.run_unlinked_file_removal);
     task!(run_background_tree_walks);
     task!(run_background_loop_waker);
     task!(run_volume_import_loop);
@@ -194,7 +192,7 @@ fn spawn_leader_background_loops(
     if service.shard.is_first_shard() {
         // These loops run once in the whole cluster, so only the first metadata shard starts them.
         task!(run_leader_balancing);
-        task!(run_session_expiry);
+        task!(clients.sessions.run_session_expiry);
         task!(run_upgrade_timer);
         task!(run_status_sampling);
         task!(run_user_table_upload_loop);
@@ -211,7 +209,7 @@ fn spawn_leader_background_loops(
         );
     } else {
         task!(run_cluster_state_sync_loop);
-        task!(run_session_end_propagation_loop);
+        task!(clients.sessions.run_session_end_propagation_loop);
         task!(bucket_manager.run_first_bucket_pings);
     }
     task!(run_bucket_loops);

@@ -6,23 +6,16 @@
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
-use crate::service::users::{DelegationRecall, SessionCountBound};
+use crate::service::users::SessionCountBound;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
-use ebb_dataplane_protocol::{BucketId, InodeId, SessionId, UserId, VolumeId};
+use ebb_dataplane_protocol::{BucketId, InodeId, UserId, VolumeId};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Request, SessionCall};
 use ebb_namespace::{
     InlineDataSpaceWarning, QUOTA_OVERRUN_BYTES_MAX, SessionRecordCounts, limiting_quota_account_id,
 };
-use ebb_rpc::awake::Instant;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::time::Duration;
 
-/// How long a client may keep a directory delegation after the leader has recalled it. After this
-/// time the client's session is ended. Applies only to clients that authenticated with a user's
-/// token.
-const DELEGATION_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
-/// For this long after a recall, a silent node excuses a holder that has staged files (R254).
-const SILENT_NODE_EXCUSE_MAX: Duration = Duration::from_secs(300);
 /// Batch size for revoking clients' permission to write files. One read of the state machine
 /// examines at most this many open handles. One Raft command names at most this many files.
 const GRANT_REVOCATION_BATCH_FILES: usize = 1_000;
@@ -144,23 +137,6 @@ impl MetadataShardService {
         )))
     }
 
-    /// Starts the timer after which a client that ignores the recall of its delegation of `dir`
-    /// loses its session. A repeated recall doesn't restart the timer. Clients with the cluster key
-    /// are trusted, so only sessions that authenticated with a user's token get a timer.
-    pub(crate) fn start_delegation_recall_timer(&self, holder: SessionId, dir: InodeId) {
-        if holder.is_token_authenticated()
-            && let Ok(Ok(Some(epoch))) =
-                self.voter.read_local_state(|_, r| r.delegation_epoch_if_held(holder, dir))
-        {
-            let recalled = &mut self.user_limiter.state().recalls;
-            if recalled.get(&(holder, dir)).is_none_or(|known| known.epoch != epoch) {
-                let now = Instant::now();
-                let recall = DelegationRecall { epoch, began_at: now, excused_until: now };
-                recalled.insert((holder, dir), recall);
-            }
-        }
-    }
-
     /// The leader's loop that enforces per-user limits. It counts each user's open handles, locks,
     /// and replies cached for retries. It also ends sessions that ignore the recall of a
     /// delegation.
@@ -191,11 +167,13 @@ impl MetadataShardService {
         self.user_limiter.state().session_record_counts_by_user = records;
         let users: Vec<_> = sessions.iter().map(|(id, holder, _)| (*id, holder.user)).collect();
         self.voter.leases().enforce_user_lease_quotas(&users);
-        for session in self.overdue_delegation_holders()? {
+        let is_node_silent =
+            self.flusher.may_writes_wait() && !self.nodes.liveness.has_space_pressure();
+        for session in self.clients.delegations.recall_timers.overdue_holders(is_node_silent)? {
             tracing::warn!(%session, "the session ends, because it doesn't return a delegation");
             let close = Request::Session(SessionCall::Close(session));
             match self.shard.is_first_shard() {
-                true => self.end_sessions(vec![session]).await?,
+                true => self.clients.sessions.end_sessions(vec![session]).await?,
                 false => drop(
                     self.send_request_to_shard_leader(0, &close, USER_LIMIT_POLL_INTERVAL).await?,
                 ),
@@ -203,45 +181,12 @@ impl MetadataShardService {
         }
         Ok(())
     }
-
-    /// Resends the recall for each delegation that a client hasn't returned yet. Returns the
-    /// sessions that have kept a recalled delegation for [`DELEGATION_RETURN_TIMEOUT`] or longer.
-    fn overdue_delegation_holders(&self) -> FsResult<HashSet<SessionId>> {
-        let is_node_silent =
-            self.flusher.may_writes_wait() && !self.nodes.liveness.has_space_pressure();
-        let read = self.voter.read_local_state(|_, r| {
-            let recalled = &mut self.user_limiter.state().recalls;
-            recalled.retain(|(holder, dir), recall| {
-                r.delegation_epoch_if_held(*holder, *dir) == Ok(Some(recall.epoch))
-            });
-            // Queue each delegation recall again. Recalls reach a client in the reply to its
-            // long-polling watch call, and that reply may have been lost.
-            recalled
-                .keys()
-                .for_each(|(holder, dir)| _ = self.voter.leases().recall_delegation(*holder, *dir));
-            // A return is behind the holder's staged files. While a node is silent, these may have
-            // nowhere to go, and the holder is not to blame (R254).
-            if is_node_silent {
-                for ((holder, _), recall) in recalled.iter_mut() {
-                    if recall.began_at.elapsed() < SILENT_NODE_EXCUSE_MAX
-                        && r.has_staged_files(*holder)
-                    {
-                        recall.excused_until = Instant::now();
-                    }
-                }
-            }
-            let late = recalled
-                .iter()
-                .filter(|(_, recall)| recall.excused_until.elapsed() >= DELEGATION_RETURN_TIMEOUT);
-            late.map(|((holder, _), _)| *holder).collect()
-        });
-        read.map_err(fs_error)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ebb_dataplane_protocol::{InodeId, SessionId};
     use ebb_metaplane_protocol::lease::RecallWatchRequest;
     use ebb_voter::leases::SharedCacheLeases;
     use futures::FutureExt;

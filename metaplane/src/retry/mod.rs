@@ -128,24 +128,28 @@ impl<'a> Retries<'a> {
 
             // Other clients must return their delegations.
             (DirDelegated, Mutation { session, op }) => {
-                service.recall_delegations_blocking_op(session, op)?;
+                service.clients.delegations.recall_delegations_blocking_op(session, op)?;
             }
             (DirDelegated, OutgoingRename { rename, .. }) => {
-                service.delegation_backoff.back_off_all_dirs();
+                service.clients.delegations.backoff.back_off_all_dirs();
                 let (parent, name) = (rename.source_dir, &rename.source_name);
                 let dirs = buckets.read_state(|r| r.directories_in_subtree(parent, name))?;
                 for dir in dirs.into_iter().chain([parent]) {
-                    service.recall_dir_delegation(dir, SessionId(0), SessionId(0))?;
+                    service.clients.delegations.recall_dir_delegation(
+                        dir,
+                        SessionId(0),
+                        SessionId(0),
+                    )?;
                 }
             }
             (SubtreeDelegated, Mutation { op, .. }) => {
                 if let Some(place) = op.effects().added_name {
-                    service.delegation_backoff.back_off_all_dirs();
-                    service.recall_delegations_of_subtree(place.dir)?;
+                    service.clients.delegations.backoff.back_off_all_dirs();
+                    service.clients.delegations.recall_delegations_of_subtree(place.dir)?;
                 }
             }
             (QuotaHeldByDelegations(account), Mutation { .. }) => {
-                service.recall_delegations_in_volume(*account)?;
+                service.clients.delegations.recall_delegations_in_volume(*account)?;
             }
 
             // The first shard maintains the cluster map.

@@ -321,9 +321,9 @@ impl MetadataShardService {
     /// Checks that a top-level directory is missing or empty, in the first bucket too.
     async fn check_dir_can_get_bucket(self: &Arc<Self>, directory: &str) -> FsResult<()> {
         let manager = &self.bucket_manager;
-        match self.attr_at_path(directory).await {
+        match self.clients.lookups.attr_at_path(directory).await {
             Ok(attr) if attr.kind == FileKind::Directory => {
-                self.wait_for_queued_changes(attr.inode).await?;
+                self.clients.delegations.wait_for_queued_changes(attr.inode).await?;
                 manager.advance_dir_listing(attr.inode).await?;
             }
             Ok(_) | Err(FsError::NotFound) => {}
@@ -362,7 +362,7 @@ impl MetadataShardService {
                 self.flusher.flush_tracker.retry_all_failures_now();
             }
             if !removal.has_queued_changes {
-                self.wait_for_queued_changes(record.dir).await?;
+                self.clients.delegations.wait_for_queued_changes(record.dir).await?;
                 removal.has_queued_changes = true;
             }
             self.drain_and_forget_bucket(&bucket, &record, gives_up_changes).await

@@ -6,8 +6,8 @@
 //! S3, or recall another client's delegation. It chooses the files first, and then gets them all in
 //! one read of the state, under one cache lease.
 
-use super::query::is_dir_delegated_to_other_session;
 use crate::base::fs_error;
+use crate::clients::lookups::is_dir_delegated_to_other_session;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId};
 use ebb_metaplane_protocol::lease::CacheLease;
@@ -227,7 +227,7 @@ impl MetadataShardService {
             entries.retain(|entry| chosen.contains(&entry.attr.inode));
             entries.first().filter(|own| own.name == name)?;
             let shown = entries.iter().map(|entry| entry.attr.inode).chain([dir]);
-            let cache_lease = self.grant_readdir_page_lease(session, shown)?;
+            let cache_lease = self.clients.lookups.grant_readdir_page_lease(session, shown)?;
             Some(LeasedDirPage {
                 entries,
                 is_last_page: false,
@@ -306,7 +306,7 @@ impl MetadataShardService {
         if let Some(rights) = rights {
             rights.right_in(r.volume_of_inode(inode).ok()?)?;
         }
-        let (attr, lacks_attrs) = self.getattr_from_state_machine(r, inode).ok()?;
+        let (attr, lacks_attrs) = self.clients.lookups.getattr_from_state_machine(r, inode).ok()?;
         if attr.kind != FileKind::Directory {
             let file =
                 r.prepare_leased_open(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;

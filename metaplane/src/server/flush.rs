@@ -4,6 +4,7 @@
 use super::write_through::S3PathPrefix;
 use crate::base::fs_error;
 use crate::bucket::keys::start_after_to_include_key;
+use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::flush::failures::FailureCause;
 use crate::flush::flusher::is_ready_to_flush;
 use crate::flush::result::FlushResult;
@@ -35,10 +36,6 @@ const FLUSH_ATTEMPTS_MAX: usize = 4;
 /// Minimum time for which a requested flush to S3 keeps retrying a file. A data node that is too
 /// busy for the flush may have time a moment later.
 const FLUSH_RETRY_TOTAL_TIME_MIN: Duration = Duration::from_secs(3);
-/// How long a requested flush waits for a blocked upload or delete. The cause may be an S3 key that
-/// another file still uses, an unanswered S3 request, or a data node that doesn't reply or has yet
-/// to start. Time in which another flush is uploading the file doesn't count.
-pub(super) const REQUESTED_FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a requested flush waits for a new leader to take ownership of the bucket.
 const BUCKET_OWNERSHIP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The first pause between two attempts of a requested flush. It doubles after each failure.
@@ -106,7 +103,7 @@ impl MetadataShardService {
     pub(crate) async fn sync_subtree(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
         let mut report = FlushReport::default();
         let term = self.voter.leading_term();
-        self.wait_for_queued_changes(root).await?;
+        self.clients.delegations.wait_for_queued_changes(root).await?;
         let scope = self.key_scope_of(root)?;
         self.flush_subtree(term, root, &mut report).await?;
         match &scope {
@@ -119,6 +116,8 @@ impl MetadataShardService {
         }
         let is_awaited = |key: &str| scope.contains(key);
         let open = self
+            .clients
+            .unlinked_files
             .move_unlinked_files_to_temp_keys(term, REQUESTED_FLUSH_STALL_TIMEOUT, is_awaited)
             .await?;
         self.add_undeleted_objects_to_report(&mut report, open);

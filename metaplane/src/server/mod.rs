@@ -25,10 +25,10 @@
 
 mod admin;
 mod audit;
+mod batch;
 mod buckets;
 mod cache;
 mod check;
-mod delegations;
 mod dump;
 mod fetch;
 mod fetch_paths;
@@ -46,7 +46,6 @@ mod upgrade;
 mod uploadable;
 mod user_table;
 mod warm;
-mod watch;
 mod write_through;
 mod zones;
 
@@ -538,8 +537,11 @@ impl MetadataShardService {
                     return Err(unexpected_reply_error(&reply));
                 };
                 let session = opened?;
-                self.session_renewals.renew(session);
-                self.session_renewals.record_client_version(session, peer.hello.versions.newest);
+                self.clients.sessions.renewals.renew(session);
+                self.clients
+                    .sessions
+                    .renewals
+                    .record_client_version(session, peer.hello.versions.newest);
                 Ok(SessionReply::Opened {
                     session,
                     ttl_ms: SESSION_TTL_MS,
@@ -555,13 +557,20 @@ impl MetadataShardService {
                 Ok(SessionReply::Done)
             }
             SessionCall::Close(session) => {
-                self.end_sessions(vec![session]).await?;
+                self.clients.sessions.end_sessions(vec![session]).await?;
                 Ok(SessionReply::Done)
             }
             SessionCall::Watch(session, watch) => {
                 self.nodes.cluster_counters.add_local_cache_hits(watch.local_cache_hits);
-                self.session_renewals.record_client_version(session, peer.hello.versions.newest);
-                self.answer_watch_call(session, &watch).await.map(SessionReply::Watch)
+                self.clients
+                    .sessions
+                    .renewals
+                    .record_client_version(session, peer.hello.versions.newest);
+                self.clients
+                    .sessions
+                    .answer_watch_call(session, &watch)
+                    .await
+                    .map(SessionReply::Watch)
             }
         }
     }

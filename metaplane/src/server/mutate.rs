@@ -7,8 +7,8 @@
 //! The futures of rare calls are boxed. Otherwise each request's future would be as large as the
 //! largest of them.
 
-use super::query::LoadedName;
 use crate::base::fs_error;
+use crate::clients::lookups::LoadedName;
 use crate::retry::{Change, NextStep, Retries};
 use crate::service::{MetadataShardService, MutationRequestId};
 use ebb_dataplane_protocol::{AccessGrantMode, InodeId, NAME_BYTES_MAX, SessionId};
@@ -128,7 +128,9 @@ impl MetadataShardService {
                 Err(FsError::SessionExpired)
                     if !std::mem::replace(&mut tried_session_copy, true) =>
                 {
-                    if !Box::pin(self.copy_session_from_first_shard(session)).await? {
+                    if !Box::pin(self.clients.sessions.copy_session_from_first_shard(session))
+                        .await?
+                    {
                         return Err(FsError::SessionExpired);
                     }
                     // The log has dropped a refusal of the prechecks, for lack of the session.
@@ -295,7 +297,7 @@ impl MetadataShardService {
                 .read_local_state(|_, r| r.conflicting_lock_owners(session, inode, lock))
                 .map_err(fs_error)?
         };
-        let waits = &self.lock_waits;
+        let waits = &self.clients.lock_waits;
         let deadline = Instant::now() + LOCK_WAIT_MAX;
         let mut waiting = None;
         loop {
@@ -539,7 +541,9 @@ impl MetadataShardService {
         place: Option<NameInDir<'_>>,
     ) -> FsResult<LoadedName> {
         match place {
-            Some(place) => self.load_name_from_s3_if_unknown(place.dir, place.name).await,
+            Some(place) => {
+                self.clients.lookups.load_name_from_s3_if_unknown(place.dir, place.name).await
+            }
             None => Ok(LoadedName::default()),
         }
     }
@@ -550,7 +554,7 @@ impl MetadataShardService {
     pub(crate) async fn revalidate_file_for_open(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
         match self
             .voter
-            .read_local_state(|_, r| self.getattr_from_state_machine(r, inode))
+            .read_local_state(|_, r| self.clients.lookups.getattr_from_state_machine(r, inode))
             .map_err(fs_error)?
         {
             Ok((_, true)) => {

@@ -126,7 +126,8 @@ impl MetadataShardService {
     ) -> FsResult<u64> {
         // Recalls the delegations before it counts dirty inodes and other pending work. A session
         // with a delegation may have queued changes that the state machine doesn't know yet.
-        let holders = self.recall_delegations_of_subtree(InodeId::ROOT)?.len() as u64;
+        let holders =
+            self.clients.delegations.recall_delegations_of_subtree(InodeId::ROOT)?.len() as u64;
         let c = self.current_namespace_status()?;
         let has_cross_shard_work = self
             .voter
@@ -152,7 +153,7 @@ impl MetadataShardService {
             return Ok(rest);
         }
         let since = *progress.final_phase_started_at.get_or_insert_with(Instant::now);
-        let mut left = self.count_unlinked_leased_files()?;
+        let mut left = self.clients.unlinked_files.count_unlinked_leased_files()?;
         // An unlinked file's S3 object is deleted only when the file is closed. So end the sessions
         // that have unlinked files open, or their objects would stay in the bucket after the
         // shutdown. The search for these sessions is rate-limited, because it reads the record of
@@ -162,13 +163,15 @@ impl MetadataShardService {
                 .open_unlinked_files_checked_at
                 .is_none_or(|at| at.elapsed() >= OPEN_UNLINKED_FILES_POLL_INTERVAL)
         {
-            let readers =
-                self.sessions_using_unlinked_files(since.elapsed() >= CACHE_LEASE_DURATION)?;
+            let readers = self
+                .clients
+                .unlinked_files
+                .sessions_using_unlinked_files(since.elapsed() >= CACHE_LEASE_DURATION)?;
             progress.open_unlinked_files_checked_at = Some(Instant::now());
             left += readers.len() as u64;
             if !readers.is_empty() {
                 tracing::info!(?readers, "ending the sessions that have unlinked files open");
-                self.end_sessions(readers).await?;
+                self.clients.sessions.end_sessions(readers).await?;
             }
         }
         Ok(left)

@@ -7,6 +7,7 @@
 //! request is applied, and would escape the check.
 
 use crate::base::fs_error;
+use crate::clients::NO_SESSION;
 use crate::service::{MetadataShardService, MutationRequestId};
 use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
@@ -34,9 +35,6 @@ const CACHED_TOKEN_RIGHTS_MAX: usize = 4_096;
 const USER_TABLE_AGE_MAX: Duration = Duration::from_secs(3);
 /// The same for the user table of a read-only cluster, which is read from the bucket (R260).
 const FOLLOWED_USER_TABLE_AGE_MAX: Duration = Duration::from_secs(30);
-
-/// The session id that marks a request as having no session.
-const NO_SESSION: SessionId = SessionId(0);
 
 /// The sender of a request, whose token is valid now.
 pub(crate) struct AuthenticatedCaller {
@@ -245,7 +243,8 @@ impl MetadataShardService {
         };
         let opener = match opener()? {
             None if session != NO_SESSION
-                && Box::pin(self.copy_session_from_first_shard(session)).await? =>
+                && Box::pin(self.clients.sessions.copy_session_from_first_shard(session))
+                    .await? =>
             {
                 opener()?
             }
@@ -415,9 +414,17 @@ impl MetadataShardService {
             Query::Rights(None) => Ok(QueryReply::Rights(TokenRights::clone(rights))),
             Query::Resolve { path } if rights.cluster_wide_right.is_none() => {
                 let top = self.depth_of_volume_root_in_path(rights, &path)?;
-                let mut attr = self.resolve_path(NO_SESSION, InodeId::ROOT, &path[..top]).await?;
+                let mut attr = self
+                    .clients
+                    .lookups
+                    .resolve_path(NO_SESSION, InodeId::ROOT, &path[..top])
+                    .await?;
                 if path.len() > top {
-                    attr = self.resolve_path(session, attr.inode, &path[top..]).await?;
+                    attr = self
+                        .clients
+                        .lookups
+                        .resolve_path(session, attr.inode, &path[top..])
+                        .await?;
                 }
                 self.check_caller_has_rights(
                     caller,

@@ -5,7 +5,7 @@
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::token::Token;
-use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
+use ebb_dataplane_protocol::{InodeId, UserId};
 use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::shards::{
     ShardCall, ShardReply, shard_of_s3_key, unexpected_shard_reply_error,
@@ -96,7 +96,7 @@ impl MetadataShardService {
     /// Checks that a path can become a volume: it is a directory or doesn't exist, and no file has
     /// hard links both inside and outside of it.
     pub(crate) async fn check_path_can_become_volume(self: &Arc<Self>, path: &str) -> FsResult<()> {
-        match self.attr_at_path(path).await {
+        match self.clients.lookups.attr_at_path(path).await {
             Ok(attr) if attr.kind != FileKind::Directory => return Err(FsError::NotDirectory),
             Ok(_) => {}
             // The parent's listing may be seconds old. The volume's new directory would then hide
@@ -123,14 +123,6 @@ impl MetadataShardService {
         }
     }
 
-    pub(super) async fn attr_at_path(
-        self: &Arc<Self>,
-        path: &str,
-    ) -> FsResult<ebb_metaplane_protocol::Attr> {
-        let names: Vec<_> = path.split('/').map(|name| name.as_bytes().to_vec()).collect();
-        self.resolve_path(SessionId(0), InodeId::ROOT, &names).await
-    }
-
     /// Ends the sessions that were opened before their user lost a right (R118).
     async fn end_sessions_that_lost_rights(&self) -> FsResult<()> {
         let table = self.user_table()?;
@@ -142,7 +134,10 @@ impl MetadataShardService {
             .read_local_state(|_, r| r.token_authenticated_sessions())
             .map_err(fs_error)??;
         all.retain(|(_, holder, _)| table.has_session_user_lost_rights(holder));
-        self.end_sessions(all.into_iter().map(|(session, ..)| session).collect()).await
+        self.clients
+            .sessions
+            .end_sessions(all.into_iter().map(|(session, ..)| session).collect())
+            .await
     }
 
     /// Issues a token without restrictions (caveats) for the user `name`, and returns the token's
@@ -243,7 +238,7 @@ impl MetadataShardService {
             if shard_of_s3_key(path, self.shard.shard_count) == self.shard.index
                 && uses.get(id) != Some(&true)
             {
-                result = result.and(match self.attr_at_path(path).await {
+                result = result.and(match self.clients.lookups.attr_at_path(path).await {
                     Ok(dir) => {
                         let listing = self.bucket_manager.list_uncounted_objects(dir.inode, false);
                         tokio::time::timeout(VOLUME_IMPORT_TURN, listing).await.unwrap_or(Ok(()))

@@ -12,8 +12,8 @@
 //! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test this rule.
 
 use super::flush::FLUSH_RETRY_DELAY_MIN;
-use super::query::NO_SESSION;
 use crate::base::fs_error;
+use crate::clients::NO_SESSION;
 use crate::nodes::cores::{self, DataNodeCallError, WARM_CALLS_PER_CORE_MAX};
 use crate::service::MetadataShardService;
 use crate::service::warm::WarmRun;
@@ -152,8 +152,13 @@ impl MetadataShardService {
         if let Some(page) = known.await.map_err(fs_error)?? {
             return Ok(page);
         }
-        let listed =
-            self.readdir_in_this_shard(NO_SESSION, dir, after, DIR_PAGE_ENTRIES_MAX, false);
+        let listed = self.clients.lookups.readdir_in_this_shard(
+            NO_SESSION,
+            dir,
+            after,
+            DIR_PAGE_ENTRIES_MAX,
+            false,
+        );
         match Box::pin(listed).await? {
             QueryReply::Page { entries, end } => Ok(DirPage { entries, is_last_page: end }),
             _ => Err(FsError::Io("a listing without a session has returned a lease".into())),
@@ -211,7 +216,8 @@ impl MetadataShardService {
                 (Err(FsError::Stale), None) => break,
                 (grant, _) => return Ok(grant.ok()),
             };
-            let found = Box::pin(self.load_name_from_s3_if_unknown(*dir, name)).await?;
+            let found =
+                Box::pin(self.clients.lookups.load_name_from_s3_if_unknown(*dir, name)).await?;
             let Some(found) = found.inode else { return Ok(None) };
             self.bucket_manager.record_file_opened(found);
             inode = found;

@@ -5,8 +5,8 @@
 //! For file data, the client requests the upload, because only the client knows when the program
 //! calls fsync or close. In both cases the program doesn't wait for uploads of unrelated files.
 
-use super::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::base::fs_error;
+use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::flush::failures::S3WriteFailure;
 use crate::flush::overdue::path_has_conflict_suffix;
 use crate::service::MetadataShardService;
@@ -206,7 +206,8 @@ impl MetadataShardService {
         if let Op::SetXattr { inode, name, .. } = op
             && name == DURABILITY_XATTR
         {
-            let returned = self.wait_for_queued_changes_before_reply(*inode, session);
+            let returned =
+                self.clients.delegations.wait_for_queued_changes_before_reply(*inode, session);
             Box::pin(tokio::time::timeout(WRITE_THROUGH_WAIT_MAX, returned))
                 .await
                 .map_err(|_| retry_later_error("a client is still sending its changes"))??;
@@ -250,7 +251,10 @@ impl MetadataShardService {
                 self.voter.read_local_state(|_, r| r.lookup_without_s3(place.dir, place.name));
             if let LookupWithoutS3Result::Found { attr, .. } = found.map_err(fs_error)?? {
                 if touches.is_rename() && attr.kind == FileKind::Directory {
-                    self.wait_for_queued_changes_before_reply(attr.inode, session).await?;
+                    self.clients
+                        .delegations
+                        .wait_for_queued_changes_before_reply(attr.inode, session)
+                        .await?;
                 }
                 self.flush_subtree_until_clean(attr.inode).await?;
             }
@@ -304,7 +308,7 @@ impl MetadataShardService {
     /// Flushes all dirty files of a subtree to S3. Fails if something stays dirty.
     pub(super) async fn flush_subtree_once(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let mut report = FlushReport::default();
-        self.wait_for_queued_changes(root).await?;
+        self.clients.delegations.wait_for_queued_changes(root).await?;
         self.flush_subtree(self.voter.leading_term(), root, &mut report).await?;
         if report.dirty_inode_count == 0 {
             Ok(())
@@ -338,10 +342,12 @@ impl MetadataShardService {
                     self.flush_subtree_until_clean(inode).await.map(|()| keys.0.clone())?
                 }
                 (Some(_), false, _) => {
-                    self.move_unlinked_files_to_temp_keys(term, WRITE_THROUGH_WAIT_MAX, |key| {
-                        keys.contains_key(key)
-                    })
-                    .await?;
+                    self.clients
+                        .unlinked_files
+                        .move_unlinked_files_to_temp_keys(term, WRITE_THROUGH_WAIT_MAX, |key| {
+                            keys.contains_key(key)
+                        })
+                        .await?;
                     keys.0.clone()
                 }
                 (None, _, Some(key)) => {

@@ -25,12 +25,9 @@
 
 mod access;
 pub(crate) mod check;
-mod delegations;
 mod dump;
-mod lock_waits;
 pub(crate) mod network;
 pub(crate) mod packet_loss;
-mod sessions;
 pub(crate) mod shutdown;
 mod transactions;
 pub(crate) mod upgrade;
@@ -39,6 +36,7 @@ pub(crate) mod warm;
 
 use crate::base::ShardContext;
 use crate::bucket::BucketManager;
+use crate::clients::ClientServices;
 use crate::flush::Flusher;
 use crate::nodes::DataNodeManager;
 use ebb_dataplane_protocol::{Sequence, SessionId};
@@ -53,13 +51,11 @@ pub(crate) struct MetadataShardService {
     pub(crate) bucket_manager: Arc<BucketManager>,
     pub(crate) nodes: Arc<DataNodeManager>,
     pub(crate) flusher: Arc<Flusher>,
+    pub(crate) clients: ClientServices,
     /// Limits the number of clients' commands that are proposed to Raft and not yet applied. Each
     /// such command holds one permit, except large commands, which the voter limits by bytes.
     pub(crate) command_permits: tokio::sync::Semaphore,
-    /// The requests that wait for a lock.
-    pub(crate) lock_waits: lock_waits::LockWaits,
     pub(crate) network: network::NetworkState,
-    pub(crate) session_renewals: sessions::SessionRenewals,
     /// The Raft term in which this voter answers data nodes' heartbeats, or 0. A new leader does so
     /// before it serves anything else (R185).
     pub(crate) term_open_to_heartbeats: std::sync::atomic::AtomicU64,
@@ -87,7 +83,6 @@ pub(crate) struct MetadataShardService {
     /// Locked while a bucket is added, so that each addition is tested against the earlier ones.
     pub(crate) bucket_addition_lock: tokio::sync::Mutex<()>,
     pub(crate) rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,
-    pub(crate) delegation_backoff: delegations::DelegationBackoff,
     pub(crate) warm_runs: warm::WarmRuns,
     pub(crate) current_fsck: check::CurrentFsck,
     pub(crate) running_cross_shard_renames: transactions::RunningCrossShardRenames,

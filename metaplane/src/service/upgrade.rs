@@ -58,7 +58,7 @@ impl MetadataShardService {
         voters: impl Iterator<Item = VoterStatus>,
     ) -> FsResult<UpgradeStatus> {
         let mut status = UpgradeStatus { servers: merge_voters(voters), ..Default::default() };
-        let older = self.session_renewals.lock_older_clients();
+        let older = self.clients.sessions.renewals.lock_older_clients();
         let listed = Vec::from_iter(older.iter().take(LISTED_OLDER_CLIENTS_MAX).copied());
         status.older_client_count = older.len() as u64;
         drop(older);

@@ -2,11 +2,10 @@
 //! replies and dirty data (PROTOCOL R122, R123). Requests are checked here against each user's
 //! current usage, which `leader/users.rs` counts once a second.
 
-use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
+use ebb_dataplane_protocol::{UserId, VolumeId};
 use ebb_metaplane_protocol::lock::{APPEND_LOCK_OWNER, LockMode};
 use ebb_metaplane_protocol::{FsError, FsResult, Op, RetryReason};
 use ebb_namespace::{SessionRecordCounts, limiting_quota_account_id};
-use ebb_rpc::awake::Instant;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
@@ -97,18 +96,6 @@ pub(crate) struct UserLimiterState {
     /// volume here. The value is `true` if the excess is so large that the volume's current writers
     /// must be stopped, too.
     pub(crate) volumes_over_dirty_quota: HashMap<VolumeId, bool>,
-    /// The directory delegations that are being recalled from token-authenticated clients, keyed by
-    /// session and directory.
-    pub(crate) recalls: HashMap<(SessionId, InodeId), DelegationRecall>,
-}
-
-/// The recall of a delegation that its holder hasn't returned yet.
-pub(crate) struct DelegationRecall {
-    /// Tells this delegation from later ones.
-    pub(crate) epoch: u64,
-    pub(crate) began_at: Instant,
-    /// Until this time the holder may have waited for a silent node.
-    pub(crate) excused_until: Instant,
 }
 
 /// Tracks and limits each user's use of the leader: concurrent requests, open files, locks, stored

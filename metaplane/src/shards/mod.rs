@@ -22,7 +22,6 @@
 
 pub(crate) mod follow;
 mod gather;
-mod root;
 mod seating;
 mod transfer;
 
@@ -31,7 +30,7 @@ use crate::service::MetadataShardService;
 use crate::service::shutdown::ShutdownProgress;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::ShardCommand;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
@@ -230,34 +229,18 @@ impl MetadataShardService {
                 ShardReply::Inodes(files)
             }
             ShardCall::Root(session) => {
-                let (attr, lease) = self.getattr_in_this_shard(session, InodeId::ROOT).await?;
+                let (attr, lease) =
+                    self.clients.lookups.getattr_in_this_shard(session, InodeId::ROOT).await?;
                 ShardReply::Root(attr, lease)
             }
             ShardCall::Names { after, limit, with_attrs } => {
-                let (entries, end) =
-                    self.read_local_part_of_root_dir(&after, limit, with_attrs).await?;
+                let (entries, end) = self
+                    .clients
+                    .lookups
+                    .read_local_part_of_root_dir(&after, limit, with_attrs)
+                    .await?;
                 ShardReply::Names { entries, end }
             }
         })
-    }
-
-    /// Copies a session from the first metadata shard, where sessions are opened, into this shard.
-    /// Returns `false` if the session has ended, or if this is the first shard itself.
-    pub(crate) async fn copy_session_from_first_shard(
-        &self,
-        session: ebb_dataplane_protocol::SessionId,
-    ) -> FsResult<bool> {
-        if self.shard.is_first_shard() {
-            return Ok(false);
-        }
-        match self.call_shard_leader(0, ShardCall::Session(session)).await? {
-            ShardReply::Session(None) => Ok(false),
-            ShardReply::Session(Some((client, label, holder))) => {
-                let admit = ShardCommand::AdmitSession { session, client, label, holder };
-                self.submit_server_command(Command::Shard(admit)).await?;
-                Ok(true)
-            }
-            other => unexpected_shard_reply_error(&other),
-        }
     }
 }

@@ -8,7 +8,7 @@
 use crate::base::{StopSignal, fs_error};
 use crate::retry::{Change, NextStep, Retries};
 use crate::service::{MetadataShardService, MutationRequestId};
-use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::command::{
     AbsentNames, OpOutcome, PrepareCrossShardRename, ShardCommand,
 };
@@ -264,7 +264,12 @@ impl MetadataShardService {
         self: &Arc<Self>,
         p: PrepareCrossShardRename,
     ) -> FsResult<Vec<u8>> {
-        let inode = self.load_name_from_s3_if_unknown(p.source_dir, &p.source_name).await?.inode;
+        let inode = self
+            .clients
+            .lookups
+            .load_name_from_s3_if_unknown(p.source_dir, &p.source_name)
+            .await?
+            .inode;
         let _pin = inode.map(|inode| self.bucket_manager.pin_subtree(inode));
         let mut retries = Retries::start(self, Change::OutgoingRename { rename: &p, inode });
         loop {
@@ -309,41 +314,6 @@ impl MetadataShardService {
                 }
             }
         }
-    }
-
-    /// Returns those of the unlinked `files` that no client has open through another metadata shard
-    /// (R95).
-    ///
-    /// A client may have opened a file for reading before the file moved to this shard. Only the
-    /// old shard's leader remembers such an open, as an *open lease*. So this function asks the old
-    /// shards, which also tell the clients to return these leases.
-    pub(crate) async fn filter_unleased_in_other_shards(
-        &self,
-        mut files: Vec<InodeId>,
-    ) -> FsResult<Vec<InodeId>> {
-        let mut by_shard: BTreeMap<u8, Vec<InodeId>> = BTreeMap::new();
-        for file in &files {
-            for shard in self
-                .voter
-                .read_local_state(|_, r| r.former_owner_shards_of_inode(*file))
-                .map_err(fs_error)??
-            {
-                by_shard.entry(shard).or_default().push(*file);
-            }
-        }
-        for (shard, asked) in by_shard {
-            let leased = match self
-                .call_shard_leader(shard, ShardCall::RecallOpenLeases(asked.clone()))
-                .await
-            {
-                Ok(ShardReply::Inodes(leased)) => leased,
-                // The other metadata shard didn't answer, so a client may still have any of these
-                // files open there. All of them are treated as open.
-                _ => asked,
-            };
-            files.retain(|file| !leased.contains(file));
-        }
-        Ok(files)
     }
 
     /// The leader's loop that finishes interrupted renames between metadata shards, and sends

@@ -1,4 +1,4 @@
-//! When each session was last renewed. `leader/sessions.rs` ends the sessions that have expired.
+//! When each session was last renewed. `sessions.rs` ends the sessions that have expired.
 
 use ebb_dataplane_protocol::{ProtocolVersion, SessionId};
 use ebb_namespace::limits::SESSION_TTL_MS;
@@ -39,9 +39,6 @@ pub(crate) struct SessionRenewals {
     sessions_of_older_clients: Mutex<BTreeSet<SessionId>>,
     /// `None` until the leader has read the sessions.
     grace_period: Mutex<Option<GracePeriod>>,
-    /// Held while a session with many open files is being ended, so that only one such teardown
-    /// runs at a time.
-    pub(crate) many_handle_session_end_lock: tokio::sync::Mutex<()>,
 }
 
 impl SessionRenewals {
@@ -93,7 +90,7 @@ impl SessionRenewals {
 
     /// Whether [`Self::find_expired_sessions`] may have work at `now`: a renewal is overdue, or the
     /// state machine has `session_count` sessions and this table has not.
-    pub(crate) fn is_check_due(&self, session_count: u64, now: Instant) -> bool {
+    pub(super) fn is_check_due(&self, session_count: u64, now: Instant) -> bool {
         let all = self.lock_renewals();
         all.len() as u64 != session_count || all.values().any(|at| *at + SESSION_TTL <= now)
     }
@@ -104,7 +101,7 @@ impl SessionRenewals {
     /// `sessions` must list all sessions that the state machine has. A listed session without a
     /// recorded renewal counts as renewed at `now`. The renewals of unlisted sessions are
     /// forgotten.
-    pub(crate) fn find_expired_sessions(
+    pub(super) fn find_expired_sessions(
         &self,
         mut sessions: Vec<SessionId>,
         now: Instant,

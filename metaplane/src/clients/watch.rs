@@ -5,16 +5,16 @@
 //! a client that is cut off for 21 s loses its locks. *Costs*: the session of a client that dies
 //! while it is idle lasts up to 40 s.
 
+use super::sessions::Sessions;
 use crate::base::{fs_error, increment_counter};
-use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::lease::{
     OPEN_LEASE_RETURNS_PER_WATCH_MAX, RecallWatchReply, RecallWatchRequest,
 };
 use ebb_metaplane_protocol::{FsError, FsResult};
 
-impl MetadataShardService {
-    pub(super) async fn answer_watch_call(
+impl Sessions {
+    pub(crate) async fn answer_watch_call(
         &self,
         session: SessionId,
         watch: &RecallWatchRequest,
@@ -24,7 +24,7 @@ impl MetadataShardService {
                 "more than {OPEN_LEASE_RETURNS_PER_WATCH_MAX} files given back in one call"
             )));
         }
-        increment_counter(&self.event_counters.watch_calls_received);
+        increment_counter(&self.context.event_counters.watch_calls_received);
         // Renew the session before the linearizable read below. A slow leader may not finish that
         // read before the session expires (R101).
         //
@@ -32,17 +32,14 @@ impl MetadataShardService {
         // must last at least as long as that lease.
         self.renew_session_if_first_shard(session);
         // An idle client gets no lease, so its call needs no round trip to the other voters.
-        let is_known_and_idle = watch.is_idle
-            && self
-                .voter
-                .read_local_state(|_, r| r.session_exists(session))
-                .map_err(fs_error)??;
+        let is_known_and_idle =
+            watch.is_idle && self.context.read_state(|r| r.session_exists(session))?;
         if !is_known_and_idle {
             // This call renews the client's cache lease. The linearizable read proves that a
             // majority still followed this leader after the client sent the call. So any new leader
             // is elected after that moment. A new leader waits one lease duration before it serves,
             // and by then the renewed lease has ended (R55).
-            let lives = self.voter.read(|_, r| r.session_exists(session));
+            let lives = self.context.voter.read(|_, r| r.session_exists(session));
             let lives = lives.await.map_err(fs_error)??;
             // The session may exist in the first metadata shard and be unknown in this one.
             if !lives && !self.copy_session_from_first_shard(session).await? {
@@ -52,7 +49,7 @@ impl MetadataShardService {
         if watch.watch_call_number == 0 {
             return Ok(RecallWatchReply::default());
         }
-        let reply = self.voter.leases().answer_watch_call(session, watch).await;
+        let reply = self.context.voter.leases().answer_watch_call(session, watch).await;
         if watch.is_idle {
             // The time in which the leader held the call doesn't count against the session (R174).
             self.renew_session_if_first_shard(session);
@@ -61,8 +58,8 @@ impl MetadataShardService {
     }
 
     fn renew_session_if_first_shard(&self, session: SessionId) {
-        if self.shard.is_first_shard() {
-            self.session_renewals.renew(session);
+        if self.context.shard.is_first_shard() {
+            self.renewals.renew(session);
         }
     }
 }

@@ -4,12 +4,15 @@
 //! A new leader has no renewals in memory, so it first gives every session a full lease. The
 //! leader's own stalls don't count against a session (R101).
 
-use crate::base::{StopSignal, fs_error, increment_counter};
-use crate::service::MetadataShardService;
+use super::renewals::SessionRenewals;
+use crate::base::{ShardContext, StopSignal, fs_error, increment_counter};
 use ebb_dataplane_protocol::SessionId;
+use ebb_metaplane_protocol::command::ShardCommand;
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_rpc::awake::Instant;
 use futures::StreamExt;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How often to check for expired sessions.
@@ -27,13 +30,30 @@ const CONCURRENT_SESSION_ENDS_MAX: usize = 256;
 /// and other commands must be able to run in between.
 const LARGE_SESSION_HANDLE_THRESHOLD: u32 = 128;
 
-impl MetadataShardService {
+/// Renews and ends the sessions of one metadata shard.
+pub(crate) struct Sessions {
+    pub(super) context: Arc<ShardContext>,
+    pub(crate) renewals: SessionRenewals,
+    /// Held while a session with many open files is being ended, so that only one such teardown
+    /// runs at a time.
+    many_handle_session_end_lock: tokio::sync::Mutex<()>,
+}
+
+impl Sessions {
+    pub(crate) fn new(context: &Arc<ShardContext>) -> Self {
+        Self {
+            context: Arc::clone(context),
+            renewals: SessionRenewals::default(),
+            many_handle_session_end_lock: Default::default(),
+        }
+    }
+
     /// The leader's loop that ends expired sessions.
     pub(crate) async fn run_session_expiry(&self, stop: StopSignal) {
         // Forget the session renewal times from this voter's earlier leadership. They are outdated:
         // meanwhile clients have renewed their sessions at another leader, or couldn't reach any
         // leader.
-        self.session_renewals.clear();
+        self.renewals.clear();
         while !stop.is_stopped_after_sleep(SESSION_EXPIRY_POLL_INTERVAL).await {
             if let Err(e) = self.end_expired_sessions().await {
                 tracing::debug!(error = %e, "ending expired sessions failed");
@@ -45,25 +65,26 @@ impl MetadataShardService {
         // Take the time before reading the list of sessions. Whatever slows that read also delays
         // the clients' lease renewals, so the read's duration must not count against the sessions.
         let now = Instant::now();
-        let count = self.voter.read_local_state(|_, r| r.session_count()).map_err(fs_error)??;
-        if !self.session_renewals.is_check_due(count, now) {
+        let count = self.context.read_state(|r| r.session_count())?;
+        if !self.renewals.is_check_due(count, now) {
             return Ok(());
         }
-        let all = self.voter.read(|_, r| r.session_ids()).await.map_err(fs_error)??;
-        let gone = self.session_renewals.find_expired_sessions(all, now);
+        let all = self.context.voter.read(|_, r| r.session_ids()).await.map_err(fs_error)??;
+        let gone = self.renewals.find_expired_sessions(all, now);
         if gone.is_empty() {
             return Ok(());
         }
         for session in &gone {
             tracing::info!(%session, "the session expired; its writes are fenced");
-            increment_counter(&self.event_counters.sessions_expired);
+            increment_counter(&self.context.event_counters.sessions_expired);
         }
         self.end_sessions(gone).await
     }
 
     async fn end_session_in_steps(&self, session: SessionId) -> FsResult<()> {
-        let handles =
-            || self.voter.read_local_state(|_, r| r.handle_count(session)).map_err(fs_error)?;
+        let handles = || {
+            self.context.voter.read_local_state(|_, r| r.handle_count(session)).map_err(fs_error)?
+        };
         loop {
             let before = handles()?;
             let step = Command::EndSessions(vec![session]);
@@ -74,11 +95,11 @@ impl MetadataShardService {
                 // Don't wait for the cache recalls that the command causes. A slow client could
                 // delay them, and would then block the end of all other large sessions behind
                 // `many_handle_session_end_lock`.
-                let _alone = self.session_renewals.many_handle_session_end_lock.lock().await;
-                self.voter.submit_without_recall_wait(step).await.map_err(fs_error)?;
-                self.loop_wakeups.command_applied.notify_one();
+                let _alone = self.many_handle_session_end_lock.lock().await;
+                self.context.voter.submit_without_recall_wait(step).await.map_err(fs_error)?;
+                self.context.loop_wakeups.command_applied.notify_one();
             } else {
-                self.submit_command(step).await?;
+                self.context.submit_command(step).await?;
             }
             // Each `EndSessions` command closes a limited number of handles. Stop when the session
             // is gone, or when the last command made no progress. Progress stalls while one of the
@@ -105,16 +126,33 @@ impl MetadataShardService {
             Ok(()),
         );
         for batch in cluster_key_sessions.chunks(SESSIONS_PER_END_COMMAND_MAX) {
-            self.submit_command(Command::EndSessions(batch.to_vec())).await?;
+            self.context.submit_command(Command::EndSessions(batch.to_vec())).await?;
         }
         while let Some(end) = ends.next().await {
             result = result.and(end);
         }
         result?;
         for session in ended {
-            self.voter.leases().remove_session(session);
+            self.context.voter.leases().remove_session(session);
         }
-        self.loop_wakeups.leased_file_unlinked.notify_one();
+        self.context.loop_wakeups.leased_file_unlinked.notify_one();
         Ok(())
+    }
+
+    /// Copies a session from the first metadata shard, where sessions are opened, into this shard.
+    /// Returns `false` if the session has ended, or if this is the first shard itself.
+    pub(crate) async fn copy_session_from_first_shard(&self, session: SessionId) -> FsResult<bool> {
+        if self.context.shard.is_first_shard() {
+            return Ok(false);
+        }
+        match self.context.call_shard_leader(0, ShardCall::Session(session)).await? {
+            ShardReply::Session(None) => Ok(false),
+            ShardReply::Session(Some((client, label, holder))) => {
+                let admit = ShardCommand::AdmitSession { session, client, label, holder };
+                self.context.submit_server_command(Command::Shard(admit)).await?;
+                Ok(true)
+            }
+            other => unexpected_shard_reply_error(&other),
+        }
     }
 }

@@ -1,14 +1,13 @@
 //! Presents the root directory as one directory, although its entries are spread over the metadata
 //! shards by the hash of their names.
 
-use crate::service::MetadataShardService;
+use super::lookups::Lookups;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::CacheLease;
 use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, DirEntry};
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{Attr, FsResult, Query, QueryReply};
 use futures::future::join_all;
-use std::sync::Arc;
 
 /// A page of directory entries, and whether it is the directory's last page.
 type DirEntriesAndEof = (Vec<DirEntry>, bool);
@@ -35,16 +34,16 @@ fn merge_pages(pages: Vec<DirEntriesAndEof>, limit: usize) -> DirEntriesAndEof {
     (all, end)
 }
 
-impl MetadataShardService {
+impl Lookups {
     /// Returns the root directory's attributes, merged from all metadata shards. Owner and
     /// permissions are those of the first shard. Also returns one lease from each shard, or no
     /// leases if any shard gave none.
-    pub(crate) async fn root_dir_attrs(
-        self: &Arc<Self>,
+    pub(super) async fn root_dir_attrs(
+        &self,
         session: SessionId,
     ) -> FsResult<(Attr, Vec<CacheLease>)> {
-        let asked = self.shard.other_shard_indexes().map(|shard| async move {
-            match self.call_shard_leader(shard, ShardCall::Root(session)).await? {
+        let asked = self.context.shard.other_shard_indexes().map(|shard| async move {
+            match self.context.call_shard_leader(shard, ShardCall::Root(session)).await? {
                 ShardReply::Root(attr, lease) => Ok((shard, attr, lease)),
                 other => unexpected_shard_reply_error(&other),
             }
@@ -52,7 +51,7 @@ impl MetadataShardService {
         let own = self.getattr_in_this_shard(session, InodeId::ROOT);
         let (own, others) = futures::join!(own, join_all(asked));
         let (mut root, lease) = own?;
-        let mut all = vec![(self.shard.index, root.clone(), lease)];
+        let mut all = vec![(self.context.shard.index, root.clone(), lease)];
         for other in others {
             all.push(other?);
         }
@@ -72,8 +71,8 @@ impl MetadataShardService {
     }
 
     /// Returns a page of those entries of the root directory that are in this metadata shard.
-    pub(super) async fn read_local_part_of_root_dir(
-        self: &Arc<Self>,
+    pub(crate) async fn read_local_part_of_root_dir(
+        &self,
         after: &[u8],
         limit: u32,
         with_attrs: bool,
@@ -88,16 +87,16 @@ impl MetadataShardService {
     }
 
     /// Returns a page of the root directory's entries, merged from all metadata shards.
-    pub(crate) async fn read_root_dir(
-        self: &Arc<Self>,
+    async fn read_root_dir(
+        &self,
         after: &[u8],
         limit: u32,
         with_attrs: bool,
     ) -> FsResult<QueryReply> {
         let limit = limit.clamp(1, DIR_PAGE_ENTRIES_MAX);
-        let asked = self.shard.other_shard_indexes().map(|shard| async move {
+        let asked = self.context.shard.other_shard_indexes().map(|shard| async move {
             let call = ShardCall::Names { after: after.to_vec(), limit, with_attrs };
-            match self.call_shard_leader(shard, call).await? {
+            match self.context.call_shard_leader(shard, call).await? {
                 ShardReply::Names { entries, end } => Ok((entries, end)),
                 other => unexpected_shard_reply_error(&other),
             }
@@ -115,11 +114,11 @@ impl MetadataShardService {
     /// Answers a readdir or a getattr of the root directory, which needs all metadata shards.
     /// Returns `None` for any other query, or if there is only one shard.
     pub(crate) async fn answer_root_dir_query(
-        self: &Arc<Self>,
+        &self,
         session: SessionId,
         query: &Query,
     ) -> Option<FsResult<QueryReply>> {
-        if !self.shard.has_other_shards() {
+        if !self.context.shard.has_other_shards() {
             return None;
         }
         match query {

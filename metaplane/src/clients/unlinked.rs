@@ -5,13 +5,16 @@
 //! memory records the open. When such a file loses its last name, the leader first recalls the open
 //! leases, and then removes the file.
 
-use crate::base::{StopSignal, fs_error};
-use crate::service::MetadataShardService;
+use crate::base::{ShardContext, StopSignal, fs_error};
+use crate::flush::Flusher;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply};
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::StateReader;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -26,14 +29,23 @@ const UNLINKED_FILES_PER_FLUSH_MAX: usize = 200;
 /// under a lease. The leader needn't wait for an ended session before removing an unlinked file.
 const ENDED_SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl MetadataShardService {
+/// Removes the unlinked files that no client has open any more, and frees the S3 keys of the others.
+pub(crate) struct UnlinkedFiles {
+    context: Arc<ShardContext>,
+    flusher: Arc<Flusher>,
+}
+
+impl UnlinkedFiles {
+    pub(crate) fn new(context: &Arc<ShardContext>, flusher: &Arc<Flusher>) -> Self {
+        Self { context: Arc::clone(context), flusher: Arc::clone(flusher) }
+    }
+
     /// Counts the unlinked files that a session may still have open under a lease. The count is
     /// capped at [`UNLINKED_FILES_PER_PAGE`].
     pub(crate) fn count_unlinked_leased_files(&self) -> FsResult<u64> {
         Ok(self
-            .voter
-            .read_local_state(|_, r| r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE))
-            .map_err(fs_error)??
+            .context
+            .read_state(|r| r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE))?
             .len() as u64)
     }
 
@@ -46,13 +58,14 @@ impl MetadataShardService {
     async fn wait_for_unlinked_file_removal(&self) -> FsResult<()> {
         let end = Instant::now() + 2 * CACHE_LEASE_DURATION;
         let read = || {
-            self.voter
+            self.context
+                .voter
                 .read_local_state(|_, r| r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE))
                 .map_err(fs_error)?
         };
         let first: HashSet<InodeId> = read()?.into_iter().collect();
         while Instant::now() < end && read()?.iter().any(|file| first.contains(file)) {
-            self.loop_wakeups.leased_file_unlinked.notify_one();
+            self.context.loop_wakeups.leased_file_unlinked.notify_one();
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
@@ -74,13 +87,16 @@ impl MetadataShardService {
         // closed a moment ago, and are removed within that time.
         let closed_by = Instant::now() + CACHE_LEASE_DURATION;
         self.wait_for_unlinked_file_removal().await?;
-        let found =
-            self.voter.read_local_state_then_yield(|_, r| r.s3_keys_of_unlinked_open_files()).await;
+        let found = self
+            .context
+            .voter
+            .read_local_state_then_yield(|_, r| r.s3_keys_of_unlinked_open_files())
+            .await;
         let mut left = found.map_err(fs_error)??;
         left.retain(|_, key| which(key));
         let (mut progressed, mut move_at) = (Instant::now(), closed_by);
         while !left.is_empty() && progressed.elapsed() < timeout {
-            self.check_still_leader(term)?;
+            self.context.check_still_leader(term)?;
             if Instant::now() >= move_at {
                 let files: Vec<InodeId> =
                     left.keys().copied().take(UNLINKED_FILES_PER_FLUSH_MAX).collect();
@@ -90,7 +106,8 @@ impl MetadataShardService {
             tokio::time::sleep(Duration::from_millis(20)).await;
             let before = left.len();
             let stays = |r: &StateReader<'_>, file| r.has_s3_object_or_upload(file).unwrap_or(true);
-            self.voter
+            self.context
+                .voter
                 .read_local_state(|_, r| left.retain(|file, _| stays(&r, *file)))
                 .map_err(fs_error)?;
             if left.len() < before {
@@ -108,7 +125,7 @@ impl MetadataShardService {
         &self,
         with_open_leases: bool,
     ) -> FsResult<Vec<SessionId>> {
-        let read = self.voter.read_local_state(|_, r| {
+        let read = self.context.voter.read_local_state(|_, r| {
             Ok((
                 r.sessions_with_unlinked_files()?,
                 r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE)?,
@@ -118,7 +135,7 @@ impl MetadataShardService {
         let (holders, lingering) = read?;
         let mut readers: HashSet<SessionId> = holders.into_iter().collect();
         if with_open_leases && !lingering.is_empty() {
-            readers.extend(self.voter.leases().sessions_with_open_leases_on(&lingering));
+            readers.extend(self.context.voter.leases().sessions_with_open_leases_on(&lingering));
         }
         Ok(readers.into_iter().collect())
     }
@@ -130,8 +147,8 @@ impl MetadataShardService {
         let mut checked = None;
         while !stop
             .is_stopped_after_wakeup(
-                &self.loop_wakeups.leased_file_unlinked,
-                self.config.timings.idle_loop_interval(),
+                &self.context.loop_wakeups.leased_file_unlinked,
+                self.context.config.timings.idle_loop_interval(),
             )
             .await
         {
@@ -154,21 +171,24 @@ impl MetadataShardService {
     /// Once per leadership, adds the sessions that may have such leases from earlier leaders. On
     /// each call, drops the sessions that have ended.
     async fn refresh_open_lease_holders(&self) -> FsResult<()> {
-        let leases = self.voter.leases();
+        let leases = self.context.voter.leases();
         if leases.needs_prior_term_lease_holders() {
             // Use a linearizable read, so that the result includes everything that earlier leaders
             // have committed.
-            let Some(term) = self.voter.leading_term() else { return Ok(()) };
-            let sessions =
-                self.voter.read(|_, r| r.open_lease_sessions()).await.map_err(fs_error)??;
+            let Some(term) = self.context.voter.leading_term() else { return Ok(()) };
+            let sessions = self
+                .context
+                .voter
+                .read(|_, r| r.open_lease_sessions())
+                .await
+                .map_err(fs_error)??;
             leases.set_prior_term_lease_holders(term, sessions);
         }
         let waited_for = leases.sessions_with_open_leases();
         if waited_for.is_empty() {
             return Ok(());
         }
-        let live =
-            self.voter.read_local_state(|_, r| r.open_lease_sessions()).map_err(fs_error)??;
+        let live = self.context.read_state(|r| r.open_lease_sessions())?;
         let live: HashSet<SessionId> = live.into_iter().collect();
         // A session that the state machine no longer lists can't have files open under a lease.
         // Forget the session, so that the removal of unlinked files doesn't wait for it to return
@@ -181,20 +201,51 @@ impl MetadataShardService {
         let mut after = None;
         while !stop.is_set() {
             let page = self
-                .voter
-                .read_local_state(|_, r| r.unlinked_leased_files(after, UNLINKED_FILES_PER_PAGE))
-                .map_err(fs_error)??;
+                .context
+                .read_state(|r| r.unlinked_leased_files(after, UNLINKED_FILES_PER_PAGE))?;
             let Some(last) = page.last() else { break };
             after = Some(*last);
             let go = self
                 .filter_unleased_in_other_shards(
-                    self.voter.leases().recall_and_list_deletable_files(&page),
+                    self.context.voter.leases().recall_and_list_deletable_files(&page),
                 )
                 .await?;
             if !go.is_empty() {
-                self.submit_command(Command::DeleteUnlinked(go)).await?;
+                self.context.submit_command(Command::DeleteUnlinked(go)).await?;
             }
         }
         Ok(())
+    }
+
+    /// Returns those of the unlinked `files` that no client has open through another metadata shard
+    /// (R95).
+    ///
+    /// A client may have opened a file for reading before the file moved to this shard. Only the
+    /// old shard's leader remembers such an open, as an *open lease*. So this function asks the old
+    /// shards, which also tell the clients to return these leases.
+    async fn filter_unleased_in_other_shards(
+        &self,
+        mut files: Vec<InodeId>,
+    ) -> FsResult<Vec<InodeId>> {
+        let mut by_shard: BTreeMap<u8, Vec<InodeId>> = BTreeMap::new();
+        for file in &files {
+            for shard in self.context.read_state(|r| r.former_owner_shards_of_inode(*file))? {
+                by_shard.entry(shard).or_default().push(*file);
+            }
+        }
+        for (shard, asked) in by_shard {
+            let leased = match self
+                .context
+                .call_shard_leader(shard, ShardCall::RecallOpenLeases(asked.clone()))
+                .await
+            {
+                Ok(ShardReply::Inodes(leased)) => leased,
+                // The other metadata shard didn't answer, so a client may still have any of these
+                // files open there. All of them are treated as open.
+                _ => asked,
+            };
+            files.retain(|file| !leased.contains(file));
+        }
+        Ok(files)
     }
 }

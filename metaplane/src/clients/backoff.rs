@@ -1,6 +1,6 @@
 //! Tracks the directories that must not be delegated to a client for a while, because another
 //! request has just had to recall them. A delegation lets one client change a directory locally
-//! (PROTOCOL R49). `server/delegations.rs` consults this table.
+//! (PROTOCOL R49). `delegations.rs` consults this table.
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
@@ -25,7 +25,7 @@ impl DelegationBackoff {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn back_off_dir_for(&self, dir: InodeId, time: Duration) {
+    pub(super) fn back_off_dir_for(&self, dir: InodeId, time: Duration) {
         let mut all = self.backoff_deadlines_by_dir();
         if all.len() >= DELEGATION_BACKOFF_TABLE_SIZE_MAX {
             all.clear();

@@ -1,20 +1,20 @@
-//! The metadata leader's part of directory delegations (PROTOCOL R49). Chooses which directories
-//! are delegated to a client that asks for them, and recalls delegations that block other requests.
-//! Only the state machine records which session holds a delegation.
+//! Recalls the directory delegations that block other requests, and waits for their return
+//! (PROTOCOL R49). Only the state machine records which session holds a delegation.
+//! `server/batch.rs` chooses which directories are delegated.
 
-use super::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
-use crate::base::{fs_error, retry_later_error};
-use crate::bucket::evict::EvictionPin;
-use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::{BucketId, InodeId, SessionId, VolumeId};
+use super::NO_SESSION;
+use super::backoff::DelegationBackoff;
+use super::recall_timers::RecallTimers;
+use crate::base::{ShardContext, fs_error, retry_later_error};
+use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
+use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, BatchOutcome, BatchReply,
-    CHANGE_BATCH_BYTES_MAX, ChangeBatch, DelegatedChange, DelegatedChangeKind,
+    ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, CHANGE_BATCH_BYTES_MAX,
+    ChangeBatch, DelegatedChangeKind,
 };
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Op, RetryReason};
+use ebb_metaplane_protocol::{FsError, FsResult, Op, RetryReason};
 use ebb_namespace::{LookupWithoutS3Result, StateReader};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,9 +26,6 @@ const DELEGATION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// After a delegation was recalled for another session, the directory isn't delegated again for
 /// this long.
 const REDELEGATION_HOLD_OFF_TIME: Duration = Duration::from_secs(10);
-
-/// The session id that marks a request as having no session.
-const NO_SESSION: SessionId = SessionId(0);
 
 /// Polls `is_over` until it returns true. Returns `false` if `timeout` ends first.
 async fn wait_until(timeout: Duration, is_over: impl Fn() -> FsResult<bool>) -> FsResult<bool> {
@@ -43,118 +40,20 @@ async fn wait_until(timeout: Duration, is_over: impl Fn() -> FsResult<bool>) -> 
     Ok(true)
 }
 
-impl MetadataShardService {
-    /// Prepares a client's change batch for the Raft log. If delegations conflict with the batch,
-    /// recalls them. If the batch asks for new delegations, chooses which of the requested
-    /// directories the client gets.
-    pub(super) async fn prepare_change_batch_for_log(
-        self: &Arc<Self>,
-        session: SessionId,
-        batch: &mut ChangeBatch,
-    ) -> FsResult<()> {
-        self.begin_kernel_cache_grace_periods(session, batch)?;
-        // A batch is never refused. So a directory that takes no new changes has no delegation, and
-        // the leader gets each create there (R240, R243, R258).
-        let refusals = self.current_refusals();
-        let is_refused = |r: StateReader<'_>, dir: InodeId| refusals.applies_to_dir(r, dir);
-        let has_refused_change = |r: StateReader<'_>| {
-            batch.changes.iter().any(|c| !c.is_delegation_return() && is_refused(r, c.dir))
-        };
-        let must_recall = self.check_disk_has_space().is_err()
-            || self.bucket_manager.ownership.is_lost()
-            || !refusals.is_empty()
-                && self.voter.read_local_state(|_, r| has_refused_change(r)).map_err(fs_error)?;
-        batch.must_recall_all_delegations = must_recall;
-        let may_change = match batch.is_from_ended_session(session) {
-            true => self.recall_dirs_for_ended_session(session, batch)?,
-            false => !matches!(
-                self.voter.read_local_state(
-                    |_, r| r.delegation_epoch_if_held(session, ALL_DELEGATED_DIRS_WILDCARD)
-                ),
-                Ok(Ok(None))
-            ),
-        };
-        if may_change && batch.is_from_ended_session(session) {
-            self.recall_open_leases_of_removed_files(batch).await?;
-        }
-        if !may_change {
-            // The session isn't entitled to make these changes, for example because it holds no
-            // delegation. The state machine would drop them all, so their content needn't go into
-            // the Raft log.
-            batch.changes.dedup_by_key(|change| change.dir);
-            for change in batch.changes.iter_mut().filter(|change| !change.is_delegation_return()) {
-                // Replace the client's change by a tiny invalid placeholder: a symbolic link
-                // without a target. This keeps the Raft log entry small. The state machine rejects
-                // the placeholder, so the client still learns that its changes in this directory
-                // were dropped.
-                let (name, at, stat, inline_data) = Default::default();
-                change.kind = DelegatedChangeKind::Make {
-                    name,
-                    at,
-                    kind: FileKind::Symlink,
-                    stat,
-                    inline_data,
-                };
-            }
-        }
-        // Revalidates against S3 each directory in which the batch creates names. The holder of a
-        // delegation sends no lookups there, so nothing else would find the objects that other S3
-        // writers add to these directories.
-        let dirs = batch.changes.iter().filter_map(DelegatedChange::dir_of_added_name);
-        for dir in BTreeSet::from_iter(dirs) {
-            if matches!(
-                self.voter.read_local_state(|_, r| r.delegation_epoch_if_held(session, dir)),
-                Ok(Ok(Some(_)))
-            ) {
-                self.bucket_manager.use_without_waiting(dir, true);
-            }
-        }
-        let Some(&first) = batch.delegation_request.dirs.first() else { return Ok(()) };
-        let is_free = |dir| !self.delegation_backoff.is_dir_backed_off(dir);
-        if is_free(first) {
-            // Revalidates the directory against S3 before it is delegated. If S3 fails, the client
-            // gets the entries that the namespace already has, as it would from `readdir`.
-            let _ = self.bucket_manager.revalidate_dir_if_due(first, None).await;
-        }
-        let buckets = self.bucket_manager.open_buckets();
-        let takes_names = |r: StateReader<'_>, dir| {
-            let Ok(prefix) = r.s3_prefix_of_dir(dir) else { return true };
-            let bucket = buckets.iter().find(|bucket| bucket.id() == BucketId::of_key(&prefix));
-            bucket.is_none_or(|bucket| bucket.check_new_key(&prefix).is_ok())
-        };
-        let chosen = self.voter.read_local_state(|_, r| {
-            let is_allowed = |dir| is_free(dir) && !is_refused(r, dir) && takes_names(r, dir);
-            r.choose_delegations(session, &batch.delegation_request, is_allowed)
-        });
-        let is_fresh = |dir: &InodeId| match *dir == first {
-            true => self.bucket_manager.is_default_revalidation_enough(first),
-            false => self.bucket_manager.is_metadata_fresh_for_prefetch(*dir, true),
-        };
-        batch.delegation_request.dirs =
-            chosen.into_iter().flatten().flatten().take_while(is_fresh).collect();
-        Ok(())
-    }
+/// Recalls the delegations of one metadata shard.
+pub(crate) struct Delegations {
+    context: Arc<ShardContext>,
+    pub(crate) backoff: DelegationBackoff,
+    pub(crate) recall_timers: RecallTimers,
+}
 
-    /// Completes the listing of the directories with evicted files in which an ended session's
-    /// batch makes names (R205). The caller must keep `pins` until the batch is applied.
-    ///
-    /// A batch is never refused (R164). So if S3 fails, the client is told to retry.
-    pub(crate) async fn list_dirs_for_ended_session<'a>(
-        &'a self,
-        session: SessionId,
-        batch: &ChangeBatch,
-        pins: &mut Vec<EvictionPin<'a>>,
-    ) -> FsResult<()> {
-        let dirs = self
-            .voter
-            .read_local_state(|_, r| r.dirs_to_list_for_ended_session(session, batch))
-            .map_err(fs_error)??;
-        pins.extend(dirs.iter().map(|dir| self.bucket_manager.pin_subtree(*dir)));
-        for dir in dirs {
-            let listed = self.bucket_manager.list_whole_directory(dir, None).await;
-            listed.map_err(|e| crate::base::retry_later_error(&e.to_string()))?;
+impl Delegations {
+    pub(crate) fn new(context: &Arc<ShardContext>) -> Self {
+        Self {
+            context: Arc::clone(context),
+            backoff: DelegationBackoff::default(),
+            recall_timers: RecallTimers::new(context),
         }
-        Ok(())
     }
 
     /// Starts a short grace period for inodes that a client's kernel may still cache after the
@@ -163,7 +62,7 @@ impl MetadataShardService {
     ///
     /// The client lists these inodes in the `Return` entries of `batch`. This function empties
     /// those lists, so they don't go into the Raft log.
-    fn begin_kernel_cache_grace_periods(
+    pub(crate) fn begin_kernel_cache_grace_periods(
         &self,
         session: SessionId,
         batch: &mut ChangeBatch,
@@ -183,9 +82,11 @@ impl MetadataShardService {
             // After a delegation is returned, other clients' reads and changes of the listed inodes
             // wait for a short grace period. Apply this only to inodes under this session's own
             // delegations. Otherwise a client could delay access to any inode.
-            let own =
-                self.voter.read_local_state(|_, r| r.filter_inodes_delegated_to(session, &inodes));
-            self.voter.leases().begin_kernel_cache_grace(session, &own.map_err(fs_error)??);
+            let own = self
+                .context
+                .voter
+                .read_local_state(|_, r| r.filter_inodes_delegated_to(session, &inodes));
+            self.context.voter.leases().begin_kernel_cache_grace(session, &own.map_err(fs_error)??);
         }
         Ok(())
     }
@@ -193,12 +94,13 @@ impl MetadataShardService {
     /// Checks a batch of directory changes that a client queued in an earlier session, which has
     /// since ended. If the affected directories are delegated by now, recalls these delegations and
     /// fails with `Again`. Otherwise returns whether the batch may change anything.
-    fn recall_dirs_for_ended_session(
+    pub(crate) fn recall_dirs_for_ended_session(
         &self,
         session: SessionId,
         batch: &ChangeBatch,
     ) -> FsResult<bool> {
         let awaited = self
+            .context
             .voter
             .read_local_state(|_, r| r.dirs_to_recall_for_ended_session(session, batch))
             .map_err(fs_error)?;
@@ -223,38 +125,20 @@ impl MetadataShardService {
     /// recall, a client that still has the file open records its open in the log, so the state
     /// machine keeps the file. A client that doesn't answer delays the batch for
     /// `DELEGATION_RETURN_WAIT_MAX` at most.
-    async fn recall_open_leases_of_removed_files(&self, batch: &ChangeBatch) -> FsResult<()> {
+    pub(crate) async fn recall_open_leases_of_removed_files(
+        &self,
+        batch: &ChangeBatch,
+    ) -> FsResult<()> {
         let files = self
+            .context
             .voter
             .read_local_state(|_, r| r.files_removed_by_batch(batch))
             .map_err(fs_error)?;
-        let are_returned =
-            || Ok(self.voter.leases().recall_and_list_deletable_files(&files).len() == files.len());
-        wait_until(DELEGATION_RETURN_WAIT_MAX, are_returned).await.map(drop)
-    }
-
-    /// Builds the reply to a change batch, and adds the listings of the newly delegated
-    /// directories. The listings aren't part of `outcome`, which the state machine stores for
-    /// retries, so they are read here.
-    pub(super) fn build_batch_reply(
-        &self,
-        session: SessionId,
-        outcome: BatchOutcome,
-    ) -> BatchReply {
-        let listing = |dir: &InodeId| {
-            self.voter.read_local_state(|_, r| r.list_delegated_dir(session, *dir)).ok()?.ok()?
+        let are_returned = || {
+            Ok(self.context.voter.leases().recall_and_list_deletable_files(&files).len()
+                == files.len())
         };
-        // The client has one such flag. With it, the leader decides each removal by its bucket.
-        let is_s3_delete_denied = (self.bucket_manager.open_buckets().iter())
-            .any(|bucket| bucket.probed_capabilities().delete_denied);
-        BatchReply {
-            listings: outcome.delegated_dirs.iter().filter_map(listing).collect(),
-            outcome,
-            leader_time: ebb_voter::raft::clock::now(),
-            is_s3_delete_denied,
-            is_memory_node_space_low: self.flusher.is_memory_node_space_low(),
-            may_writes_wait: self.flusher.may_writes_wait(),
-        }
+        wait_until(DELEGATION_RETURN_WAIT_MAX, are_returned).await.map(drop)
     }
 
     /// Recalls the delegation of `dir` if another session holds it, and waits until the holder has
@@ -314,8 +198,10 @@ impl MetadataShardService {
             self.recall_dir_delegation(place.dir, session, session)?;
             let ends = touches.unlinked_name() == Some(place);
             if (ends || touches.is_rename())
-                && let Ok(Ok(LookupWithoutS3Result::Found { attr, .. })) =
-                    self.voter.read_local_state(|_, r| r.lookup_without_s3(place.dir, place.name))
+                && let Ok(Ok(LookupWithoutS3Result::Found { attr, .. })) = self
+                    .context
+                    .voter
+                    .read_local_state(|_, r| r.lookup_without_s3(place.dir, place.name))
             {
                 self.recall_dir_delegation(
                     attr.inode,
@@ -325,10 +211,8 @@ impl MetadataShardService {
             }
         }
         if let Some(inode) = touches.target_inode {
-            let covering = self
-                .voter
-                .read_local_state(|_, r| r.delegated_dir_blocking_inode_id(inode, session))
-                .map_err(fs_error)??;
+            let covering =
+                self.context.read_state(|r| r.delegated_dir_blocking_inode_id(inode, session))?;
             self.recall_dir_delegation(covering.unwrap_or(inode), NO_SESSION, session)?;
         }
         Ok(())
@@ -348,14 +232,15 @@ impl MetadataShardService {
         asker: SessionId,
     ) -> FsResult<Option<bool>> {
         let holder = self
+            .context
             .voter
             .read_local_state(|_, r| r.delegation_holder_by_id_except(dir, exempt_session));
         Ok(holder.map_err(fs_error)??.map(|holder| {
             if holder != asker {
-                self.delegation_backoff.back_off_dir_for(dir, REDELEGATION_HOLD_OFF_TIME);
-                self.start_delegation_recall_timer(holder, dir);
+                self.backoff.back_off_dir_for(dir, REDELEGATION_HOLD_OFF_TIME);
+                self.recall_timers.start_timer(holder, dir);
             }
-            self.voter.leases().recall_delegation(holder, dir)
+            self.context.voter.leases().recall_delegation(holder, dir)
         }))
     }
 
@@ -370,7 +255,7 @@ impl MetadataShardService {
     ) -> FsResult<Vec<(SessionId, u64)>> {
         let volume = |r: StateReader<'_>| r.volume_of_inode(inode).unwrap_or(VolumeId::NONE);
         self.recall_delegations_in_volume(
-            self.voter.read_local_state(|_, r| volume(r)).map_err(fs_error)?,
+            self.context.voter.read_local_state(|_, r| volume(r)).map_err(fs_error)?,
         )
     }
 
@@ -380,13 +265,10 @@ impl MetadataShardService {
         &self,
         volume: VolumeId,
     ) -> FsResult<Vec<(SessionId, u64)>> {
-        let holders = self
-            .voter
-            .read_local_state(|_, r| r.delegation_holders_and_epochs(volume))
-            .map_err(fs_error)??;
+        let holders = self.context.read_state(|r| r.delegation_holders_and_epochs(volume))?;
         for (holder, _) in &holders {
-            self.start_delegation_recall_timer(*holder, ALL_DELEGATED_DIRS_WILDCARD);
-            self.voter.leases().recall_delegation(*holder, ALL_DELEGATED_DIRS_WILDCARD);
+            self.recall_timers.start_timer(*holder, ALL_DELEGATED_DIRS_WILDCARD);
+            self.context.voter.leases().recall_delegation(*holder, ALL_DELEGATED_DIRS_WILDCARD);
         }
         Ok(holders)
     }
@@ -405,27 +287,34 @@ impl MetadataShardService {
     /// Until that reply, the caller's reply cache can only grow, and a full cache blocks the
     /// caller's own change batches. So this function waits only briefly for the caller. It fails if
     /// the caller and another holder both have full caches, because each may wait for the other.
-    pub(super) async fn wait_for_queued_changes_before_reply(
+    pub(crate) async fn wait_for_queued_changes_before_reply(
         &self,
         inode: InodeId,
         caller: SessionId,
     ) -> FsResult<()> {
         let (holders, begun) = (self.recall_delegations_of_subtree(inode)?, Instant::now());
         let is_awaited = |holder: SessionId, delegation_epoch: u64| {
-            let now = self.voter.read_local_state(|_, r| {
+            let now = self.context.voter.read_local_state(|_, r| {
                 r.delegation_epoch_if_held(holder, ALL_DELEGATED_DIRS_WILDCARD)
             });
             matches!(now, Ok(Ok(Some(now))) if now == delegation_epoch)
-                && (self.voter.leases().recall_delegation(holder, ALL_DELEGATED_DIRS_WILDCARD)
-                    || self.voter.leases().is_in_reconnect_grace_period())
+                && (self
+                    .context
+                    .voter
+                    .leases()
+                    .recall_delegation(holder, ALL_DELEGATED_DIRS_WILDCARD)
+                    || self.context.voter.leases().is_in_reconnect_grace_period())
                 && (holder != caller || begun.elapsed() < DELEGATION_RETURN_WAIT_MAX)
         };
         let is_blocked = |session| -> FsResult<bool> {
-            self.voter.read_local_state(|_, r| r.is_reply_cache_full(session)).map_err(fs_error)?
+            self.context
+                .voter
+                .read_local_state(|_, r| r.is_reply_cache_full(session))
+                .map_err(fs_error)?
         };
-        let term = self.voter.leading_term();
+        let term = self.context.voter.leading_term();
         let are_returned = || {
-            self.check_still_leader(term)?;
+            self.context.check_still_leader(term)?;
             let mut have_all_returned = true;
             for (holder, _) in holders.iter().filter(|(holder, epoch)| is_awaited(*holder, *epoch))
             {
