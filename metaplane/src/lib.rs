@@ -44,6 +44,7 @@ mod server;
 mod service;
 mod shards;
 mod start;
+mod users;
 
 pub use bucket::attributes::attrs_from_head_reply;
 pub use bucket::policy_signature::drop_unsigned_policies;

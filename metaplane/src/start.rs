@@ -28,6 +28,7 @@ use crate::server::RpcHandler;
 use crate::server::network::watch_network;
 use crate::service::MetadataShardService;
 use crate::service::network::{NetworkFaults, NetworkState};
+use crate::users::UserServices;
 use crate::{data_dir, numbering};
 use ebb_bucket::{Bucket, BucketPinger, ErrorKind, HttpClient, S3Capabilities, S3Error};
 use ebb_dataplane_protocol::ClusterId;
@@ -258,17 +259,16 @@ impl ProcessResources {
             Arc::clone(&nodes),
         ));
         let clients = ClientServices::new(&base, &bucket_manager, &flusher);
+        let users = UserServices::new(&base, &bucket_manager, &nodes, &clients);
         Ok(MetadataShardService {
             shard_context: base,
             bucket_manager,
             nodes,
             flusher,
             clients,
+            users,
             rpc_counters: Arc::clone(&self.rpc_counters),
-            rights_cache: Default::default(),
-            user_limiter: Default::default(),
             voter_change_lock: Default::default(),
-            user_table_change_lock: Default::default(),
             bucket_addition_lock: Default::default(),
             command_permits: tokio::sync::Semaphore::new(
                 crate::server::CLIENT_COMMANDS_IN_FLIGHT_MAX,

@@ -161,6 +161,11 @@ impl OpenBucket {
     }
 }
 
+/// Whether a configuration has an access key, or an endpoint with a password or a signature.
+pub(crate) fn has_secret(config: &BucketConfig) -> bool {
+    config.credentials.is_some() || config.endpoint.iter().any(|url| url.contains(['@', '?']))
+}
+
 /// Parses the configuration of an added bucket.
 pub(crate) fn parse_bucket_config(json: &str) -> FsResult<BucketConfig> {
     let config: BucketConfig = serde_json::from_str(json)

@@ -3,12 +3,13 @@
 //!
 //! The leader of each metadata shard reads the present `.ebb/users`, also in a view. The first
 //! shard's leader commits a newer table, and the other shards copy it from there. A read that finds
-//! nothing newer than the shard's table lets `server/token_check.rs` serve tokens for a while.
+//! nothing newer than the shard's table lets `users/tokens.rs` serve tokens for a while.
 
-use crate::base::StopSignal;
+use crate::base::{ShardContext, StopSignal};
+use crate::bucket::BucketManager;
 use crate::bucket::open::OpenBucket;
 use crate::bucket::user_table::{FoundUserTable, USER_TABLE_KEY};
-use crate::service::MetadataShardService;
+use crate::users::tokens::TokenAuthenticator;
 use ebb_bucket::{BucketConfig, Etag};
 use ebb_dataplane_protocol::BucketId;
 use ebb_metaplane_protocol::Command;
@@ -50,24 +51,47 @@ fn merge_tables(own: &UserTable, mut present: UserTable, past: Option<&UserTable
     present
 }
 
-impl MetadataShardService {
+/// Follows `.ebb/users` during one leadership.
+pub(super) struct UserTableFollower {
+    context: Arc<ShardContext>,
+    bucket_manager: Arc<BucketManager>,
+    tokens: Arc<TokenAuthenticator>,
+    /// The table that was read last. It saves a GET while the object is unchanged.
+    last_read: Option<(Etag, FoundUserTable)>,
+    /// Whether a table had a valid signature. After that, each new table needs one.
+    has_seen_signature: bool,
+}
+
+impl UserTableFollower {
+    pub(super) fn new(
+        context: &Arc<ShardContext>,
+        bucket_manager: &Arc<BucketManager>,
+        tokens: &Arc<TokenAuthenticator>,
+    ) -> Self {
+        Self {
+            context: Arc::clone(context),
+            bucket_manager: Arc::clone(bucket_manager),
+            tokens: Arc::clone(tokens),
+            last_read: None,
+            has_seen_signature: false,
+        }
+    }
+
     /// The leader's loop that follows `.ebb/users`. Ends at once unless the cluster is read-only.
-    pub(crate) async fn run_user_table_follow_loop(&self, stop: StopSignal) {
-        if !self.config.bucket.read_only {
+    pub(super) async fn run(mut self, stop: StopSignal) {
+        if !self.context.config.bucket.read_only {
             return;
         }
         let bucket = self.open_present_first_bucket();
-        let mut last_read = None;
-        let mut has_seen_signature = false;
+
         loop {
             let began = Instant::now();
-            let poll =
-                Box::pin(self.follow_user_table(&bucket, &mut last_read, &mut has_seen_signature));
+            let poll = Box::pin(self.follow_user_table(&bucket));
             let poll = tokio::time::timeout(POLL_TIMEOUT, poll);
             let Some(outcome) = stop.0.run_until_cancelled(poll).await else { return };
             let outcome = outcome.unwrap_or_else(|_| Err("the bucket doesn't answer".into()));
-            self.rights_cache.record_read_of_bucket_user_table(began, outcome);
-            let pause = match self.user_table() {
+            self.tokens.record_read_of_bucket_user_table(began, outcome);
+            let pause = match self.context.user_table() {
                 Ok(table) if table.version == 0 => POLL_INTERVAL_WITHOUT_USERS,
                 _ => POLL_INTERVAL,
             };
@@ -86,29 +110,24 @@ impl MetadataShardService {
         self.bucket_manager.new_open_bucket(first.open_other(BucketId::FIRST, config), None)
     }
 
-    /// Succeeds if this shard has the bucket's table afterwards. `last_read` saves a GET.
-    async fn follow_user_table(
-        &self,
-        bucket: &OpenBucket,
-        last_read: &mut Option<(Etag, FoundUserTable)>,
-        has_seen_signature: &mut bool,
-    ) -> Result<(), String> {
+    /// Succeeds if this shard has the bucket's table afterwards.
+    async fn follow_user_table(&mut self, bucket: &OpenBucket) -> Result<(), String> {
         let etag = bucket.head(USER_TABLE_KEY).await.map_err(|e| e.to_string())?.etag;
         let manager = &self.bucket_manager;
-        if last_read.as_ref().is_none_or(|(known, _)| *known != etag) {
+        if self.last_read.as_ref().is_none_or(|(known, _)| *known != etag) {
             let found = manager.read_user_table_of(bucket).await.map_err(|e| e.to_string())?;
             let found = found.ok_or("it was removed")?;
             manager.check_and_copy_followed_table(&found).await?;
-            *last_read = Some((etag, found));
+            self.last_read = Some((etag, found));
         }
-        let (_, present) = last_read.as_ref().ok_or("it was removed")?;
-        if present.has_unverified_users() && !self.config.trust_users {
+        let (_, present) = self.last_read.as_ref().ok_or("it was removed")?;
+        if present.has_unverified_users() && !self.context.config.trust_users {
             return Err("it wasn't signed with this cluster's key; if release 0.1.0 or a cluster \
                         with another key writes it, stop this one, and start it with --trust-users"
                 .into());
         }
-        *has_seen_signature |= present.is_signed;
-        let own = self.user_table().map_err(|e| e.to_string())?;
+        self.has_seen_signature |= present.is_signed;
+        let own = self.context.user_table().map_err(|e| e.to_string())?;
         if present.table.version == own.version {
             // The cluster may have started with a forged table that has the true one's version.
             let is_same = own.users == present.table.users
@@ -122,16 +141,16 @@ impl MetadataShardService {
         if present.table.version < own.version {
             return Err("an older table has replaced it".into());
         }
-        if !self.shard.is_first_shard() {
+        if !self.context.shard.is_first_shard() {
             return Err("the first metadata shard hasn't read its last change".into());
         }
         // Otherwise a writer of the first bucket could make himself an admin, or share an added
         // bucket with himself (R244). A cluster with another key can check no signature.
         let has_open_buckets = own.buckets.iter().any(|bucket| !bucket.is_unverified);
-        if !present.is_signed && (*has_seen_signature || has_open_buckets) {
+        if !present.is_signed && (self.has_seen_signature || has_open_buckets) {
             return Err("it wasn't signed with this cluster's key".into());
         }
-        let past = match self.config.bucket.at_unix_ms {
+        let past = match self.context.config.bucket.at_unix_ms {
             Some(_) => {
                 let found = manager.read_user_table_of(&manager.first_bucket).await;
                 Some(found.map_err(|e| e.to_string())?.map(|found| found.table).unwrap_or_default())
@@ -140,9 +159,9 @@ impl MetadataShardService {
         };
         let user_table = Box::new(merge_tables(&own, present.table.clone(), past.as_ref()));
         let replace = Command::SetUserTable { user_table, after: Some(own.version) };
-        self.submit_server_command(replace).await.map_err(|e| e.to_string())?;
-        self.loop_wakeups.user_table_changed.notify_one();
-        self.loop_wakeups.user_access_revoked.notify_one();
+        self.context.submit_server_command(replace).await.map_err(|e| e.to_string())?;
+        self.context.loop_wakeups.user_table_changed.notify_one();
+        self.context.loop_wakeups.user_access_revoked.notify_one();
         Ok(())
     }
 }

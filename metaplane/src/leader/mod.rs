@@ -25,7 +25,6 @@
 //! `shares.rs` stops the writers whose data can't be uploaded.
 //! `handover.rs` gives the leadership away while this server can't use S3.
 
-mod bill;
 pub(crate) mod buckets;
 mod followed_users;
 pub(crate) mod group_moves;
@@ -35,6 +34,7 @@ pub(crate) mod planner;
 mod shares;
 mod shutdown;
 mod upgrade;
+mod usage_scan;
 mod users;
 pub(crate) mod walks;
 mod zones;
@@ -42,12 +42,14 @@ mod zones;
 use crate::base::StopSignal;
 use crate::service::MetadataShardService;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
+use followed_users::UserTableFollower;
 use futures::StreamExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use usage_scan::UsageScanner;
 
 /// This voter's leadership in one Raft term.
 struct Leadership {
@@ -176,18 +178,22 @@ fn spawn_leader_background_loops(
             tokio::spawn(async move { service.$($name).+(stop).await });
         }};
     }
+    let MetadataShardService { shard_context: context, bucket_manager, nodes, users, .. } =
+        &**service;
     task!(update_own_raft_address);
     task!(run_leadership_handover);
     task!(nodes.run_primary_notification_loop);
     task!(clients.unlinked_files.run_unlinked_file_removal);
     task!(run_background_tree_walks);
     task!(run_background_loop_waker);
-    task!(run_volume_import_loop);
-    task!(run_user_table_follow_loop);
+    task!(users.table.run_volume_import_loop);
+    tokio::spawn(UserTableFollower::new(context, bucket_manager, &users.tokens).run(stop.clone()));
     task!(bucket_manager.run_inode_eviction);
     task!(run_user_limit_enforcement);
     task!(run_share_enforcement);
-    task!(run_usage_scans);
+    tokio::spawn(
+        UsageScanner::new(context, nodes, &users.limiter, &users.billing).run(stop.clone()),
+    );
     task!(run_cross_shard_work_loop);
     if service.shard.is_first_shard() {
         // These loops run once in the whole cluster, so only the first metadata shard starts them.
@@ -195,8 +201,8 @@ fn spawn_leader_background_loops(
         task!(clients.sessions.run_session_expiry);
         task!(run_upgrade_timer);
         task!(run_status_sampling);
-        task!(run_user_table_upload_loop);
-        task!(run_revoked_session_cleanup);
+        task!(users.table.run_user_table_upload_loop);
+        task!(users.table.run_revoked_session_cleanup);
         task!(run_undo_abandoned_shutdown_loop);
         task!(bucket_manager.run_ownership_renewal);
         task!(run_pg_membership_reconciler);

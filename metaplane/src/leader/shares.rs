@@ -46,10 +46,11 @@ impl MetadataShardService {
         let mut new = full.clone();
         new.0.retain(|share, _| !revoked.0.contains_key(share));
         if !new.0.is_empty() {
-            self.revoke_write_grants_where(|bucket, volume| {
-                new.reason_for(bucket, volume).is_some()
-            })
-            .await?;
+            self.nodes
+                .revoke_write_grants_where(|bucket, volume| {
+                    new.reason_for(bucket, volume).is_some()
+                })
+                .await?;
             *revoked = full;
         }
         Ok(())

@@ -18,11 +18,12 @@
 //!
 //! Before a flush to S3, `seal.rs` makes the primaries freeze the version of the file that is
 //! uploaded. Afterwards `notices.rs` tells the primaries the outcome. `tally.rs` sums the counters
-//! that heartbeats bring.
+//! that heartbeats bring. `grants.rs` revokes write grants.
 
 pub(crate) mod abandon;
 pub(crate) mod bucket_reach;
 pub(crate) mod cores;
+mod grants;
 pub(crate) mod liveness;
 pub(crate) mod members;
 pub(crate) mod move_queue;

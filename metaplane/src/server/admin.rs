@@ -201,14 +201,16 @@ impl MetadataShardService {
                 Ok(AdminReply::Shards { count: self.shard.shard_count, renames })
             }
             AdminCall::Change(change) => {
-                self.change_user_table(&change).await.map(|()| AdminReply::Done)
+                self.users.table.change_user_table(&change).await.map(|()| AdminReply::Done)
             }
             AdminCall::Users => {
                 let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
                 Ok(AdminReply::Users(table.users))
             }
             AdminCall::Usage { since, user } => self
-                .sum_billing_lines(since, self.user_id_by_name(user.as_ref())?)
+                .users
+                .billing
+                .sum_billing_lines(since, self.users.table.user_id_by_name(user.as_ref())?)
                 .await
                 .map(AdminReply::Usage),
             AdminCall::Clear { inode } => {
@@ -223,8 +225,12 @@ impl MetadataShardService {
             AdminCall::AssignZone(assignment) => {
                 self.assign_zone(assignment).await.map(|()| AdminReply::Done)
             }
-            AdminCall::Volumes => self.volume_statuses(None).await.map(AdminReply::Volumes),
-            AdminCall::Token(user) => self.issue_token(&user).await.map(AdminReply::Token),
+            AdminCall::Volumes => {
+                self.users.table.volume_statuses(None).await.map(AdminReply::Volumes)
+            }
+            AdminCall::Token(user) => {
+                self.users.table.issue_token(&user).await.map(AdminReply::Token)
+            }
             AdminCall::StrayData => {
                 Ok(AdminReply::StrayData(self.find_dirty_data_of_clean_inodes().await?))
             }

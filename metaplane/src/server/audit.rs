@@ -3,9 +3,8 @@
 //! which an operator changes something, except routine calls such as the controller's (PROTOCOL
 //! R125). The program `ebb` writes the events to files.
 
-use super::buckets::has_secret;
-use crate::bucket::open::parse_bucket_config;
-use crate::service::MetadataShardService;
+use crate::base::ShardContext;
+use crate::bucket::open::{has_secret, parse_bucket_config};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{
     CHANGES_PER_BATCH_MAX, ChangeBatch, DelegatedChange, DelegatedChangeKind,
@@ -100,16 +99,25 @@ fn is_access_or_quota_refusal(error: &FsError) -> bool {
     matches!(error, Denied(_) | Stale | NotPermitted(_) | QuotaExceeded | CrossDevice | NoJob(_))
 }
 
-impl MetadataShardService {
+/// Writes the audit lines of one peer's request.
+pub(super) struct RequestAudit<'a> {
+    context: &'a ShardContext,
+    peer: &'a Peer,
+}
+
+impl<'a> RequestAudit<'a> {
+    pub(super) fn new(context: &'a ShardContext, peer: &'a Peer) -> Self {
+        Self { context, peer }
+    }
+
     fn path_of_entry(&self, place: NameInDir<'_>) -> String {
-        format!("{}/{}", self.path_text(place.dir), String::from_utf8_lossy(place.name))
+        format!("{}/{}", self.context.path_text(place.dir), String::from_utf8_lossy(place.name))
     }
 
     /// Builds the audit event of a request. Returns `None` if the request is never audited,
     /// whatever the reply is.
     pub(super) fn audit_event_of(
         &self,
-        peer: &Peer,
         is_operator: bool,
         request: &Request,
     ) -> Option<AuditEvent> {
@@ -123,10 +131,10 @@ impl MetadataShardService {
             is_admin: false,
             is_retried_request: false,
         };
-        let is_token = peer.token_claims_and_hash.is_some();
+        let is_token = self.peer.token_claims_and_hash.is_some();
         Some(match request {
             Request::Admin(call) => {
-                let has_users = || self.user_table().is_ok_and(|table| table.version > 0);
+                let has_users = || self.context.user_table().is_ok_and(|table| table.version > 0);
                 let is_quiet = is_routine_admin_call(call);
                 if !is_token
                     && (is_quiet
@@ -146,7 +154,7 @@ impl MetadataShardService {
                     }
                     call => format!("{call:?}"),
                 };
-                let path = call.inode().map(|inode| self.path_text(inode));
+                let path = call.inode().map(|inode| self.context.path_text(inode));
                 AuditEvent {
                     path,
                     detail: Some(detail),
@@ -157,7 +165,7 @@ impl MetadataShardService {
             _ if !is_token => return None,
             Request::Mutate { session, sequence, op, .. } => {
                 let is_retried_request = matches!(
-                    self.voter.read_local_state(|_, r| r.cached_reply(*session, *sequence)),
+                    self.context.voter.read_local_state(|_, r| r.cached_reply(*session, *sequence)),
                     Ok(Ok(Some(_)))
                 );
                 let event =
@@ -173,12 +181,13 @@ impl MetadataShardService {
                         AuditEvent { detail: Some(job.to_string()), ..event(action, false) }
                     }
                     Op::Regrant { handle, write: true, .. }
-                        if let Ok(Ok(Some(file))) = self.voter.read_local_state(|_, r| {
-                            r.file_of_read_only_handle(*session, *handle)
-                        }) =>
+                        if let Ok(Ok(Some(file))) =
+                            self.context.voter.read_local_state(|_, r| {
+                                r.file_of_read_only_handle(*session, *handle)
+                            }) =>
                     {
                         AuditEvent {
-                            path: Some(self.path_text(file)),
+                            path: Some(self.context.path_text(file)),
                             ..event("open-write", false)
                         }
                     }
@@ -190,20 +199,20 @@ impl MetadataShardService {
                         AuditEvent { inode: touches.target_inode, ..event(action, true) }
                     }
                     Op::Link { inode, .. } => AuditEvent {
-                        path: Some(self.path_text(*inode)),
+                        path: Some(self.context.path_text(*inode)),
                         detail: paths.next(),
                         ..event(action, false)
                     },
                     _ => {
                         let path = paths
                             .next()
-                            .or_else(|| touches.target_inode.map(|i| self.path_text(i)));
+                            .or_else(|| touches.target_inode.map(|i| self.context.path_text(i)));
                         AuditEvent { path, detail: paths.next(), ..event(action, false) }
                     }
                 }
             }
             Request::Query { query: Query::Fetch(inode, _), .. } => {
-                AuditEvent { path: Some(self.path_text(*inode)), ..event("open", false) }
+                AuditEvent { path: Some(self.context.path_text(*inode)), ..event("open", false) }
             }
             Request::Query { query: Query::FetchName { parent, name }, .. } => {
                 let path = self.path_of_entry(NameInDir { dir: *parent, name });
@@ -230,12 +239,7 @@ impl MetadataShardService {
     /// - An open gets a line for each extra file that the reply prefetches. The client can later
     ///   open these files without another request, so they must be logged now.
     /// - An open of many paths gets a line for each file that it has opened.
-    pub(super) fn write_per_file_audit_lines(
-        &self,
-        peer: &Peer,
-        event: &AuditEvent,
-        response: &Response,
-    ) {
+    pub(super) fn write_per_file_audit_lines(&self, event: &AuditEvent, response: &Response) {
         if let Response::Op(Ok(OpReply::Batched(done))) = response
             && !done.outcome.must_stage_again
         {
@@ -247,7 +251,7 @@ impl MetadataShardService {
                 };
                 let (path, more) = (Some(path.clone()), Vec::new());
                 write_audit_line(
-                    peer,
+                    self.peer,
                     &AuditEvent {
                         action,
                         path,
@@ -269,9 +273,10 @@ impl MetadataShardService {
             _ => return,
         };
         for file in files {
-            let (path, detail) = (Some(self.path_text(file.attr.inode)), detail.map(String::from));
+            let (path, detail) =
+                (Some(self.context.path_text(file.attr.inode)), detail.map(String::from));
             write_audit_line(
-                peer,
+                self.peer,
                 &AuditEvent { path, detail, dir_action_path_per_change: Vec::new(), ..*event },
                 "ok",
             );
@@ -293,8 +298,8 @@ impl MetadataShardService {
                 };
                 let read = || {
                     (
-                        self.path_text(inode),
-                        self.voter.read_local_state(|_, r| is_dir(r)).unwrap_or(false),
+                        self.context.path_text(inode),
+                        self.context.voter.read_local_state(|_, r| is_dir(r)).unwrap_or(false),
                     )
                 };
                 known.entry(inode).or_insert_with(read).clone()
@@ -333,7 +338,7 @@ impl MetadataShardService {
                 // batch. Cache the path that the client gave only if the inode really is new.
                 // Otherwise a client could have its changes of an existing inode logged under a
                 // false path.
-                && let found = self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(*inode))
+                && let found = self.context.voter.read_local_state(|_, r| r.attr_and_is_incomplete(*inode))
                 && !matches!(found, Ok(Ok((attr, _))) if attr.nlink > 0)
             {
                 known.entry(*inode).or_insert((path.clone(), *kind == FileKind::Directory));
@@ -346,12 +351,7 @@ impl MetadataShardService {
     /// Writes an event and the request's result to the audit trail. Skips errors after which the
     /// client retries. An event with `is_logged_only_if_refused` is written only if `error` is a
     /// refusal.
-    pub(super) fn write_audit_event(
-        &self,
-        peer: &Peer,
-        mut event: AuditEvent,
-        error: Option<&FsError>,
-    ) {
+    pub(super) fn write_audit_event(&self, mut event: AuditEvent, error: Option<&FsError>) {
         let will_be_retried = matches!(
             error,
             Some(FsError::Again { .. } | FsError::NotLeader(_) | FsError::Elsewhere { .. })
@@ -361,10 +361,10 @@ impl MetadataShardService {
         {
             return;
         }
-        event.path = event.path.or_else(|| event.inode.map(|inode| self.path_text(inode)));
+        event.path = event.path.or_else(|| event.inode.map(|inode| self.context.path_text(inode)));
         let done = if event.is_retried_request { "repeated" } else { "ok" };
         let result = error.map_or(done.to_owned(), FsError::to_string);
-        write_audit_line(peer, &event, &result);
+        write_audit_line(self.peer, &event, &result);
     }
 }
 

@@ -6,7 +6,7 @@
 use super::flush::{INODES_PER_TREE_WALK_STEP, REPORTED_FLUSH_FAILURES_MAX};
 use crate::base::fs_error;
 use crate::bucket::added::first_answer_of;
-use crate::bucket::open::{AddedBucketOwnership, OpenBucket, parse_bucket_config};
+use crate::bucket::open::{AddedBucketOwnership, OpenBucket, has_secret, parse_bucket_config};
 use crate::service::MetadataShardService;
 use ebb_bucket::BucketConfig;
 use ebb_dataplane_protocol::{BucketId, VolumeId};
@@ -30,11 +30,6 @@ const READY_WAIT_MAX: Duration = Duration::from_secs(10);
 
 fn invalid<T>(why: String) -> FsResult<T> {
     Err(FsError::Invalid(why))
-}
-
-/// Whether a configuration has an access key, or an endpoint with a password or a signature.
-pub(super) fn has_secret(config: &BucketConfig) -> bool {
-    config.credentials.is_some() || config.endpoint.iter().any(|url| url.contains(['@', '?']))
 }
 
 /// Returns an entry of the user table. Refuses a configuration that has a secret (R244).
@@ -75,7 +70,7 @@ impl MetadataShardService {
         else {
             return self.list_all_buckets().await;
         };
-        self.check_user_table_can_change()?;
+        self.users.table.check_user_table_can_change()?;
         let is_addition = matches!(call, BucketCall::Add { .. });
         if let BucketCall::Add { config_json, .. } = &call
             && self.user_table()?.buckets.iter().all(|entry| entry.directory != *directory)
@@ -95,14 +90,18 @@ impl MetadataShardService {
         let shard = shard_of_root_dir_entry(directory.as_bytes(), self.shard.shard_count);
         match self.send_bucket_call_to_shard(shard, call.clone(), table.version).await? {
             ShardReply::Reserved(entry) => {
-                self.replace_user_table(|latest, now_ms| {
-                    // Another leader may have added a bucket, which the test hasn't seen.
-                    if latest.buckets.iter().any(|other| !table.buckets.contains(other)) {
-                        return Err(ebb_namespace::retry_later_error("another bucket was added"));
-                    }
-                    latest.with_bucket(directory, Some(entry.clone()), now_ms)
-                })
-                .await?;
+                self.users
+                    .table
+                    .replace_user_table(|latest, now_ms| {
+                        // Another leader may have added a bucket, which the test hasn't seen.
+                        if latest.buckets.iter().any(|other| !table.buckets.contains(other)) {
+                            return Err(ebb_namespace::retry_later_error(
+                                "another bucket was added",
+                            ));
+                        }
+                        latest.with_bucket(directory, Some(entry.clone()), now_ms)
+                    })
+                    .await?;
                 drop(alone);
                 let mut added = self.wait_until_bucket_is_ready(shard, entry.id).await?;
                 if let Some(ready) = added.iter_mut().find(|s| s.state == BucketState::Ready)
@@ -115,14 +114,16 @@ impl MetadataShardService {
             }
             ShardReply::Buckets(left) if left.is_empty() => {
                 // If the directory has got another bucket meanwhile, that one stays.
-                self.replace_user_table(|table, now_ms| {
-                    match entry.and_then(|entry| table.bucket_by_id(entry.id)) {
-                        Some(_) => check_no_volume_in_bucket(table, directory)
-                            .and_then(|()| table.with_bucket(directory, None, now_ms)),
-                        None => Ok(table.clone()),
-                    }
-                })
-                .await?;
+                self.users
+                    .table
+                    .replace_user_table(|table, now_ms| {
+                        match entry.and_then(|entry| table.bucket_by_id(entry.id)) {
+                            Some(_) => check_no_volume_in_bucket(table, directory)
+                                .and_then(|()| table.with_bucket(directory, None, now_ms)),
+                            None => Ok(table.clone()),
+                        }
+                    })
+                    .await?;
                 // The reply to this call shows that the shard has the new table.
                 let version = self.user_table()?.version;
                 self.send_bucket_call_to_shard(shard, BucketCall::List, version).await?;

@@ -6,6 +6,7 @@ use ebb_dataplane_protocol::control::{ControlRequest, INODES_PER_REQUEST_MAX};
 use ebb_dataplane_protocol::{CoreRef, InodeId};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The timeout of a call that tells a core to evict clean data.
@@ -50,5 +51,14 @@ impl MetadataShardService {
             }
         }
         Ok(())
+    }
+
+    /// Executes `ebb cache clear` for one subtree: flushes it to S3, lists it again from the
+    /// bucket, and evicts its cached data. No file is deleted.
+    pub(super) async fn clear_subtree_cache(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
+        self.voter.read(|_, r| r.attr_and_is_incomplete(root)).await.map_err(fs_error)??;
+        self.flush_subtree_once(root).await?;
+        self.bucket_manager.relist_subtree(root).await?;
+        self.evict_subtree_from_cache(root).await
     }
 }

@@ -44,21 +44,22 @@ pub(crate) mod status;
 mod token_check;
 mod upgrade;
 mod uploadable;
-mod user_table;
 mod warm;
 mod write_through;
 mod zones;
 
-use self::token_check::AuthenticatedCaller;
+use self::audit::RequestAudit;
 use crate::base::{increment_counter, unexpected_reply_error};
 use crate::bucket::fair_queue::S3Requester;
-use crate::service::users::UserConcurrencyLimits;
 use crate::service::{MetadataShardService, MutationRequestId};
+use crate::users::limits::UserConcurrencyLimits;
+use crate::users::tokens::AuthenticatedCaller;
 use bytes::Bytes;
-use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::token::Claims;
-use ebb_dataplane_protocol::{InlineData, Opcode, ReplyStatus, RequestId, SessionId, codec};
+use ebb_dataplane_protocol::{
+    InlineData, Opcode, ReplyStatus, RequestId, SessionId, UserId, codec,
+};
 use ebb_metaplane_protocol::batch::{BATCH_BYTES_WITH_TOKEN_AUTH_MAX, CHANGES_PER_BATCH_MAX};
 use ebb_metaplane_protocol::lease::{CACHE_DROPS_PER_MUTATION_MAX, CACHE_LEASE_DURATION};
 use ebb_metaplane_protocol::{
@@ -112,7 +113,7 @@ impl RpcRequestHandler for RpcHandler {
     fn is_token_valid(&self, claims: &Claims) -> bool {
         // A token is valid if any metadata shard accepts it. This server's user table is current
         // only in the shards in which it is a Raft voter, and that may be just one shard.
-        self.services_by_shard.iter().any(|shard| shard.is_token_in_user_table(claims))
+        self.services_by_shard.iter().any(|shard| shard.users.tokens.is_token_in_user_table(claims))
     }
 
     fn client_connections_max(&self) -> usize {
@@ -204,14 +205,14 @@ impl RpcHandler {
             return Frame::refusal(&frame.header, ReplyStatus::NotLeader, "");
         }
         let check = || {
-            peer.token_claims_and_hash
-                .as_deref()
-                .map(|(claims, id)| service.authenticate_token(claims, *id, Some(&request)))
+            peer.token_claims_and_hash.as_deref().map(|(claims, id)| {
+                service.users.tokens.authenticate_token(claims, *id, Some(&request))
+            })
         };
         let mut caller = check();
         let is_watch_call = matches!(request, Request::Session(SessionCall::Watch(..)));
         let user = caller.as_ref().and_then(|caller| Some(caller.as_ref().ok()?.rights.user));
-        let permits = user.map(|user| service.user_limiter.concurrency_limits_of(user));
+        let permits = user.map(|user| service.users.limiter.concurrency_limits_of(user));
         let mut permit = None;
         if let Some((semaphore, weight)) =
             permits.as_ref().and_then(|permits| permits_required_by_request(permits, &request))
@@ -230,7 +231,8 @@ impl RpcHandler {
         }
         let valid = caller.as_ref().and_then(|caller| caller.as_ref().ok());
         let is_operator = caller.is_none() || valid.is_some_and(|c| c.rights.is_operator());
-        let event = service.audit_event_of(peer, is_operator, &request);
+        let audit = RequestAudit::new(&service.shard_context, peer);
+        let event = audit.audit_event_of(is_operator, &request);
         // The permit counts against the user's limit of concurrent requests. A query releases the
         // permit when it begins to wait for S3. A mutation keeps the permit, because it still has
         // to go through the Raft log.
@@ -268,8 +270,8 @@ impl RpcHandler {
             })
             .await;
         if let Some(event) = event {
-            service.write_per_file_audit_lines(peer, &event, &response);
-            service.write_audit_event(peer, event, refusal.as_ref().or(response.error()));
+            audit.write_per_file_audit_lines(&event, &response);
+            audit.write_audit_event(event, refusal.as_ref().or(response.error()));
         }
         // This server may have lost the leadership and won it again while it handled the request.
         // Another leader may have given clients cache leases in between, and the request hasn't
@@ -522,13 +524,14 @@ impl MetadataShardService {
             SessionCall::Open { client, label } => {
                 let token_info = caller.map(|caller| caller.token_info);
                 let user = token_info.map_or(UserId::OPERATOR, |token_info| token_info.user);
-                let user_limits = token_info.map(|_| self.user_limiter.concurrency_limits_of(user));
+                let user_limits =
+                    token_info.map(|_| self.users.limiter.concurrency_limits_of(user));
                 let mut session_count_bound = match &user_limits {
                     Some(user_limits) => Some(user_limits.session_open_lock.lock().await),
                     None => None,
                 };
                 if let Some(bound) = session_count_bound.as_deref_mut() {
-                    self.check_session_limit(user, client, bound)?;
+                    self.users.limiter.check_session_limit(user, client, bound)?;
                 }
                 let (holder, sessions_max) = (token_info, self.config.clients_max);
                 let open = Command::OpenSession { client, label, holder, sessions_max };

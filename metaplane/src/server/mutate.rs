@@ -178,7 +178,8 @@ impl MetadataShardService {
                     .voter
                     .read_local_state(|_, r| r.session_token_info(call.session))
                     .map_err(fs_error)??;
-                permits = holder.map(|holder| self.user_limiter.concurrency_limits_of(holder.user));
+                permits =
+                    holder.map(|holder| self.users.limiter.concurrency_limits_of(holder.user));
             }
         }
         // While a blocking lock request waited, it counted only against its user's limit of waiting

@@ -84,7 +84,9 @@ pub(super) fn request_for_follower(
         Request::Session(SessionCall::ReportUnreachable(_)) => {
             // The token may have been revoked since the handshake.
             let token = peer.token_claims_and_hash.as_deref();
-            token.is_none_or(|(claims, id)| service.authenticate_token(claims, *id, None).is_ok())
+            token.is_none_or(|(claims, id)| {
+                service.users.tokens.authenticate_token(claims, *id, None).is_ok()
+            })
         }
         Request::Shard(ShardCall::OfferLeadership(_) | ShardCall::AnnounceHandover(_)) => {
             peer.hello.caller_role == CallerRole::Meta

@@ -50,8 +50,11 @@ impl MetadataShardService {
                 // A linearizable read confirms the leadership first. A deposed leader may not know
                 // that the token was revoked.
                 self.voter.read(|_, _| ()).await.map_err(fs_error)?;
-                let rights =
-                    self.authenticate_token(&claims, claims.token_identity_hash(), None)?.rights;
+                let rights = self
+                    .users
+                    .tokens
+                    .authenticate_token(&claims, claims.token_identity_hash(), None)?
+                    .rights;
                 Ok(QueryReply::Rights(Arc::unwrap_or_clone(rights)))
             }
             Query::Version(inode) if self.is_parent_delegated_to_other(session, *inode)? => {

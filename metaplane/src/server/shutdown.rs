@@ -88,7 +88,7 @@ impl MetadataShardService {
             // just reported zero.
             if left == 0 && was_done {
                 self.bucket_manager.upload_user_table_if_outdated(true).await?;
-                self.upload_billing_lines(None).await?;
+                self.users.billing.upload_billing_lines(None).await?;
                 self.call_other_shard_leaders(&ShardCall::StoreHours).await?;
                 self.bucket_manager.release_added_buckets().await?;
                 self.call_other_shard_leaders(&ShardCall::ReleaseBuckets).await?;

@@ -9,86 +9,18 @@
 use crate::base::fs_error;
 use crate::clients::NO_SESSION;
 use crate::service::{MetadataShardService, MutationRequestId};
-use ebb_dataplane_protocol::token::{Caveat, Claims};
+use crate::users::tokens::AuthenticatedCaller;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::batch::{CHANGES_PER_BATCH_MAX, DELEGATION_REQUEST_DIRS_MAX};
 use ebb_metaplane_protocol::op::EntryName;
-use ebb_metaplane_protocol::rights::{
-    JOBS_PATH, RequiredRight, SessionTokenInfo, TokenRights, read_only_token_error,
-};
-use ebb_metaplane_protocol::user_table::{AccessRight, UserTable, UserTableChange, is_path_within};
+use ebb_metaplane_protocol::rights::{JOBS_PATH, RequiredRight, TokenRights};
+use ebb_metaplane_protocol::user_table::{AccessRight, UserTableChange, is_path_within};
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Op, Query, QueryReply, Request, Response, SessionCall,
 };
-use ebb_namespace::StateReader;
 use ebb_rpc::server::Peer;
-use ebb_voter::raft::clock;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// Maximum number of tokens whose rights are cached. At the limit, the cache is cleared.
-const CACHED_TOKEN_RIGHTS_MAX: usize = 4_096;
-/// Maximum age of a metadata shard's copy of the user table, which is fetched from the first shard.
-/// A shard whose copy exceeds this age tells all token-authenticated clients to retry later. So a
-/// revoked token stops working even if the shards can't reach each other.
-const USER_TABLE_AGE_MAX: Duration = Duration::from_secs(3);
-/// The same for the user table of a read-only cluster, which is read from the bucket (R260).
-const FOLLOWED_USER_TABLE_AGE_MAX: Duration = Duration::from_secs(30);
-
-/// The sender of a request, whose token is valid now.
-pub(crate) struct AuthenticatedCaller {
-    pub(crate) token_info: SessionTokenInfo,
-    pub(crate) rights: Arc<TokenRights>,
-    user_table: Arc<UserTable>,
-    /// Whether the token has a caveat that limits it to some volumes.
-    is_restricted_to_volumes: bool,
-    /// Whether the request is a query that has already passed the checks of its session and its
-    /// access rights.
-    pub(super) is_query_already_authorized: bool,
-}
-
-impl AuthenticatedCaller {
-    /// Whether this caller may use a session. `opener` describes the token with which the session
-    /// was opened. All of these must hold:
-    /// - Both tokens are the same, apart from their expiry times (equal `token_identity_hash`).
-    /// - The caller's token doesn't expire before the opener's. A user can derive a shorter-lived
-    ///   token for another person, who must not take over the user's session.
-    /// - No access right was taken from the user since the session was opened.
-    fn can_use_session_opened_by(&self, opener: &SessionTokenInfo) -> bool {
-        let is_same_token = opener.token_identity_hash == self.token_info.token_identity_hash
-            && opener.expires_at_unix_s <= self.token_info.expires_at_unix_s;
-        is_same_token && !self.user_table.has_session_user_lost_rights(opener)
-    }
-
-    fn check_right(
-        &self,
-        r: StateReader<'_>,
-        session: SessionId,
-        need: RequiredRight,
-    ) -> FsResult<()> {
-        let rights = &self.rights;
-        match need {
-            _ if rights.is_operator() => Ok(()),
-            RequiredRight::Inode(inode, right) => rights.check(r.volume_of_inode(inode)?, right),
-            RequiredRight::Handle(handle, right) => {
-                rights.check(r.volume_of_handle(session, handle)?, right)
-            }
-            RequiredRight::Job(job) => match rights.right_in(r.volume_of_job(job)?) {
-                Some(AccessRight::Write) => Ok(()),
-                Some(AccessRight::Read) => Err(read_only_token_error()),
-                None => Err(FsError::NoJob(job)),
-            },
-            RequiredRight::NewJob if rights.own_jobs_right == Some(AccessRight::Write) => Ok(()),
-            RequiredRight::NewJob => Err(FsError::Denied(format!(
-                "a job needs a token that may write, for all volumes or for /{JOBS_PATH}"
-            ))),
-            RequiredRight::Operator(what) => Err(FsError::Denied(format!(
-                "{what} is for operators, who have the cluster key or an admin's token"
-            ))),
-        }
-    }
-}
 
 /// Returns the session id that a request carries, if any.
 fn session_of(request: &Request) -> Option<SessionId> {
@@ -116,122 +48,6 @@ pub(super) fn error_response(request: &Request, error: FsError) -> Response {
 }
 
 impl MetadataShardService {
-    /// Whether this is a read-only cluster that may have missed a revocation (R260).
-    fn may_lack_change_of_users(&self, r: StateReader<'_>) -> FsResult<bool> {
-        if !self.config.bucket.read_only || r.user_table_version()? == 0 {
-            return Ok(false);
-        }
-        let matched_at = self.rights_cache.rights_cache().matched_bucket_user_table_at;
-        Ok(matched_at.is_none_or(|at| at.elapsed() > FOLLOWED_USER_TABLE_AGE_MAX))
-    }
-
-    /// The status' warning while a read-only cluster serves no token.
-    pub(super) fn followed_user_table_warning(&self) -> FsResult<Option<String>> {
-        let is_old = self.bucket_manager.read_state(|r| self.may_lack_change_of_users(r))?;
-        let why = self.rights_cache.rights_cache().bucket_user_table_error.clone();
-        Ok(why.filter(|_| is_old).map(|why| {
-            format!(
-                "no token is served, because `.ebb/users` in the bucket can't be used: {why}. \
-                 Repair that, or run `ebb down` and `ebb up` here"
-            )
-        }))
-    }
-
-    /// Whether this voter's user table accepts a token. The voter needn't lead.
-    pub(super) fn is_token_in_user_table(&self, claims: &Claims) -> bool {
-        let hash = claims.token_identity_hash();
-        self.bucket_manager
-            .read_state(|r| self.validate_token_and_get_rights(r, claims, hash))
-            .is_ok()
-    }
-
-    /// Validates a token, and returns the rights that the user table gives it now. Fails with
-    /// `Denied` if the token was revoked or has expired.
-    ///
-    /// If `request` is a query, also checks whether the token allows the query. That saves a second
-    /// read of the state machine, which would add a tenth to the query's time.
-    pub(super) fn authenticate_token(
-        &self,
-        claims: &Claims,
-        token_identity_hash: u128,
-        request: Option<&Request>,
-    ) -> FsResult<AuthenticatedCaller> {
-        let read = self.voter.read_local_state(|_, r| {
-            if self.may_lack_change_of_users(r)? {
-                return Err(crate::base::retry_later_error(
-                    "this read-only cluster can't tell whether the token was revoked",
-                ));
-            }
-            let mut caller = self.validate_token_and_get_rights(r, claims, token_identity_hash)?;
-            if let Some(Request::Query { session, query }) = request {
-                let is_own = |opener: SessionTokenInfo| {
-                    caller.can_use_session_opened_by(&opener)
-                        && opener.user_table_version <= caller.token_info.user_table_version
-                };
-                caller.is_query_already_authorized =
-                    r.session_token_info(*session)?.is_some_and(is_own)
-                        && query
-                            .required_rights()
-                            .into_iter()
-                            .all(|need| caller.check_right(r, *session, need).is_ok());
-            }
-            Ok(caller)
-        });
-        read.map_err(fs_error)?
-    }
-
-    fn validate_token_and_get_rights(
-        &self,
-        r: StateReader<'_>,
-        claims: &Claims,
-        token_identity_hash: u128,
-    ) -> FsResult<AuthenticatedCaller> {
-        let expires_at_unix_s = claims.expires_at_unix_s();
-        if expires_at_unix_s <= (clock::wall_clock().0 / 1_000_000_000).unsigned_abs() {
-            return Err(FsError::Denied("the token has ended: get a new one".into()));
-        }
-        let table = self.load_user_table_cached(r)?;
-        let mut known = self.rights_cache.rights_cache();
-        if std::mem::replace(&mut known.user_table_version, table.version) != table.version {
-            known.rights_by_token_identity_hash.clear();
-        }
-        if !self.shard.is_first_shard()
-            && known.user_table_fetched_at.is_none_or(|at| at.elapsed() > USER_TABLE_AGE_MAX)
-        {
-            return Err(crate::base::retry_later_error(
-                "this metadata shard may have an old user table",
-            ));
-        }
-        let rights = match known.rights_by_token_identity_hash.get(&token_identity_hash) {
-            Some(rights) => Arc::clone(rights),
-            None => {
-                let rights = Arc::new(table.rights(claims)?);
-                if known.rights_by_token_identity_hash.len() >= CACHED_TOKEN_RIGHTS_MAX {
-                    known.rights_by_token_identity_hash.clear();
-                }
-                known
-                    .rights_by_token_identity_hash
-                    .insert(token_identity_hash, Arc::clone(&rights));
-                rights
-            }
-        };
-        Ok(AuthenticatedCaller {
-            is_query_already_authorized: false,
-            is_restricted_to_volumes: claims
-                .caveats
-                .iter()
-                .any(|c| matches!(c, Caveat::Volumes(_))),
-            token_info: SessionTokenInfo {
-                user: rights.user,
-                token_identity_hash,
-                expires_at_unix_s,
-                user_table_version: table.version,
-            },
-            rights,
-            user_table: table,
-        })
-    }
-
     /// Whether a session exists, and is the caller's.
     async fn is_callers_session(
         &self,
@@ -292,8 +108,8 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         let needs = op.required_rights();
         self.check_caller_has_rights(caller, session, needs.iter().copied())?;
-        self.user_limiter.check_handle_and_lock_limits(caller.rights.user, op)?;
-        if !op.may_return_write_grant() || !self.user_limiter.is_any_volume_over_dirty_quota() {
+        self.users.limiter.check_handle_and_lock_limits(caller.rights.user, op)?;
+        if !op.may_return_write_grant() || !self.users.limiter.is_any_volume_over_dirty_quota() {
             return Ok(());
         }
         let volume = self.voter.read_local_state(|_, r| match needs.first() {
@@ -301,7 +117,7 @@ impl MetadataShardService {
             Some(RequiredRight::Handle(handle, _)) => r.volume_of_handle(session, *handle),
             _ => Ok(VolumeId::NONE),
         });
-        self.user_limiter.check_dirty_data_quota(volume.map_err(fs_error)??)
+        self.users.limiter.check_dirty_data_quota(volume.map_err(fs_error)??)
     }
 
     /// Checks the rights of a request that was sent with a user's token, and answers it.
@@ -375,7 +191,7 @@ impl MetadataShardService {
                 // rights, because even a refusal for lack of rights stores a reply.
                 let distance = request_sequence.0.saturating_sub(lowest_unanswered_sequence.0);
                 if let Err(again) =
-                    self.user_limiter.check_user_reply_cache_quota(caller.rights.user, distance)
+                    self.users.limiter.check_user_reply_cache_quota(caller.rights.user, distance)
                 {
                     return Response::Op(Err(again));
                 }
@@ -510,7 +326,12 @@ impl MetadataShardService {
                 return Err(FsError::Denied(why.into()));
             }
             AdminCall::Volumes => {
-                return self.volume_statuses(Some(rights)).await.map(AdminReply::Volumes);
+                return self
+                    .users
+                    .table
+                    .volume_statuses(Some(rights))
+                    .await
+                    .map(AdminReply::Volumes);
             }
             _ => self.check_caller_has_rights(caller, NO_SESSION, call.required_rights())?,
         }
@@ -520,8 +341,11 @@ impl MetadataShardService {
             // concurrent admin calls. So is `WarmProgress`, whose run already counts.
             return self.handle_admin_call(peer.hello.caller_role, call).await;
         }
-        let permit =
-            self.user_limiter.concurrency_limits_of(rights.user).try_acquire_admin_call_permit()?;
+        let permit = self
+            .users
+            .limiter
+            .concurrency_limits_of(rights.user)
+            .try_acquire_admin_call_permit()?;
         let service = Arc::clone(self);
         match call {
             AdminCall::Flush { inode, wait: true } => {
@@ -541,7 +365,8 @@ impl MetadataShardService {
                 if user.is_some() && user != own {
                     return Err(FsError::Denied("a user sees only their own bill".into()));
                 }
-                let mut lines = self.sum_billing_lines(since, Some(rights.user)).await?;
+                let mut lines =
+                    self.users.billing.sum_billing_lines(since, Some(rights.user)).await?;
                 // A token that is restricted to some volumes sees only the billed usage of those
                 // volumes.
                 lines.retain(|line| match line.path.trim_start_matches('/') {

@@ -23,7 +23,6 @@
 //! - `check.rs`, `dump.rs`, `shutdown.rs` and `warm.rs` have the state of operators' commands that
 //!   take several calls.
 
-mod access;
 pub(crate) mod check;
 mod dump;
 pub(crate) mod network;
@@ -31,7 +30,6 @@ pub(crate) mod packet_loss;
 pub(crate) mod shutdown;
 mod transactions;
 pub(crate) mod upgrade;
-pub(crate) mod users;
 pub(crate) mod warm;
 
 use crate::base::ShardContext;
@@ -39,6 +37,7 @@ use crate::bucket::BucketManager;
 use crate::clients::ClientServices;
 use crate::flush::Flusher;
 use crate::nodes::DataNodeManager;
+use crate::users::UserServices;
 use ebb_dataplane_protocol::{Sequence, SessionId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_namespace::StateReader;
@@ -52,6 +51,7 @@ pub(crate) struct MetadataShardService {
     pub(crate) nodes: Arc<DataNodeManager>,
     pub(crate) flusher: Arc<Flusher>,
     pub(crate) clients: ClientServices,
+    pub(crate) users: UserServices,
     /// Limits the number of clients' commands that are proposed to Raft and not yet applied. Each
     /// such command holds one permit, except large commands, which the voter limits by bytes.
     pub(crate) command_permits: tokio::sync::Semaphore,
@@ -73,13 +73,9 @@ pub(crate) struct MetadataShardService {
     pub(crate) load_history: Mutex<ebb_metaplane_protocol::history::ClusterLoadHistory>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
-    pub(crate) rights_cache: access::SharedRightsCache,
-    pub(crate) user_limiter: users::PerUserLimiter,
     /// Shared by operators' changes of the voters, and exclusive for the leader's own changes.
     /// Otherwise the leader could give a seat to a server that is being removed.
     pub(crate) voter_change_lock: tokio::sync::RwLock<()>,
-    /// Locked during a change of the user table.
-    pub(crate) user_table_change_lock: tokio::sync::Mutex<()>,
     /// Locked while a bucket is added, so that each addition is tested against the earlier ones.
     pub(crate) bucket_addition_lock: tokio::sync::Mutex<()>,
     pub(crate) rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,

@@ -189,7 +189,7 @@ impl MetadataShardService {
             }
         };
         self.apply_user_table_of_first_shard(table).await?;
-        self.rights_cache.record_user_table_fetch(asked);
+        self.users.tokens.record_user_table_fetch(asked);
         if map.is_some() || desired_and_last_nonzero_node_counts != known {
             self.submit_server_command(Command::Shard(ShardCommand::CopyClusterState {
                 map,

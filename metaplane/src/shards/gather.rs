@@ -68,7 +68,9 @@ impl MetadataShardService {
             jobs: c.job_totals,
             write_back_problems: self.flusher.report_overdue_s3_changes(),
             warnings: Vec::from_iter(
-                self.inline_data_warning()?
+                self.users
+                    .limiter
+                    .inline_data_warning()?
                     .into_iter()
                     .chain(self.full_share_warnings())
                     .chain(self.bucket_manager.inode_warnings()?),

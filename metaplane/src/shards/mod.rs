@@ -52,9 +52,9 @@ impl MetadataShardService {
             ShardCall::Follow(map, table_version) => ShardReply::FirstShardState(Box::new(
                 self.answer_cluster_state_poll(map, table_version).await?,
             )),
-            ShardCall::Hours => ShardReply::Hours(self.shard_billing_lines().await?),
+            ShardCall::Hours => ShardReply::Hours(self.users.billing.shard_billing_lines().await?),
             ShardCall::StoreHours => {
-                self.upload_billing_lines(None).await.map(|()| ShardReply::Done)?
+                self.users.billing.upload_billing_lines(None).await.map(|()| ShardReply::Done)?
             }
             ShardCall::Bucket(call, table_version) => {
                 Box::pin(self.handle_bucket_call_in_shard(call, table_version)).await?
@@ -65,9 +65,12 @@ impl MetadataShardService {
             ShardCall::VolumeUsage => ShardReply::VolumeUsage(
                 self.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??,
             ),
-            ShardCall::CheckNoHardLinksCross(path) => {
-                self.check_path_can_become_volume(&path).await.map(|()| ShardReply::Done)?
-            }
+            ShardCall::CheckNoHardLinksCross(path) => self
+                .users
+                .table
+                .check_path_can_become_volume(&path)
+                .await
+                .map(|()| ShardReply::Done)?,
             ShardCall::Session(session) => {
                 let client = self.voter.read(|_, r| r.session_client_info(session)).await;
                 ShardReply::Session(client.map_err(fs_error)??)

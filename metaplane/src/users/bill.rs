@@ -1,38 +1,27 @@
-//! The leader's part of billing (R124). Regularly asks the data nodes how many bytes they hold,
-//! writes the hourly billing lines to the bucket, and answers `ebb usage`.
+//! Writes the hourly billing lines to the bucket, and answers `ebb usage` (R124).
 //!
 //! Each metadata shard writes one JSON object per hour: `.ebb/usage/HOUR-INCARNATION.SHARD`. The
 //! incarnation is a number that differs for each successive cluster on the bucket.
 
-use crate::base::{StopSignal, fs_error};
-use crate::nodes::cores;
-use crate::service::MetadataShardService;
+use crate::base::{ShardContext, fs_error};
+use crate::bucket::BucketManager;
 use ebb_bucket::ListRequest;
-use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, FileUsage, UsageScanCursor};
-use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, UserId, VolumeId};
-use ebb_metaplane_protocol::bill::{
-    BILL_LINES_MAX, BillLine, BillLinesByHour, VolumeCachedBytes, hours_since_epoch,
-};
+use ebb_dataplane_protocol::UserId;
+use ebb_metaplane_protocol::bill::{BILL_LINES_MAX, BillLine, BillLinesByHour, hours_since_epoch};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, UnixNanos};
 use ebb_voter::raft::clock::now;
 use futures::StreamExt;
 use std::collections::{BTreeMap, HashSet};
-use std::time::Duration;
+use std::sync::Arc;
 
 const BILLING_KEY_PREFIX: &str = ".ebb/usage/";
 /// Maximum number of bytes that are read of an S3 object with billing lines.
 const BILLING_OBJECT_BYTES_MAX: u64 = 32 << 20;
-/// The timeout of one call that asks a data node core how many bytes it holds of each file. Each
-/// call returns one page of files.
-const USAGE_SCAN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The concurrency limit for reading usage data. It applies to the calls that ask data node cores
 /// for their stored bytes, and separately to the reads of billing objects from S3.
-const CONCURRENT_USAGE_READS_MAX: usize = 16;
-/// How often the leader asks the data nodes for each volume's bytes, while some volume is over its
-/// quota. This replaces the longer normal interval, `usage_scan_ms`.
-const OVER_QUOTA_SCAN_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const CONCURRENT_USAGE_READS_MAX: usize = 16;
 
 /// Returns the S3 key prefix under which the usage records of one hour are stored for billing. The
 /// prefixes sort in the order of the hours.
@@ -69,119 +58,26 @@ impl BillingTotalsByUserAndPath {
     }
 }
 
-impl MetadataShardService {
-    /// The leader's loop that scans the data nodes' usage, and writes the billing lines of past
-    /// hours to the bucket.
-    pub(crate) async fn run_usage_scans(&self, stop: StopSignal) {
-        let every = Duration::from_millis(self.config.timings.usage_scan_ms);
-        while !stop
-            .is_stopped_after_sleep(if self.user_limiter.is_any_volume_over_dirty_quota() {
-                every.min(OVER_QUOTA_SCAN_INTERVAL)
-            } else {
-                every
-            })
-            .await
-        {
-            if let Err(e) =
-                self.scan_usage_on_data_nodes().await.and(self.upload_past_billing_hours().await)
-            {
-                tracing::debug!(error = %e, "the usage scan failed");
-            }
-        }
-    }
+/// Moves the billing lines from the state machine to the bucket, and sums up those of both.
+pub(crate) struct Billing {
+    context: Arc<ShardContext>,
+    bucket_manager: Arc<BucketManager>,
+}
 
-    async fn scan_usage_on_data_nodes(&self) -> FsResult<()> {
-        let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
-            Ok((self.cluster_map_in(r)?, r.namespace_status()?.job_totals.jobs))
-        });
-        let (map, jobs) = read.map_err(fs_error)??;
-        let has_users = self.user_table()?.version > 0;
-        if jobs == 0 && !has_users {
-            return Ok(());
-        }
-        let cores = map.nodes.iter().flat_map(|node| {
-            (0..node.ports.len() as u16).map(|core| CoreRef { node: node.id, core: CoreId(core) })
-        });
-        let asked: Vec<_> = cores.map(|core| self.scan_core_usage(&map, core)).collect();
-        let mut answers = futures::stream::iter(asked).buffer_unordered(CONCURRENT_USAGE_READS_MAX);
-        let mut volumes: BTreeMap<VolumeId, (VolumeCachedBytes, u64)> = BTreeMap::new();
-        while let Some((core, files)) = answers.next().await {
-            let step = self.voter.read_local_state_then_yield(|_, r| {
-                // A file that this metadata shard doesn't have is counted by the shard that has it.
-                for (volume, file) in
-                    files.iter().filter_map(|f| Some((r.volume_of_inode(f.inode).ok()?, f)))
-                {
-                    let (cached, dirty) = volumes.entry(volume).or_default();
-                    let is_memory = map.is_memory_node(core.node);
-                    *(if is_memory {
-                        &mut cached.memory_bytes
-                    } else {
-                        &mut cached.device_bytes
-                    }) += file.stored_bytes;
-                    *dirty += file.dirty_bytes;
-                }
-            });
-            step.await.map_err(fs_error)?;
-            // Find deleted files that still have dirty data on this data node, and repeat the order
-            // to drop these files. Data nodes remember a deletion only for a limited time. After
-            // that, a client with an old signed access grant can write to the deleted file again.
-            let read = self.voter.read_local_state(|_, r| {
-                let dirty = files.iter().filter(|file| has_users && file.dirty_bytes > 0);
-                dirty
-                    .map(|file| file.inode)
-                    .filter(|inode| r.was_inode_deleted_in_this_shard(*inode) == Ok(true))
-                    .collect()
-            });
-            self.revoke_write_grants(read.map_err(fs_error)?).await?;
-        }
-        volumes.remove(&VolumeId::NONE);
-        let replica_count =
-            map.pgs.iter().map(|pg| pg.members.len() as u64).max().unwrap_or(0).max(1);
-        self.enforce_quotas_on_dirty_bytes(
-            volumes.iter().map(|(id, (_, dirty))| (*id, dirty / replica_count)).collect(),
-        )
-        .await?;
-        let usage = volumes.into_iter().map(|(volume, (cached, _))| (volume, cached)).collect();
-        self.submit_server_command(Command::UsageScan(usage)).await.map(drop)
-    }
-
-    /// Asks a core how many bytes it holds of each file. A core that doesn't answer adds nothing to
-    /// the bill.
-    async fn scan_core_usage(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<FileUsage>) {
-        let mut next = Some(UsageScanCursor {
-            first_inode: InodeId(0),
-            small_file_sample_offset_bytes: ebb_voter::random_u128() as u64,
-        });
-        let mut files = Vec::new();
-        while let Some(at) = next.take() {
-            match self
-                .nodes
-                .core_connections
-                .call(map, core, &ControlRequest::UsageScan(at), USAGE_SCAN_CALL_TIMEOUT)
-                .await
-            {
-                Ok(ControlReply::UsageScan(page)) => {
-                    files.extend(page.files);
-                    next = page.next_page_cursor;
-                }
-                Ok(other) => {
-                    tracing::warn!(error = %cores::unexpected_reply(core, &other), "no usage scan")
-                }
-                Err(error) => tracing::debug!(%error, "no usage scan"),
-            }
-        }
-        (core, files)
+impl Billing {
+    pub(crate) fn new(context: &Arc<ShardContext>, bucket_manager: &Arc<BucketManager>) -> Self {
+        Self { context: Arc::clone(context), bucket_manager: Arc::clone(bucket_manager) }
     }
 
     fn billing_object_key(&self, hour: u64, shard: u8) -> FsResult<String> {
-        let incarnation =
-            self.voter.read_local_state(|_, r| r.map_without_pgs()).map_err(fs_error)??.incarnation;
+        let incarnation = self.context.read_state(|r| r.map_without_pgs())?.incarnation;
         Ok(format!("{}-{incarnation}.{shard}", billing_prefix_of_hour(hour)))
     }
 
     /// Returns this metadata shard's billing lines up to now, grouped by hour.
     pub(crate) async fn shard_billing_lines(&self) -> FsResult<BillLinesByHour> {
-        self.voter
+        self.context
+            .voter
             .read(|_, r| r.bill_lines_by_hour(now().max(r.latest_log_entry_time()?)))
             .await
             .map_err(fs_error)?
@@ -191,7 +87,7 @@ impl MetadataShardService {
     /// Writes only the hour `only_hour` if it is given. Otherwise writes all hours, as a shutdown
     /// needs. Does nothing if the cluster is read-only, or never had a user or a volume.
     pub(crate) async fn upload_billing_lines(&self, only_hour: Option<u64>) -> FsResult<()> {
-        if self.config.bucket.read_only || self.user_table()?.version == 0 {
+        if self.context.config.bucket.read_only || self.context.user_table()?.version == 0 {
             return Ok(());
         }
         if !self.bucket_manager.is_bucket_owner() {
@@ -202,7 +98,7 @@ impl MetadataShardService {
                 let body = serde_json::to_vec(&lines).map_err(|e| FsError::Io(e.to_string()))?;
                 self.bucket_manager
                     .replace_internal_s3_object(
-                        &self.billing_object_key(hour, self.shard.index)?,
+                        &self.billing_object_key(hour, self.context.shard.index)?,
                         body,
                     )
                     .await?;
@@ -211,17 +107,14 @@ impl MetadataShardService {
         Ok(())
     }
 
-    async fn upload_past_billing_hours(&self) -> FsResult<()> {
+    pub(crate) async fn upload_past_billing_hours(&self) -> FsResult<()> {
         // A read-only cluster can't write to the bucket, so its billing lines stay in the state
         // machine.
-        while !self.config.bucket.read_only
-            && let Some(hour) = self
-                .voter
-                .read_local_state(|_, r| r.oldest_completed_billing_hour())
-                .map_err(fs_error)??
+        while !self.context.config.bucket.read_only
+            && let Some(hour) = self.context.read_state(|r| r.oldest_completed_billing_hour())?
         {
             self.upload_billing_lines(Some(hour)).await?;
-            self.submit_server_command(Command::ForgetBillHour(hour)).await?;
+            self.context.submit_server_command(Command::ForgetBillHour(hour)).await?;
         }
         Ok(())
     }
@@ -245,10 +138,10 @@ impl MetadataShardService {
         //
         // In this order the same records may be seen twice. So remember the S3 key of each hour
         // that a shard returns, and skip that key in the bucket.
-        for shard in 0..self.shard.shard_count {
-            let hours = match shard == self.shard.index {
+        for shard in 0..self.context.shard.shard_count {
+            let hours = match shard == self.context.shard.index {
                 true => self.shard_billing_lines().await?,
-                false => match self.call_shard_leader(shard, ShardCall::Hours).await? {
+                false => match self.context.call_shard_leader(shard, ShardCall::Hours).await? {
                     ShardReply::Hours(hours) => hours,
                     other => return unexpected_shard_reply_error(&other),
                 },

@@ -2,10 +2,12 @@
 //! act on the user table: they import volumes from S3, end the sessions of users who have lost a
 //! right, and upload the table to the bucket (PROTOCOL R114, R118, R119).
 
-use crate::base::{StopSignal, fs_error};
-use crate::service::MetadataShardService;
+use crate::base::{ShardContext, StopSignal, fs_error};
+use crate::bucket::BucketManager;
+use crate::clients::lookups::Lookups;
+use crate::clients::sessions::Sessions;
+use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::token::Token;
-use ebb_dataplane_protocol::{InodeId, UserId};
 use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::shards::{
     ShardCall, ShardReply, shard_of_s3_key, unexpected_shard_reply_error,
@@ -29,19 +31,42 @@ const USER_TABLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// end (R259).
 const VOLUME_IMPORT_TURN: Duration = Duration::from_secs(120);
 
-impl MetadataShardService {
+/// Changes and shows the user table, and carries out what follows from a change.
+pub(crate) struct UserTableAdmin {
+    context: Arc<ShardContext>,
+    bucket_manager: Arc<BucketManager>,
+    lookups: Arc<Lookups>,
+    sessions: Arc<Sessions>,
+    /// Locked during a change of the user table.
+    change_lock: tokio::sync::Mutex<()>,
+}
+
+impl UserTableAdmin {
+    pub(crate) fn new(
+        context: &Arc<ShardContext>,
+        bucket_manager: &Arc<BucketManager>,
+        lookups: &Arc<Lookups>,
+        sessions: &Arc<Sessions>,
+    ) -> Self {
+        Self {
+            context: Arc::clone(context),
+            bucket_manager: Arc::clone(bucket_manager),
+            lookups: Arc::clone(lookups),
+            sessions: Arc::clone(sessions),
+            change_lock: Default::default(),
+        }
+    }
+
     /// Changes the user table. Returns after the change is committed and the new table is uploaded
     /// to the S3 bucket.
-    pub(super) async fn change_user_table(
-        self: &Arc<Self>,
-        change: &UserTableChange,
-    ) -> FsResult<()> {
+    pub(crate) async fn change_user_table(&self, change: &UserTableChange) -> FsResult<()> {
         self.check_user_table_can_change()?;
         if let UserTableChange::CreateVolume { path, .. } = change {
-            match shard_of_s3_key(path, self.shard.shard_count) {
+            match shard_of_s3_key(path, self.context.shard.shard_count) {
                 0 => self.check_path_can_become_volume(path).await?,
                 shard => drop(
-                    self.call_shard_leader(shard, ShardCall::CheckNoHardLinksCross(path.clone()))
+                    self.context
+                        .call_shard_leader(shard, ShardCall::CheckNoHardLinksCross(path.clone()))
                         .await?,
                 ),
             }
@@ -49,8 +74,8 @@ impl MetadataShardService {
         self.replace_user_table(|table, now_ms| table.with_change(change, now_ms)).await
     }
 
-    pub(super) fn check_user_table_can_change(&self) -> FsResult<()> {
-        if self.config.bucket.read_only || !self.shard.is_first_shard() {
+    pub(crate) fn check_user_table_can_change(&self) -> FsResult<()> {
+        if self.context.config.bucket.read_only || !self.context.shard.is_first_shard() {
             let why = "this cluster takes its users from the bucket, and doesn't write there";
             return Err(FsError::NotPermitted(why.into()));
         }
@@ -58,13 +83,14 @@ impl MetadataShardService {
     }
 
     /// Commits and uploads the table that `change` makes of the present one, at a time in ms.
-    pub(super) async fn replace_user_table(
+    pub(crate) async fn replace_user_table(
         &self,
         change: impl FnOnce(&UserTable, u64) -> FsResult<UserTable>,
     ) -> FsResult<()> {
         {
-            let _alone = self.user_table_change_lock.lock().await;
+            let _alone = self.change_lock.lock().await;
             if self
+                .context
                 .voter
                 .read(|_, r| r.namespace_status())
                 .await
@@ -73,19 +99,20 @@ impl MetadataShardService {
             {
                 return Err(FsError::ShuttingDown);
             }
-            let before = self.user_table()?;
+            let before = self.context.user_table()?;
             let table = change(&before, (clock::wall_clock().0 / 1_000_000).unsigned_abs())?;
             if table.version != before.version {
                 let (table, after) = (Box::new(table), Some(before.version));
-                self.submit_server_command(Command::SetUserTable { user_table: table, after })
+                self.context
+                    .submit_server_command(Command::SetUserTable { user_table: table, after })
                     .await?;
-                self.loop_wakeups.user_table_changed.notify_one();
+                self.context.loop_wakeups.user_table_changed.notify_one();
             }
         }
         // Wakes the loop that ends the sessions which lost a right. Each metadata shard refuses
         // those sessions as soon as it has the new table, but ending them frees their locks and
         // delegations.
-        self.loop_wakeups.user_access_revoked.notify_one();
+        self.context.loop_wakeups.user_access_revoked.notify_one();
         self.bucket_manager.upload_user_table_if_outdated(false).await.map_err(|e| {
             FsError::S3Unavailable(format!(
                 "the change holds, but the bucket doesn't have it yet; the cluster keeps trying: {e}"
@@ -95,8 +122,8 @@ impl MetadataShardService {
 
     /// Checks that a path can become a volume: it is a directory or doesn't exist, and no file has
     /// hard links both inside and outside of it.
-    pub(crate) async fn check_path_can_become_volume(self: &Arc<Self>, path: &str) -> FsResult<()> {
-        match self.clients.lookups.attr_at_path(path).await {
+    pub(crate) async fn check_path_can_become_volume(&self, path: &str) -> FsResult<()> {
+        match self.lookups.attr_at_path(path).await {
             Ok(attr) if attr.kind != FileKind::Directory => return Err(FsError::NotDirectory),
             Ok(_) => {}
             // The parent's listing may be seconds old. The volume's new directory would then hide
@@ -107,6 +134,7 @@ impl MetadataShardService {
         let mut from = None;
         loop {
             let found = self
+                .context
                 .voter
                 .read_local_state_then_yield(|_, r| {
                     r.find_hard_link_crossing_subtree(path, &mut from, HARD_LINKS_PER_SCAN_STEP)
@@ -125,50 +153,44 @@ impl MetadataShardService {
 
     /// Ends the sessions that were opened before their user lost a right (R118).
     async fn end_sessions_that_lost_rights(&self) -> FsResult<()> {
-        let table = self.user_table()?;
+        let table = self.context.user_table()?;
         if table.version == 0 {
             return Ok(());
         }
-        let mut all = self
-            .voter
-            .read_local_state(|_, r| r.token_authenticated_sessions())
-            .map_err(fs_error)??;
+        let mut all = self.context.read_state(|r| r.token_authenticated_sessions())?;
         all.retain(|(_, holder, _)| table.has_session_user_lost_rights(holder));
-        self.clients
-            .sessions
-            .end_sessions(all.into_iter().map(|(session, ..)| session).collect())
-            .await
+        self.sessions.end_sessions(all.into_iter().map(|(session, ..)| session).collect()).await
     }
 
     /// Issues a token without restrictions (caveats) for the user `name`, and returns the token's
     /// text.
-    pub(super) async fn issue_token(&self, name: &str) -> FsResult<String> {
-        let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
+    pub(crate) async fn issue_token(&self, name: &str) -> FsResult<String> {
+        let table = self.context.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
         let user = table.user_by_name(name)?;
         if user.is_revoked {
             let why = format!("{name} was revoked: `ebb user add {name}` allows new tokens");
             return Err(FsError::Invalid(why));
         }
-        let server = ebb_rpc::tls::public_key(&self.cluster_key);
-        Ok(Token::new(&self.cluster_key, server, name, user.epoch).to_text())
+        let server = ebb_rpc::tls::public_key(&self.context.cluster_key);
+        Ok(Token::new(&self.context.cluster_key, server, name, user.epoch).to_text())
     }
 
     /// Returns the status of the volumes that a token with these rights may use. With `rights` =
     /// `None`, returns all volumes.
-    pub(super) async fn volume_statuses(
+    pub(crate) async fn volume_statuses(
         &self,
         rights: Option<&TokenRights>,
     ) -> FsResult<Vec<VolumeStatus>> {
         let mut uses =
-            self.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??;
-        for reply in self.call_other_shard_leaders(&ShardCall::VolumeUsage).await? {
+            self.context.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??;
+        for reply in self.context.call_other_shard_leaders(&ShardCall::VolumeUsage).await? {
             let ShardReply::VolumeUsage(theirs) = reply else {
                 return unexpected_shard_reply_error(&reply);
             };
             uses.extend(theirs);
         }
         let uses: HashMap<_, _> = uses.into_iter().map(|used| (used.id, used)).collect();
-        let table = self.user_table()?;
+        let table = self.context.user_table()?;
         let name = |id: UserId| table.user_by_id(id).map(|user| user.name.clone());
         let status = |volume: &Volume| {
             let is_shown = |id| {
@@ -194,30 +216,21 @@ impl MetadataShardService {
         Ok(all)
     }
 
-    /// Executes `ebb cache clear` for one subtree: flushes it to S3, lists it again from the
-    /// bucket, and evicts its cached data. No file is deleted.
-    pub(super) async fn clear_subtree_cache(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
-        self.voter.read(|_, r| r.attr_and_is_incomplete(root)).await.map_err(fs_error)??;
-        self.flush_subtree_once(root).await?;
-        self.bucket_manager.relist_subtree(root).await?;
-        self.evict_subtree_from_cache(root).await
-    }
-
     /// The id of the user with this name, if a name is given.
-    pub(super) fn user_id_by_name(&self, name: Option<&String>) -> FsResult<Option<UserId>> {
-        name.map(|name| Ok(self.user_table()?.user_by_name(name)?.id)).transpose()
+    pub(crate) fn user_id_by_name(&self, name: Option<&String>) -> FsResult<Option<UserId>> {
+        name.map(|name| Ok(self.context.user_table()?.user_by_name(name)?.id)).transpose()
     }
 
     /// Runs the leader's loop that imports all objects of each volume from S3 into the namespace.
     /// Quotas need this: a volume's usage counts only the files that were listed at least once.
-    pub(crate) async fn run_volume_import_loop(self: &Arc<Self>, stop: StopSignal) {
+    pub(crate) async fn run_volume_import_loop(&self, stop: StopSignal) {
         loop {
             if let Some(Err(e)) = stop.0.run_until_cancelled(self.import_volumes_from_s3()).await {
                 tracing::debug!(error = %e, "listing a volume failed; retrying");
             }
             if stop
                 .is_stopped_after_wakeup(
-                    &self.loop_wakeups.user_table_changed,
+                    &self.context.loop_wakeups.user_table_changed,
                     USER_TABLE_POLL_INTERVAL,
                 )
                 .await
@@ -227,18 +240,17 @@ impl MetadataShardService {
         }
     }
 
-    async fn import_volumes_from_s3(self: &Arc<Self>) -> FsResult<()> {
-        let table = self.user_table()?;
-        let uses =
-            self.voter.read_local_state(|_, r| r.usage_of_all_volumes()).map_err(fs_error)??;
+    async fn import_volumes_from_s3(&self) -> FsResult<()> {
+        let table = self.context.user_table()?;
+        let uses = self.context.read_state(|r| r.usage_of_all_volumes())?;
         let uses: HashMap<_, _> =
             uses.into_iter().map(|used| (used.id, used.is_usage_count_complete)).collect();
         let mut result = Ok(());
         for Volume { id, path, .. } in &table.volumes {
-            if shard_of_s3_key(path, self.shard.shard_count) == self.shard.index
+            if shard_of_s3_key(path, self.context.shard.shard_count) == self.context.shard.index
                 && uses.get(id) != Some(&true)
             {
-                result = result.and(match self.clients.lookups.attr_at_path(path).await {
+                result = result.and(match self.lookups.attr_at_path(path).await {
                     Ok(dir) => {
                         let listing = self.bucket_manager.list_uncounted_objects(dir.inode, false);
                         tokio::time::timeout(VOLUME_IMPORT_TURN, listing).await.unwrap_or(Ok(()))
@@ -254,7 +266,7 @@ impl MetadataShardService {
     pub(crate) async fn run_revoked_session_cleanup(&self, stop: StopSignal) {
         while !stop
             .is_stopped_after_wakeup(
-                &self.loop_wakeups.user_access_revoked,
+                &self.context.loop_wakeups.user_access_revoked,
                 USER_TABLE_POLL_INTERVAL,
             )
             .await
