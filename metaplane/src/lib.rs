@@ -30,6 +30,7 @@ mod background;
 mod base;
 mod bucket;
 mod clients;
+mod cluster;
 mod data_dir;
 mod disk_space;
 mod flush;

@@ -18,6 +18,8 @@ use crate::bucket::BucketManager;
 use crate::bucket::fair_queue::S3RequestFairQueue;
 use crate::bucket::owner::s3_down_error;
 use crate::clients::ClientServices;
+use crate::cluster::ClusterServices;
+use crate::cluster::faults::NetworkFaults;
 use crate::config::MetaConfig;
 use crate::error::MetaError;
 use crate::flush::Flusher;
@@ -25,9 +27,7 @@ use crate::metrics::ServerMetrics;
 use crate::nodes::DataNodeManager;
 use crate::peers::ShardLeaderClients;
 use crate::server::RpcHandler;
-use crate::server::network::watch_network;
 use crate::service::MetadataShardService;
-use crate::service::network::{NetworkFaults, NetworkState};
 use crate::users::UserServices;
 use crate::{data_dir, numbering};
 use ebb_bucket::{Bucket, BucketPinger, ErrorKind, HttpClient, S3Capabilities, S3Error};
@@ -206,16 +206,18 @@ struct ProcessResources {
 }
 
 impl ProcessResources {
+    /// With this identity a call goes to the given metadata shard of another server.
+    fn identity_for_shard(&self, shard: u8) -> CallerIdentity {
+        CallerIdentity { connection_index: u32::from(shard), ..self.rpc_identity.clone() }
+    }
+
     /// Starts the voter of a metadata shard, and the service around it.
     async fn start_shard_service(
         &self,
         config: MetaConfig,
     ) -> Result<MetadataShardService, MetaError> {
         let shard = ShardIdentity { index: config.shard, shard_count: config.shards };
-        let identity = CallerIdentity {
-            connection_index: u32::from(shard.index),
-            ..self.rpc_identity.clone()
-        };
+        let identity = self.identity_for_shard(shard.index);
         let MetaEnvironment { cluster_key, disk, raft_tuning, background_runtime, .. } =
             &self.environment;
         disk.create_dirs(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
@@ -260,6 +262,15 @@ impl ProcessResources {
         ));
         let clients = ClientServices::new(&base, &bucket_manager, &flusher);
         let users = UserServices::new(&base, &bucket_manager, &nodes, &clients);
+        let cluster = ClusterServices::new(
+            &base,
+            &bucket_manager.first_bucket,
+            &nodes,
+            &clients.sessions,
+            &self.bucket_pinger,
+            &self.network_faults,
+            identity,
+        );
         Ok(MetadataShardService {
             shard_context: base,
             bucket_manager,
@@ -267,25 +278,17 @@ impl ProcessResources {
             flusher,
             clients,
             users,
+            cluster,
             rpc_counters: Arc::clone(&self.rpc_counters),
-            voter_change_lock: Default::default(),
             bucket_addition_lock: Default::default(),
             command_permits: tokio::sync::Semaphore::new(
                 crate::server::CLIENT_COMMANDS_IN_FLIGHT_MAX,
-            ),
-            network: NetworkState::new(
-                Arc::clone(&self.bucket_pinger),
-                Arc::clone(&self.network_faults),
-                identity,
             ),
             term_open_to_heartbeats: Default::default(),
             compensated_leader_stall_time: Default::default(),
             last_shutdown_request_time: Default::default(),
             shard_shutdown_progress: Default::default(),
-            node_count_change_reason: Default::default(),
-            load_history: Default::default(),
             controller_warnings: Default::default(),
-            upgrade_timer: Default::default(),
             warm_runs: Default::default(),
             current_fsck: Default::default(),
             running_cross_shard_renames: Default::default(),
@@ -324,17 +327,16 @@ async fn serve_shards(
         stop.clone(),
     ));
     for service in shards.iter().filter(|s| !s.config.servers.is_empty()) {
-        let identity = CallerIdentity {
-            connection_index: u32::from(service.shard.index),
-            ..shared.rpc_identity.clone()
-        };
+        let identity = shared.identity_for_shard(service.shard.index);
         let leader = ebb_rpc::LeaderClient::new(shared.meta_addresses.clone(), identity);
         let joining = numbering::join_raft_group(leader, service.config.node_id, address.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(joining));
     }
-    let identity = service.network.rpc_identity.clone();
+    let identity = shared.identity_for_shard(service.shard.index);
     let leader = ebb_rpc::LeaderClient::new(shared.meta_addresses.clone(), identity);
-    tokio::spawn(stop.clone().run_until_cancelled_owned(watch_network(shards.clone(), leader)));
+    let handovers = shards.iter().map(|s| Arc::clone(&s.cluster.handover)).collect();
+    let network_watch = Arc::clone(&service.cluster.network).run(handovers, leader);
+    tokio::spawn(stop.clone().run_until_cancelled_owned(network_watch));
     let ending = CancellationToken::new();
     let told = ending.clone();
     let asked = tokio::spawn(async move {
@@ -376,7 +378,7 @@ async fn serve_shards(
                         tracing::info!("stopping");
                         // Transfers each leadership to another voter, so that the Raft groups
                         // needn't wait for an election timeout.
-                        join_all(shards.iter().map(|s| s.hand_over_before_stop())).await;
+                        join_all(shards.iter().map(|s| s.cluster.handover.hand_over_before_stop())).await;
                         Ok(())
                     }
                     (why, ..) = failed => Err(MetaError::Failed(why)),
@@ -601,7 +603,7 @@ impl MetadataShardService {
     /// Stores the result of the probe, without which a leader can't write to the bucket.
     fn set_s3_capabilities(&self, capabilities: S3Capabilities) {
         let _ = self.bucket_manager.first_bucket.capabilities.set(capabilities);
-        self.update_readiness_to_lead();
+        self.cluster.handover.update_readiness_to_lead();
     }
 
     /// Creates this metadata shard's Raft group if the group doesn't exist yet. Returns `true` if

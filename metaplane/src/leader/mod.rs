@@ -28,16 +28,13 @@
 pub(crate) mod buckets;
 mod followed_users;
 pub(crate) mod group_moves;
-mod handover;
 mod history;
 pub(crate) mod planner;
 mod shares;
 mod shutdown;
-mod upgrade;
 mod usage_scan;
 mod users;
 pub(crate) mod walks;
-mod zones;
 
 use crate::base::StopSignal;
 use crate::service::MetadataShardService;
@@ -181,7 +178,7 @@ fn spawn_leader_background_loops(
     let MetadataShardService { shard_context: context, bucket_manager, nodes, users, .. } =
         &**service;
     task!(update_own_raft_address);
-    task!(run_leadership_handover);
+    task!(cluster.handover.run_leadership_handover);
     task!(nodes.run_primary_notification_loop);
     task!(clients.unlinked_files.run_unlinked_file_removal);
     task!(run_background_tree_walks);
@@ -197,9 +194,9 @@ fn spawn_leader_background_loops(
     task!(run_cross_shard_work_loop);
     if service.shard.is_first_shard() {
         // These loops run once in the whole cluster, so only the first metadata shard starts them.
-        task!(run_leader_balancing);
+        task!(cluster.seating.run_leader_balancing);
         task!(clients.sessions.run_session_expiry);
-        task!(run_upgrade_timer);
+        task!(cluster.upgrade.run_upgrade_timer);
         task!(run_status_sampling);
         task!(users.table.run_user_table_upload_loop);
         task!(users.table.run_revoked_session_cleanup);

@@ -8,9 +8,9 @@ use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::{AutoscaleLimits, FlushReport};
-use ebb_metaplane_protocol::check;
 use ebb_metaplane_protocol::dump::DUMP_RECORDS_PER_PAGE_MAX;
-use ebb_metaplane_protocol::{AdminCall, AdminReply, Command, FsError, FsResult};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, Command, FsError, FsResult, check};
+use ebb_namespace::NamespaceStatus;
 use std::sync::{Arc, PoisonError};
 
 impl MetadataShardService {
@@ -20,7 +20,7 @@ impl MetadataShardService {
         call: AdminCall,
     ) -> FsResult<AdminReply> {
         if let AdminCall::AddVoter { .. } | AdminCall::AssignZone(_) = call
-            && let Err(error) = Box::pin(self.forget_zones_of_former_voters()).await
+            && let Err(error) = Box::pin(self.cluster.zones.forget_zones_of_former_voters()).await
         {
             // Another shard without a leader must not hold up the repair of this one.
             tracing::warn!(%error, "cannot check for zones of removed metadata servers");
@@ -47,7 +47,9 @@ impl MetadataShardService {
             AdminCall::UnsyncedPgs(node) => {
                 self.count_unsynced_pgs(node).await.map(AdminReply::UnsyncedPgs)
             }
-            AdminCall::History => Ok(AdminReply::History(self.load_history_snapshot())),
+            AdminCall::History => {
+                Ok(AdminReply::History(self.cluster.history.load_history_snapshot()))
+            }
             AdminCall::Labels { prefix, is_cluster_key_required } => {
                 let labels = self
                     .voter
@@ -65,7 +67,12 @@ impl MetadataShardService {
                     self.submit_server_command(Command::SetSizing(None)).await?;
                 }
                 self.submit_server_command(Command::SetDesiredNodes(nodes)).await?;
-                self.record_node_count_change(before.desired_node_count, nodes, reason, false);
+                self.cluster.history.record_node_count_change(
+                    before.desired_node_count,
+                    nodes,
+                    reason,
+                    false,
+                );
                 Ok(AdminReply::Done)
             }
             AdminCall::EnableAutoSizing(sizing) => {
@@ -86,15 +93,14 @@ impl MetadataShardService {
                     self.submit_server_command(Command::Resize(nodes)).await?;
                 }
                 if counts.autoscale_limits.is_some() {
-                    self.record_node_count_change(
+                    self.cluster.history.record_node_count_change(
                         counts.desired_node_count,
                         nodes,
                         &reason,
                         is_dry,
                     );
                 }
-                *self.node_count_change_reason.lock().unwrap_or_else(PoisonError::into_inner) =
-                    reason;
+                self.cluster.history.set_resize_reason(reason);
                 Ok(AdminReply::Done)
             }
             AdminCall::SetWarnings(warnings) => {
@@ -220,10 +226,10 @@ impl MetadataShardService {
                 Box::pin(self.handle_bucket_call(call)).await.map(AdminReply::Buckets)
             }
             AdminCall::Upgrade(call) => {
-                self.handle_upgrade_call(call).await.map(|()| AdminReply::Done)
+                self.cluster.upgrade.handle_upgrade_call(call).await.map(|()| AdminReply::Done)
             }
             AdminCall::AssignZone(assignment) => {
-                self.assign_zone(assignment).await.map(|()| AdminReply::Done)
+                self.cluster.zones.assign_zone(assignment).await.map(|()| AdminReply::Done)
             }
             AdminCall::Volumes => {
                 self.users.table.volume_statuses(None).await.map(AdminReply::Volumes)
@@ -285,5 +291,20 @@ impl MetadataShardService {
             self.loop_wakeups.flush_due.notify_one();
         }
         Ok(())
+    }
+
+    /// Returns the reason to show in the cluster's history when the number of data nodes is set to
+    /// `nodes` explicitly, not by autoscaling.
+    ///
+    /// The controller sets the number in only two cases: for a new cluster, and when a client needs
+    /// a cluster that was scaled to zero. Any other change comes from an operator.
+    fn manual_resize_reason(&self, before: &NamespaceStatus, nodes: u32) -> FsResult<&'static str> {
+        Ok(match (before.desired_node_count, before.last_nonzero_desired_node_count) {
+            (0, 0) => "the cluster is new",
+            (0, last) if last == nodes && self.nodes.should_start_nodes(&*self.cluster_map()?) => {
+                "a client needs a node"
+            }
+            _ => "an operator has set this number",
+        })
     }
 }

@@ -33,20 +33,18 @@ mod dump;
 mod fetch;
 mod fetch_paths;
 mod flush;
+mod follower;
 mod held;
 mod mutate;
-pub(crate) mod network;
 mod nodes;
 mod placement;
 mod query;
 mod shutdown;
 pub(crate) mod status;
 mod token_check;
-mod upgrade;
 mod uploadable;
 mod warm;
 mod write_through;
-mod zones;
 
 use self::audit::RequestAudit;
 use crate::base::{increment_counter, unexpected_reply_error};
@@ -146,7 +144,7 @@ impl RpcRequestHandler for RpcHandler {
                 Frame::refusal(&frame.header, ReplyStatus::NotLeader, "")
             }
             Opcode::Meta
-                if let Some(call) = network::request_for_follower(service, &peer, &frame) =>
+                if let Some(call) = follower::request_for_follower(service, &peer, &frame) =>
             {
                 let response = Box::pin(service.answer_as_follower(&peer, call)).await;
                 let body = Bytes::from(codec::encode(&response, frame.header.version));
@@ -556,7 +554,7 @@ impl MetadataShardService {
                 })
             }
             SessionCall::ReportUnreachable(server) => {
-                self.record_failed_connect(peer.address.ip(), server);
+                self.cluster.network.record_failed_connect(peer.address.ip(), server);
                 Ok(SessionReply::Done)
             }
             SessionCall::Close(session) => {

@@ -265,9 +265,10 @@ impl MetadataShardService {
         let cluster_totals = self.cluster_totals(&others);
         let other_voters = others.iter().map(|other| other.voters.clone());
         let voters_by_shard = Vec::from_iter([self.voter.voters()].into_iter().chain(other_voters));
-        warnings.extend(self.network_warnings(&map, &voters_by_shard));
-        let upgrade = self.upgrade_status(voters_by_shard.iter().flatten().cloned())?;
-        let zones = self.zone_statuses(&map, voters_by_shard, &upgrade.servers)?;
+        warnings.extend(self.cluster.network.network_warnings(&map, &voters_by_shard));
+        let upgrade =
+            self.cluster.upgrade.upgrade_status(voters_by_shard.iter().flatten().cloned())?;
+        let zones = self.cluster.zones.zone_statuses(&map, voters_by_shard, &upgrade.servers)?;
         if upgrade.servers_to_upgrade().iter().any(|old| !old.is_up) {
             warnings.extend(upgrade.describe_servers_to_upgrade());
         }
@@ -324,11 +325,9 @@ impl MetadataShardService {
             desired_nodes: counts.desired_node_count,
             wake_nodes: counts.last_nonzero_desired_node_count,
             wake_wanted,
-            sizing: counts.autoscale_limits.map(|sizing| {
-                let why =
-                    self.node_count_change_reason.lock().unwrap_or_else(PoisonError::into_inner);
-                (sizing, why.clone())
-            }),
+            sizing: counts
+                .autoscale_limits
+                .map(|sizing| (sizing, self.cluster.history.resize_reason())),
             moves,
             misplaced_pgs: self.count_misplaced_pgs(&map),
             nodes,

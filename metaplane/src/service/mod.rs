@@ -25,16 +25,14 @@
 
 pub(crate) mod check;
 mod dump;
-pub(crate) mod network;
-pub(crate) mod packet_loss;
 pub(crate) mod shutdown;
 mod transactions;
-pub(crate) mod upgrade;
 pub(crate) mod warm;
 
 use crate::base::ShardContext;
 use crate::bucket::BucketManager;
 use crate::clients::ClientServices;
+use crate::cluster::ClusterServices;
 use crate::flush::Flusher;
 use crate::nodes::DataNodeManager;
 use crate::users::UserServices;
@@ -52,10 +50,10 @@ pub(crate) struct MetadataShardService {
     pub(crate) flusher: Arc<Flusher>,
     pub(crate) clients: ClientServices,
     pub(crate) users: UserServices,
+    pub(crate) cluster: ClusterServices,
     /// Limits the number of clients' commands that are proposed to Raft and not yet applied. Each
     /// such command holds one permit, except large commands, which the voter limits by bytes.
     pub(crate) command_permits: tokio::sync::Semaphore,
-    pub(crate) network: network::NetworkState,
     /// The Raft term in which this voter answers data nodes' heartbeats, or 0. A new leader does so
     /// before it serves anything else (R185).
     pub(crate) term_open_to_heartbeats: std::sync::atomic::AtomicU64,
@@ -66,23 +64,14 @@ pub(crate) struct MetadataShardService {
     /// The progress of a shutdown that the first metadata shard runs, and that asks this shard
     /// again and again what is left.
     pub(crate) shard_shutdown_progress: tokio::sync::Mutex<shutdown::ShutdownProgress>,
-    /// Why the controller chose the present number of nodes.
-    pub(crate) node_count_change_reason: Mutex<String>,
-    /// The cluster's status samples and autoscaling decisions of the last hour, for the web page
-    /// and `ebb top`.
-    pub(crate) load_history: Mutex<ebb_metaplane_protocol::history::ClusterLoadHistory>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
-    /// Shared by operators' changes of the voters, and exclusive for the leader's own changes.
-    /// Otherwise the leader could give a seat to a server that is being removed.
-    pub(crate) voter_change_lock: tokio::sync::RwLock<()>,
     /// Locked while a bucket is added, so that each addition is tested against the earlier ones.
     pub(crate) bucket_addition_lock: tokio::sync::Mutex<()>,
     pub(crate) rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,
     pub(crate) warm_runs: warm::WarmRuns,
     pub(crate) current_fsck: check::CurrentFsck,
     pub(crate) running_cross_shard_renames: transactions::RunningCrossShardRenames,
-    pub(crate) upgrade_timer: upgrade::UpgradeTimer,
     pub(crate) current_dump: dump::RunningMetadataDump,
 }
 

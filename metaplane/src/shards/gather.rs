@@ -289,7 +289,7 @@ impl MetadataShardService {
             _ if let Some(inode) = call.inode() => inode,
             AdminCall::Revert => InodeId::ROOT,
             AdminCall::AddVoter { .. } | AdminCall::RemoveVoter { .. } => {
-                return Box::pin(self.rebalance_voters(call))
+                return Box::pin(self.cluster.seating.rebalance_voters(call))
                     .await
                     .map(|()| Some(AdminReply::Done));
             }

@@ -22,7 +22,6 @@
 
 pub(crate) mod follow;
 mod gather;
-mod seating;
 mod transfer;
 
 use crate::base::fs_error;
@@ -97,14 +96,14 @@ impl MetadataShardService {
                 ShardReply::Done
             }
             ShardCall::TransferLeadership(id) => {
-                self.hand_over_for_balance(id).await?;
+                self.cluster.handover.hand_over_for_balance(id).await?;
                 ShardReply::Done
             }
             ShardCall::OfferLeadership(_) | ShardCall::AnnounceHandover(_) => {
                 return Err(FsError::Invalid("this voter leads already".into()));
             }
             ShardCall::ReportNetworkFaults(report) => {
-                self.record_network_fault_report(report);
+                self.cluster.network.record_network_fault_report(report);
                 ShardReply::Done
             }
             ShardCall::Sequence => {

@@ -1,13 +1,9 @@
 //! What a metadata server knows of faults of the network (PROTOCOL R267, R268).
 
 use super::packet_loss::PacketLossWindow;
-use crate::nodes::bucket_reach::MOVE_INTERVAL_MIN;
-use ebb_bucket::BucketPinger;
-use ebb_rpc::CallerIdentity;
 use ebb_rpc::awake::Instant;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Maximum number of clients' machines whose reports are kept.
@@ -80,44 +76,6 @@ pub(crate) struct NetworkFaults {
     /// When each other metadata server has last said that it is cut off from the first bucket.
     pub(crate) cut_off_at_by_server_id: BTreeMap<u64, Instant>,
     pub(crate) packet_loss: PacketLossWindow,
-}
-
-/// One metadata shard's view of the network. All shards share the pinger and the faults.
-pub(crate) struct NetworkState {
-    pub(crate) bucket_pinger: Arc<BucketPinger>,
-    faults: Arc<Mutex<NetworkFaults>>,
-    /// With this identity a call goes to this shard of another server.
-    pub(crate) rpc_identity: CallerIdentity,
-    /// The Raft term whose leader has last handed over for lack of S3, and when.
-    last_handover: Mutex<Option<(u64, Instant)>>,
-}
-
-impl NetworkState {
-    pub(crate) fn new(
-        bucket_pinger: Arc<BucketPinger>,
-        faults: Arc<Mutex<NetworkFaults>>,
-        rpc_identity: CallerIdentity,
-    ) -> Self {
-        Self { bucket_pinger, faults, rpc_identity, last_handover: Mutex::default() }
-    }
-
-    pub(crate) fn faults(&self) -> MutexGuard<'_, NetworkFaults> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn record_handover(&self, term: u64) {
-        let mut last = self.last_handover.lock().unwrap_or_else(PoisonError::into_inner);
-        *last = Some((term, Instant::now()));
-    }
-
-    /// Whether it is too early for another handover. One that began in `present_term` has failed,
-    /// and may be repeated.
-    pub(crate) fn has_leadership_moved_lately(&self, present_term: Option<u64>) -> bool {
-        let last = *self.last_handover.lock().unwrap_or_else(PoisonError::into_inner);
-        last.is_some_and(|(term, at)| {
-            Some(term) != present_term && at.elapsed() < MOVE_INTERVAL_MIN
-        })
-    }
 }
 
 #[cfg(test)]

@@ -4,21 +4,23 @@
 //! Each server counts its own lost packets, because it may be the next leader. What else a server
 //! knows, it passes on to the first shard's leader.
 
-use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::auth::CallerRole;
+use super::faults::NetworkFaults;
+use super::handover::Handover;
+use crate::base::ShardContext;
+use crate::nodes::DataNodeManager;
+use ebb_bucket::BucketPinger;
 use ebb_dataplane_protocol::stats::BucketReach;
-use ebb_dataplane_protocol::{ClusterMap, NodeInfo, codec};
+use ebb_dataplane_protocol::{ClusterMap, NodeInfo};
+use ebb_metaplane_protocol::Request;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
-use ebb_metaplane_protocol::shards::{NetworkFaultReport, ShardCall, ShardReply};
+use ebb_metaplane_protocol::shards::{NetworkFaultReport, ShardCall};
 use ebb_metaplane_protocol::warning::Warning;
-use ebb_metaplane_protocol::{Request, Response, SessionCall, SessionReply};
 use ebb_rpc::awake::Instant;
-use ebb_rpc::server::Peer;
-use ebb_rpc::{Frame, LeaderClient, host};
+use ebb_rpc::{LeaderClient, host};
 use futures::future::{join_all, join4};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -28,8 +30,6 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 const CUT_OFF_REPORT_TTL: Duration = Duration::from_secs(7);
 /// How often the servers' host names are looked up again.
 const HOST_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
-/// A larger request can't be one that a follower answers, and isn't decoded for that.
-const FOLLOWER_REQUEST_BYTES_MAX: usize = 1_024;
 /// A warning names this many servers or clients, and counts the others.
 const NAMES_MAX: usize = 3;
 
@@ -55,77 +55,56 @@ fn list_some(names: impl IntoIterator<Item = String>) -> String {
     }
 }
 
-/// Runs this process' watch of the network. Never returns.
-pub(crate) async fn watch_network(shards: Vec<Arc<MetadataShardService>>, leader: LeaderClient) {
-    let first = &shards[0];
-    let update_readiness = async {
-        loop {
-            sleep(WATCH_INTERVAL).await;
-            shards.iter().for_each(|shard| shard.update_readiness_to_lead());
-        }
-    };
-    let pings = first.network.bucket_pinger.run();
-    join4(pings, update_readiness, first.sample_packet_loss(), first.report_faults_to(leader))
-        .await;
+/// One metadata shard's view of the network. All shards share the pinger and the faults.
+pub(crate) struct NetworkWatch {
+    context: Arc<ShardContext>,
+    nodes: Arc<DataNodeManager>,
+    bucket_pinger: Arc<BucketPinger>,
+    faults: Arc<Mutex<NetworkFaults>>,
 }
 
-/// Returns the request in `frame`, if this server doesn't lead and answers it nevertheless.
-pub(super) fn request_for_follower(
-    service: &MetadataShardService,
-    peer: &Peer,
-    frame: &Frame,
-) -> Option<Request> {
-    if frame.body.len() > FOLLOWER_REQUEST_BYTES_MAX
-        || service.voter.serving_term_or_leader_hint().is_ok()
-    {
-        return None;
-    }
-    codec::decode::<Request>(&frame.body).ok().filter(|request| match request {
-        Request::Session(SessionCall::ReportUnreachable(_)) => {
-            // The token may have been revoked since the handshake.
-            let token = peer.token_claims_and_hash.as_deref();
-            token.is_none_or(|(claims, id)| {
-                service.users.tokens.authenticate_token(claims, *id, None).is_ok()
-            })
-        }
-        Request::Shard(ShardCall::OfferLeadership(_) | ShardCall::AnnounceHandover(_)) => {
-            peer.hello.caller_role == CallerRole::Meta
-        }
-        _ => false,
-    })
-}
-
-impl MetadataShardService {
-    /// Answers a request that [`request_for_follower`] has returned.
-    pub(super) async fn answer_as_follower(&self, peer: &Peer, request: Request) -> Response {
-        match request {
-            Request::Shard(ShardCall::OfferLeadership(term)) => {
-                Response::Shard(self.answer_leadership_offer(term).await.map(|()| ShardReply::Done))
-            }
-            Request::Shard(ShardCall::AnnounceHandover(term)) => {
-                self.network.record_handover(term);
-                Response::Shard(Ok(ShardReply::Done))
-            }
-            Request::Session(SessionCall::ReportUnreachable(server)) => {
-                self.record_failed_connect(peer.address.ip(), server);
-                Response::Session(Ok(SessionReply::Done))
-            }
-            other => {
-                let refusal = ebb_metaplane_protocol::FsError::NotLeader(None);
-                super::token_check::error_response(&other, refusal)
-            }
+impl NetworkWatch {
+    pub(crate) fn new(
+        context: &Arc<ShardContext>,
+        nodes: &Arc<DataNodeManager>,
+        bucket_pinger: &Arc<BucketPinger>,
+        faults: &Arc<Mutex<NetworkFaults>>,
+    ) -> Self {
+        Self {
+            context: Arc::clone(context),
+            nodes: Arc::clone(nodes),
+            bucket_pinger: Arc::clone(bucket_pinger),
+            faults: Arc::clone(faults),
         }
     }
 
-    pub(super) fn record_failed_connect(&self, client: IpAddr, server: String) {
+    fn faults(&self) -> MutexGuard<'_, NetworkFaults> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs this process' watch of the network, on the first shard. `handovers` has those of all
+    /// shards. Never returns.
+    pub(crate) async fn run(self: Arc<Self>, handovers: Vec<Arc<Handover>>, leader: LeaderClient) {
+        let update_readiness = async {
+            loop {
+                sleep(WATCH_INTERVAL).await;
+                handovers.iter().for_each(|handover| handover.update_readiness_to_lead());
+            }
+        };
+        let pings = self.bucket_pinger.run();
+        join4(pings, update_readiness, self.sample_packet_loss(), self.report_faults_to(leader))
+            .await;
+    }
+
+    pub(crate) fn record_failed_connect(&self, client: IpAddr, server: String) {
         // Nobody reaches a node that is down, and the report would outlast its restart.
         let is_node_down = self.is_first_shard_leader()
-            && self.cluster_map().is_ok_and(|map| {
+            && self.context.cluster_map().is_ok_and(|map| {
                 node_at(&map, &server).is_some_and(|node| !self.is_node_heard(node))
             });
         if !is_node_down {
             let client = client.to_canonical();
-            self.network.faults().failed_connects.record(client, server, Instant::now());
+            self.faults().failed_connects.record(client, server, Instant::now());
         }
     }
 
@@ -135,7 +114,7 @@ impl MetadataShardService {
                 self.record_failed_connect(client, server);
             }
         }
-        let cut_off_at = &mut self.network.faults().cut_off_at_by_server_id;
+        let cut_off_at = &mut self.faults().cut_off_at_by_server_id;
         cut_off_at.retain(|_, at| at.elapsed() < CUT_OFF_REPORT_TTL);
         if report.is_cut_off_from_bucket {
             cut_off_at.insert(report.server_id, Instant::now());
@@ -143,12 +122,13 @@ impl MetadataShardService {
     }
 
     fn is_first_shard_leader(&self) -> bool {
-        self.shard.is_first_shard() && self.voter.serving_term_or_leader_hint().is_ok()
+        self.context.shard.is_first_shard()
+            && self.context.voter.serving_term_or_leader_hint().is_ok()
     }
 
     /// A node that has missed two heartbeats may be down, although its lease hasn't ended yet.
     fn is_node_heard(&self, node: &NodeInfo) -> bool {
-        let limit = Duration::from_millis(self.config.timings.lease_ms / 2);
+        let limit = Duration::from_millis(self.context.config.timings.lease_ms / 2);
         self.nodes.liveness.has_heartbeat_within(node.id, limit)
     }
 
@@ -159,9 +139,9 @@ impl MetadataShardService {
                 continue;
             }
             let report = NetworkFaultReport {
-                server_id: self.config.node_id,
-                is_cut_off_from_bucket: self.network.bucket_pinger.reach() == BucketReach::CutOff,
-                failed_connects: self.network.faults().failed_connects.take_all(),
+                server_id: self.context.config.node_id,
+                is_cut_off_from_bucket: self.bucket_pinger.reach() == BucketReach::CutOff,
+                failed_connects: self.faults().failed_connects.take_all(),
             };
             if report.is_cut_off_from_bucket || !report.failed_connects.is_empty() {
                 let request = Request::Shard(ShardCall::ReportNetworkFaults(report));
@@ -174,12 +154,12 @@ impl MetadataShardService {
 
     /// Returns the hosts of the first shard's voters and of the data nodes, except this server's.
     fn other_servers_hosts(&self) -> BTreeSet<String> {
-        let voters = self.voter.membership_index_and_voter_addresses().1;
+        let voters = self.context.voter.membership_index_and_voter_addresses().1;
         let mut hosts = BTreeSet::from_iter(voters.iter().map(|voter| host_of(voter).to_owned()));
-        if let Ok(Ok(map)) = self.voter.read_local_state(|_, r| r.map_without_pgs()) {
+        if let Ok(Ok(map)) = self.context.voter.read_local_state(|_, r| r.map_without_pgs()) {
             hosts.extend(map.nodes.into_iter().map(|node| node.host));
         }
-        hosts.remove(host_of(&self.voter.address));
+        hosts.remove(host_of(&self.context.voter.address));
         hosts
     }
 
@@ -200,12 +180,12 @@ impl MetadataShardService {
                     Err(error) => tracing::debug!(%error, "the kernel has no counters of TCP"),
                 }
             }
-            self.network.faults().packet_loss.add_sample(counters, &host_by_ip);
+            self.faults().packet_loss.add_sample(counters, &host_by_ip);
         }
     }
 
     /// Returns the status' warnings about the network. `voters_by_shard` begins with this shard.
-    pub(super) fn network_warnings(
+    pub(crate) fn network_warnings(
         &self,
         map: &ClusterMap,
         voters_by_shard: &[Vec<VoterStatus>],
@@ -221,9 +201,9 @@ impl MetadataShardService {
     }
 
     fn bucket_reach_warning(&self, map: &ClusterMap, voters: &[&VoterStatus]) -> Option<String> {
-        let reported_at = self.network.faults().cut_off_at_by_server_id.clone();
-        let is_cut_off = |id: u64| match id == self.config.node_id {
-            true => self.network.bucket_pinger.reach() == BucketReach::CutOff,
+        let reported_at = self.faults().cut_off_at_by_server_id.clone();
+        let is_cut_off = |id: u64| match id == self.context.config.node_id {
+            true => self.bucket_pinger.reach() == BucketReach::CutOff,
             false => reported_at.get(&id).is_some_and(|at| at.elapsed() < CUT_OFF_REPORT_TTL),
         };
         let voters = voters.iter().filter(|voter| is_cut_off(voter.id));
@@ -231,11 +211,11 @@ impl MetadataShardService {
         let nodes = nodes.into_iter().filter_map(|id| map.node(id)).map(describe_node);
         let servers = list_some(voters.map(|voter| describe_voter(voter)).chain(nodes));
         (!servers.is_empty())
-            .then(|| Warning::bucket_unreachable(&servers, &self.config.bucket.url()).text)
+            .then(|| Warning::bucket_unreachable(&servers, &self.context.config.bucket.url()).text)
     }
 
     fn packet_loss_warning(&self, map: &ClusterMap, voters: &[&VoterStatus]) -> Option<String> {
-        let judged = self.network.faults().packet_loss.loss_percent_by_host();
+        let judged = self.faults().packet_loss.loss_percent_by_host();
         let lossy = Vec::from_iter(judged.iter().filter(|(_, percent)| percent.is_some()));
         let percent = lossy.iter().filter_map(|(_, percent)| **percent).max()?;
         let describe_machine = |host: &str| {
@@ -245,7 +225,7 @@ impl MetadataShardService {
             let servers = voters.chain(nodes.map(|node| format!("node {}", node.id)));
             format!("{host} ({})", list_some(servers))
         };
-        let own = describe_machine(host_of(&self.voter.address));
+        let own = describe_machine(host_of(&self.context.voter.address));
         let others = list_some(lossy.iter().map(|(host, _)| describe_machine(host)));
         // This server sees only its own connections, so it can blame one end only by comparison.
         let place = match (lossy.len(), judged.len() - lossy.len()) {
@@ -265,7 +245,7 @@ impl MetadataShardService {
             Some(leader) => Some(describe_voter(leader)),
             None => node_at(map, address).filter(|n| self.is_node_heard(n)).map(describe_node),
         };
-        let lasting = self.network.faults().failed_connects.lasting(Instant::now());
+        let lasting = self.faults().failed_connects.lasting(Instant::now());
         let mut clients_by_servers = BTreeMap::<BTreeSet<String>, Vec<String>>::new();
         for (client, addresses) in lasting {
             let servers = BTreeSet::from_iter(addresses.iter().filter_map(describe));
