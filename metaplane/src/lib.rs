@@ -26,6 +26,7 @@
 pub mod config;
 pub mod error;
 
+mod admin;
 mod background;
 mod base;
 mod bucket;

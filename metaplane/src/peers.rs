@@ -22,6 +22,9 @@ const CROSS_SHARD_RENAME_PREPARE_TIMEOUT: Duration = Duration::from_secs(15);
 /// a new voter.
 const LONG_RUNNING_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The timeout of an operator's call to another shard. A flush of terabytes takes hours.
+pub(crate) const FORWARDED_ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
+
 /// The timeout of the call that finds a metadata shard's leader on behalf of a waiting client. The
 /// timeout is short, because a client that gets no address can try the other metadata servers
 /// itself.

@@ -12,6 +12,7 @@
 //! whose configuration has others doesn't start. Each pool but the first has at most 256 groups
 //! (ADR 0013). *Prevents*: An operator raises `pg_count`, and it is ignored.
 
+use crate::admin::AdminServices;
 use crate::background::BackgroundRuntime;
 use crate::base::ShardContext;
 use crate::bucket::BucketManager;
@@ -271,6 +272,7 @@ impl ProcessResources {
             &self.network_faults,
             identity,
         );
+        let admin = AdminServices::new(&base, &bucket_manager, &nodes, &flusher, &clients, &users);
         Ok(MetadataShardService {
             shard_context: base,
             bucket_manager,
@@ -279,20 +281,15 @@ impl ProcessResources {
             clients,
             users,
             cluster,
+            admin,
             rpc_counters: Arc::clone(&self.rpc_counters),
-            bucket_addition_lock: Default::default(),
             command_permits: tokio::sync::Semaphore::new(
                 crate::server::CLIENT_COMMANDS_IN_FLIGHT_MAX,
             ),
             term_open_to_heartbeats: Default::default(),
             compensated_leader_stall_time: Default::default(),
-            last_shutdown_request_time: Default::default(),
-            shard_shutdown_progress: Default::default(),
             controller_warnings: Default::default(),
-            warm_runs: Default::default(),
-            current_fsck: Default::default(),
             running_cross_shard_renames: Default::default(),
-            current_dump: Default::default(),
         })
     }
 }

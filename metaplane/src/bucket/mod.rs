@@ -24,6 +24,7 @@
 //! with `own_objects.rs`.
 //!
 //! Each key names its bucket, which `open.rs` finds. `added.rs` tests and takes an added bucket.
+//! `status.rs` reports a bucket's state. `path_prefix.rs` has the keys of one path.
 
 pub(crate) mod added;
 mod attr_fetch_queue;
@@ -42,11 +43,13 @@ mod opened;
 pub(crate) mod outside;
 mod own_objects;
 pub(crate) mod owner;
+pub(crate) mod path_prefix;
 pub(crate) mod policy_signature;
 mod ranges;
 pub(crate) mod revalidate;
 mod scan;
 mod shared;
+mod status;
 mod sweep;
 mod tracker;
 pub(crate) mod user_table;

@@ -31,7 +31,6 @@ pub(crate) mod group_moves;
 mod history;
 pub(crate) mod planner;
 mod shares;
-mod shutdown;
 mod usage_scan;
 mod users;
 pub(crate) mod walks;
@@ -200,7 +199,7 @@ fn spawn_leader_background_loops(
         task!(run_status_sampling);
         task!(users.table.run_user_table_upload_loop);
         task!(users.table.run_revoked_session_cleanup);
-        task!(run_undo_abandoned_shutdown_loop);
+        task!(admin.shutdown.run_undo_abandoned_shutdown_loop);
         task!(bucket_manager.run_ownership_renewal);
         task!(run_pg_membership_reconciler);
         task!(run_former_pg_member_cleanup);

@@ -129,10 +129,12 @@ impl MetadataShardService {
                     .await
                     .map_err(fs_error)??;
                 if wait {
-                    return Ok(AdminReply::Flushed(self.sync_subtree_and_report(inode).await?));
+                    return Ok(AdminReply::Flushed(
+                        self.admin.flushes.sync_subtree_and_report(inode).await?,
+                    ));
                 }
                 let service = Arc::clone(self);
-                tokio::spawn(async move { service.sync_subtree(inode).await });
+                tokio::spawn(async move { service.admin.flushes.sync_subtree(inode).await });
                 let dirty_inode_count = self.current_namespace_status()?.dirty_inode_count;
                 Ok(AdminReply::Flushed(FlushReport { dirty_inode_count, ..FlushReport::default() }))
             }
@@ -157,20 +159,17 @@ impl MetadataShardService {
                 self.start_warming(inode, ());
                 Ok(AdminReply::Done)
             }
-            AdminCall::WarmProgress { inode } => Ok(AdminReply::Warming(
-                self.warm_runs.progress_of(inode, self.voter.leading_term()),
-            )),
-            AdminCall::Shutdown { abandon } => {
-                let _step = self.last_shutdown_request_time.lock_for_shutdown_request().await;
-                Ok(AdminReply::Flushed(self.advance_cluster_shutdown(abandon).await?))
+            AdminCall::WarmProgress { inode } => {
+                Ok(AdminReply::Warming(self.admin.warmer.warm_progress(inode)))
             }
+            AdminCall::Shutdown { abandon } => Ok(AdminReply::Flushed(
+                self.admin.shutdown.advance_cluster_shutdown(abandon).await?,
+            )),
             AdminCall::ConfirmShutdown => {
-                let _step = self.last_shutdown_request_time.lock_for_shutdown_request().await;
-                self.submit_server_command(Command::ConfirmShutdown).await.map(done)
+                self.admin.shutdown.confirm_shutdown().await.map(|()| AdminReply::Done)
             }
             AdminCall::Resume => {
-                let _step = self.last_shutdown_request_time.lock_for_shutdown_request().await;
-                self.cancel_shutdown().await.map(|()| AdminReply::Done)
+                self.admin.shutdown.resume_service().await.map(|()| AdminReply::Done)
             }
             AdminCall::Abandon { node, yes } => Ok(AdminReply::Abandoned(
                 self.nodes.abandon_lost_node_if_confirmed(node, yes).await?,
@@ -181,7 +180,9 @@ impl MetadataShardService {
             AdminCall::ForgetNode { node } => {
                 self.nodes.forget_node(node).await.map(|()| AdminReply::Done)
             }
-            AdminCall::Check(check) => Ok(AdminReply::Check(self.start_or_poll_fsck(check).await?)),
+            AdminCall::Check(check) => {
+                Ok(AdminReply::Check(self.admin.fsck.start_or_poll_fsck(check).await?))
+            }
             AdminCall::Repair(repairs) if repairs.len() > check::FINDINGS_PER_CALL_MAX => {
                 Err(FsError::Invalid(format!(
                     "more than {} repairs in one call",
@@ -192,7 +193,7 @@ impl MetadataShardService {
                 self.submit_server_command(Command::Repair(repairs)).await.map(done)
             }
             AdminCall::Dump(from) => {
-                Ok(AdminReply::Dump(self.next_metadata_dump_page(from).await?))
+                Ok(AdminReply::Dump(self.admin.dump.next_metadata_dump_page(from).await?))
             }
             AdminCall::Load(_, records) if records.len() > DUMP_RECORDS_PER_PAGE_MAX => {
                 Err(FsError::Invalid(format!(
@@ -223,7 +224,7 @@ impl MetadataShardService {
                 self.clear_subtree_cache(inode).await.map(|()| AdminReply::Done)
             }
             AdminCall::Bucket(call) => {
-                Box::pin(self.handle_bucket_call(call)).await.map(AdminReply::Buckets)
+                Box::pin(self.admin.buckets.handle_bucket_call(call)).await.map(AdminReply::Buckets)
             }
             AdminCall::Upgrade(call) => {
                 self.cluster.upgrade.handle_upgrade_call(call).await.map(|()| AdminReply::Done)
@@ -238,7 +239,7 @@ impl MetadataShardService {
                 self.users.table.issue_token(&user).await.map(AdminReply::Token)
             }
             AdminCall::StrayData => {
-                Ok(AdminReply::StrayData(self.find_dirty_data_of_clean_inodes().await?))
+                Ok(AdminReply::StrayData(self.admin.fsck.find_dirty_data_of_clean_inodes().await?))
             }
             AdminCall::Voters => Ok(AdminReply::Voters(self.voters_of_this_shard().await?)),
             AdminCall::AddVoter { id, address } => {

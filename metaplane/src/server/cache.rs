@@ -1,16 +1,22 @@
-//! Evicts a subtree's clean data from the data nodes' caches.
+//! The operators' calls about the data nodes' caches: evicts a subtree's clean data, clears a
+//! subtree, and starts the nodes that [`crate::admin`] needs to warm one.
 
+use crate::admin::flush::FLUSH_RETRY_DELAY_MIN;
 use crate::base::fs_error;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::control::{ControlRequest, INODES_PER_REQUEST_MAX};
-use ebb_dataplane_protocol::{CoreRef, InodeId};
+use ebb_dataplane_protocol::{CoreRef, InodeId, NodeState};
 use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_rpc::awake::Instant;
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The timeout of a call that tells a core to evict clean data.
 const CACHE_EVICT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long `ebb warm` waits for data nodes to start.
+const NODE_START_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl MetadataShardService {
     pub(super) async fn evict_subtree_from_cache(&self, root: InodeId) -> FsResult<()> {
@@ -60,5 +66,36 @@ impl MetadataShardService {
         self.flush_subtree_once(root).await?;
         self.bucket_manager.relist_subtree(root).await?;
         self.evict_subtree_from_cache(root).await
+    }
+
+    /// Begins to warm the subtree of `root` in the background. `guard` is dropped at the end.
+    pub(super) fn start_warming(self: &Arc<Self>, root: InodeId, guard: impl Send + 'static) {
+        let service = Arc::clone(self);
+        let nodes_started = async move { service.start_nodes_and_wait().await };
+        self.admin.warmer.start_run(root, nodes_started, guard);
+    }
+
+    /// If a placement group has no data node, asks for nodes to be started. Then waits until the
+    /// nodes are active and no group has to migrate any more, but for `NODE_START_TIMEOUT` at most.
+    /// Returns at once if every group already has a node.
+    ///
+    /// Call this before warming the cache from S3. A migration doesn't copy cached data, so data
+    /// that was warmed before it would stay on the wrong node.
+    async fn start_nodes_and_wait(&self) -> FsResult<()> {
+        self.nodes.is_node_start_requested.store(true, Ordering::Release);
+        if !self.nodes.should_start_nodes(&*self.cluster_map()?) {
+            return Ok(());
+        }
+        let begun = Instant::now();
+        while begun.elapsed() < NODE_START_TIMEOUT {
+            let s = Box::pin(self.status()).await?;
+            let active = s.map.nodes.iter().filter(|n| n.state == NodeState::Active).count();
+            let has_enough_nodes = !s.wake_wanted && active >= s.desired_nodes as usize;
+            if has_enough_nodes && s.moves.is_empty() && s.misplaced_pgs == 0 {
+                break;
+            }
+            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
+        }
+        Ok(())
     }
 }

@@ -26,24 +26,18 @@
 mod admin;
 mod audit;
 mod batch;
-mod buckets;
 mod cache;
-mod check;
-mod dump;
 mod fetch;
 mod fetch_paths;
-mod flush;
 mod follower;
 mod held;
 mod mutate;
 mod nodes;
 mod placement;
 mod query;
-mod shutdown;
 pub(crate) mod status;
 mod token_check;
 mod uploadable;
-mod warm;
 mod write_through;
 
 use self::audit::RequestAudit;

@@ -170,7 +170,7 @@ impl MetadataShardService {
         moves.dedup();
         warnings.extend(super::placement::too_few_pgs_warning(&map));
         warnings.extend(self.bucket_manager.first_bucket.capability_warnings());
-        let mut added_buckets = self.added_bucket_statuses()?;
+        let mut added_buckets = self.bucket_manager.added_bucket_statuses()?;
         added_buckets.extend(others.iter().flat_map(|other| other.added_buckets.clone()));
         added_buckets.sort_by(|a, b| a.directory.cmp(&b.directory));
         warnings.extend(added_buckets.iter().flat_map(|bucket| bucket.warnings_for_cluster()));

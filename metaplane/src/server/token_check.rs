@@ -349,11 +349,13 @@ impl MetadataShardService {
         let service = Arc::clone(self);
         match call {
             AdminCall::Flush { inode, wait: true } => {
-                self.sync_subtree_and_report(inode).await.map(AdminReply::Flushed)
+                self.admin.flushes.sync_subtree_and_report(inode).await.map(AdminReply::Flushed)
             }
             // An operator's reply would also say how much is dirty in the whole cluster.
             AdminCall::Flush { inode, wait: false } => {
-                tokio::spawn(async move { (service.sync_subtree(inode).await, permit).0 });
+                tokio::spawn(
+                    async move { (service.admin.flushes.sync_subtree(inode).await, permit).0 },
+                );
                 Ok(AdminReply::Flushed(FlushReport::default()))
             }
             AdminCall::Warm { inode } => {

@@ -6,6 +6,7 @@
 //! calls fsync or close. In both cases the program doesn't wait for uploads of unrelated files.
 
 use crate::base::fs_error;
+use crate::bucket::path_prefix::S3PathPrefix;
 use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::flush::failures::S3WriteFailure;
 use crate::flush::overdue::path_has_conflict_suffix;
@@ -17,7 +18,7 @@ use ebb_metaplane_protocol::xattr::DURABILITY_XATTR;
 use ebb_metaplane_protocol::{
     FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response, RetryReason,
 };
-use ebb_namespace::{LookupWithoutS3Result, StateReader, deferred, retry_later_error};
+use ebb_namespace::{LookupWithoutS3Result, deferred, retry_later_error};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,39 +52,6 @@ async fn in_own_task(
         flush.await
     });
     task.await.map_err(|e| FsError::Io(e.to_string()))?
-}
-
-/// A path in the bucket, without a trailing slash. It matches the S3 key `path` of a file, and the
-/// keys of a directory: `path/` and everything below.
-pub(super) struct S3PathPrefix(pub(super) String);
-
-impl S3PathPrefix {
-    pub(super) fn contains_key(&self, key: &str) -> bool {
-        key.strip_prefix(&self.0).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    }
-
-    /// Returns the renamed or removed file whose S3 object still occupies the key `self.0`, if
-    /// there is one.
-    fn key_owner_if_renamed_or_unlinked(&self, r: StateReader<'_>) -> FsResult<Option<InodeId>> {
-        match r.inode_backed_by_s3_key(&self.0)? {
-            Some(inode) if r.s3_key_of_inode_id(inode)?.as_ref() != Some(&self.0) => {
-                Ok(Some(inode))
-            }
-            _ => Ok(None),
-        }
-    }
-
-    /// Returns the first S3 key at or below this path whose object must still be deleted.
-    fn first_key_pending_delete(&self, r: StateReader<'_>) -> FsResult<Option<String>> {
-        if r.is_s3_object_delete_pending(&self.0)? {
-            return Ok(Some(self.0.clone()));
-        }
-        // Find the first pending delete whose key starts with `path/`. The scan excludes its start
-        // key, so it must start just before `path/`. In ASCII, '.' comes right before '/'. So the
-        // start key is the path, then '.', then `char::MAX`.
-        let next = r.s3_keys_awaiting_delete(Some(&format!("{}.{}", self.0, char::MAX)), 1)?;
-        Ok(next.into_iter().find(|key| self.contains_key(key)))
-    }
 }
 
 impl MetadataShardService {
@@ -132,7 +100,7 @@ impl MetadataShardService {
         let mut progressed = Instant::now();
         loop {
             let mut report = FlushReport::default();
-            self.flush_subtree(term, root, &mut report).await?;
+            self.admin.flushes.flush_subtree(term, root, &mut report).await?;
             if report.dirty_inode_count == 0 {
                 return self.check_no_s3_write_conflicts_since(root, asked);
             }
@@ -262,12 +230,14 @@ impl MetadataShardService {
         match touches.removed_name {
             Some(_) if self.remote_source_shard_of_rename(op)?.is_some() => {
                 let mut report = FlushReport::default();
-                self.wait_for_deletes_in_other_shards(
-                    self.voter.leading_term(),
-                    InodeId::ROOT,
-                    &mut report,
-                )
-                .await?;
+                self.admin
+                    .flushes
+                    .wait_for_deletes_in_other_shards(
+                        self.voter.leading_term(),
+                        InodeId::ROOT,
+                        &mut report,
+                    )
+                    .await?;
                 if report.dirty_inode_count > 0 {
                     return Err(FsError::Io(flush_failure_text(report)));
                 }
@@ -309,7 +279,7 @@ impl MetadataShardService {
     pub(super) async fn flush_subtree_once(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let mut report = FlushReport::default();
         self.clients.delegations.wait_for_queued_changes(root).await?;
-        self.flush_subtree(self.voter.leading_term(), root, &mut report).await?;
+        self.admin.flushes.flush_subtree(self.voter.leading_term(), root, &mut report).await?;
         if report.dirty_inode_count == 0 {
             Ok(())
         } else {

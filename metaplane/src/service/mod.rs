@@ -23,12 +23,9 @@
 //! - `check.rs`, `dump.rs`, `shutdown.rs` and `warm.rs` have the state of operators' commands that
 //!   take several calls.
 
-pub(crate) mod check;
-mod dump;
-pub(crate) mod shutdown;
 mod transactions;
-pub(crate) mod warm;
 
+use crate::admin::AdminServices;
 use crate::base::ShardContext;
 use crate::bucket::BucketManager;
 use crate::clients::ClientServices;
@@ -51,6 +48,7 @@ pub(crate) struct MetadataShardService {
     pub(crate) clients: ClientServices,
     pub(crate) users: UserServices,
     pub(crate) cluster: ClusterServices,
+    pub(crate) admin: AdminServices,
     /// Limits the number of clients' commands that are proposed to Raft and not yet applied. Each
     /// such command holds one permit, except large commands, which the voter limits by bytes.
     pub(crate) command_permits: tokio::sync::Semaphore,
@@ -60,19 +58,10 @@ pub(crate) struct MetadataShardService {
     /// When this process stalls, the leader extends all jobs' time limits by the length of the
     /// stall. This is the total stall time that is already compensated in that way.
     pub(crate) compensated_leader_stall_time: tokio::sync::Mutex<std::time::Duration>,
-    pub(crate) last_shutdown_request_time: shutdown::LastShutdownRequestTime,
-    /// The progress of a shutdown that the first metadata shard runs, and that asks this shard
-    /// again and again what is left.
-    pub(crate) shard_shutdown_progress: tokio::sync::Mutex<shutdown::ShutdownProgress>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
-    /// Locked while a bucket is added, so that each addition is tested against the earlier ones.
-    pub(crate) bucket_addition_lock: tokio::sync::Mutex<()>,
     pub(crate) rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,
-    pub(crate) warm_runs: warm::WarmRuns,
-    pub(crate) current_fsck: check::CurrentFsck,
     pub(crate) running_cross_shard_renames: transactions::RunningCrossShardRenames,
-    pub(crate) current_dump: dump::RunningMetadataDump,
 }
 
 /// The counter `lingering_files` stops at this many files of one metadata shard.

@@ -2,8 +2,9 @@
 //! shutdown.
 
 use crate::base::fs_error;
+use crate::peers::FORWARDED_ADMIN_CALL_TIMEOUT;
 use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::{InodeId, PgId};
+use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::shards::{
     ShardCall, ShardReply, ShardStats, shard_of_inode, unexpected_shard_reply_error,
@@ -15,14 +16,7 @@ use ebb_namespace::NamespaceStatus;
 use ebb_voter::raft::clock::now;
 use futures::future::join_all;
 use std::sync::Arc;
-use std::time::Duration;
 
-/// The timeout of an operator's call to another shard. A flush of terabytes takes hours.
-const FORWARDED_ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
-/// The pause before a flush asks again for an inode that is on its way between two shards.
-const MOVED_INODE_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Maximum number of inodes that one flush follows to other shards at a time.
-const MOVED_INODE_FLUSHES_MAX: usize = 16;
 /// Maximum number of rounds of a flush of all shards. A further round follows a rename between
 /// shards, which may have taken a dirty file to a shard that was already flushed.
 const FLUSH_ROUNDS_MAX: usize = 8;
@@ -62,7 +56,7 @@ impl MetadataShardService {
             counters,
             leader_id_and_pid: self.voter_and_process_id(),
             s3_requests: self.bucket_manager.first_bucket.request_counts(),
-            added_buckets: self.added_bucket_statuses()?,
+            added_buckets: self.bucket_manager.added_bucket_statuses()?,
             recent_sync_latency_ms: self.voter.log.recent_sync_latency_ms(),
             outside_age_ms: self.bucket_manager.outside_age_ms(),
             jobs: c.job_totals,
@@ -152,7 +146,7 @@ impl MetadataShardService {
         for _ in 0..FLUSH_ROUNDS_MAX {
             let ask = |shard| self.send_admin_call_to_shard(shard, call);
             let others = join_all(self.shard.other_shard_indexes().map(ask)).await;
-            sum.merge(self.sync_subtree_and_report(InodeId::ROOT).await?);
+            sum.merge(self.admin.flushes.sync_subtree_and_report(InodeId::ROOT).await?);
             for reply in others {
                 let AdminReply::Flushed(theirs) = reply? else { continue };
                 sum.merge(theirs);
@@ -188,93 +182,6 @@ impl MetadataShardService {
         }
     }
 
-    /// Tells all other shards that the cluster shuts down, or that the shutdown was cancelled.
-    pub(crate) async fn set_other_shards_shutdown_flag(&self, down: bool) -> FsResult<()> {
-        self.call_other_shard_leaders(&ShardCall::ShutDown(down)).await.map(drop)
-    }
-
-    /// Tells the other metadata shards to flush everything for a shutdown. Returns the sum of what
-    /// they still wait for, such as dirty inodes and pending S3 deletes. Zero means that all of
-    /// them are done.
-    pub(crate) async fn count_other_shards_shutdown_blockers(&self) -> FsResult<u64> {
-        let mut left = 0;
-        for reply in self.call_other_shard_leaders(&ShardCall::Drain).await? {
-            let ShardReply::Number(n) = reply else { return unexpected_shard_reply_error(&reply) };
-            left += n;
-        }
-        Ok(left)
-    }
-
-    /// Asks the other metadata shards about inodes that have dirty data on a data node. See
-    /// [`ShardCall::Dirty`]. Returns two flags for each pair of placement group and inode:
-    /// 1. Another shard lists the inode as possibly dirty in that placement group.
-    /// 2. The inode exists in another shard.
-    pub(crate) async fn query_dirty_inodes_in_other_shards(
-        &self,
-        pg_inode_pairs: &[(PgId, InodeId)],
-    ) -> FsResult<Vec<(bool, bool)>> {
-        let mut known = vec![(false, false); pg_inode_pairs.len()];
-        if pg_inode_pairs.is_empty() {
-            return Ok(known);
-        }
-        for reply in
-            self.call_other_shard_leaders(&ShardCall::Dirty(pg_inode_pairs.to_vec())).await?
-        {
-            let ShardReply::Dirty(theirs) = reply else {
-                return unexpected_shard_reply_error(&reply);
-            };
-            for (known, (dirty, there)) in known.iter_mut().zip(theirs) {
-                *known = (known.0 || dirty, known.1 || there);
-            }
-        }
-        Ok(known)
-    }
-
-    /// Flushes inodes that renames have taken to other shards. `moved` has each with its shard.
-    pub(crate) async fn flush_moved_inodes(
-        &self,
-        term: Option<u64>,
-        moved: Vec<(InodeId, u8)>,
-        report: &mut FlushReport,
-    ) -> FsResult<()> {
-        for some in moved.chunks(MOVED_INODE_FLUSHES_MAX) {
-            let mut flushes = Vec::new();
-            for &(inode, shard) in some {
-                flushes.push(self.flush_moved_inode(term, inode, shard));
-            }
-            for theirs in join_all(flushes).await {
-                report.merge(theirs?);
-            }
-        }
-        Ok(())
-    }
-
-    /// Flushes an inode that a rename has taken to `shard`, and follows it if it has gone on.
-    async fn flush_moved_inode(
-        &self,
-        term: Option<u64>,
-        inode: InodeId,
-        mut shard: u8,
-    ) -> FsResult<FlushReport> {
-        let request = Request::Admin(AdminCall::Flush { inode, wait: true });
-        loop {
-            self.check_still_leader(term)?;
-            let asked =
-                self.send_request_to_shard_leader(shard, &request, FORWARDED_ADMIN_CALL_TIMEOUT);
-            match asked.await? {
-                Response::Admin(Ok(AdminReply::Flushed(report))) => return Ok(report),
-                Response::Admin(Err(FsError::Stale)) => return Ok(FlushReport::default()),
-                Response::Admin(Err(FsError::Elsewhere { shard: next, .. })) => shard = next,
-                Response::Admin(Err(FsError::Again { .. })) => {}
-                Response::Admin(Err(error)) => return Err(error),
-                other => {
-                    return Err(FsError::Io(format!("unexpected reply of a shard: {other:?}")));
-                }
-            }
-            tokio::time::sleep(MOVED_INODE_RETRY_DELAY).await;
-        }
-    }
-
     /// Forwards an operator's call to the other metadata shards that it concerns. Returns the
     /// reply, or `None` if this shard must still execute the call itself.
     pub(crate) async fn forward_admin_call(
@@ -304,7 +211,7 @@ impl MetadataShardService {
         }
         let others = join_all(self.shard.other_shard_indexes().map(ask)).await;
         if let AdminCall::WarmProgress { .. } = call {
-            let mut sum = self.warm_runs.progress_of(inode, self.voter.leading_term());
+            let mut sum = self.admin.warmer.warm_progress(inode);
             for reply in others {
                 let AdminReply::Warming(theirs) = reply? else { continue };
                 sum = sum.zip(theirs).map(|(sum, theirs)| sum.merged_with(theirs));

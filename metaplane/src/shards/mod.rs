@@ -26,14 +26,12 @@ mod transfer;
 
 use crate::base::fs_error;
 use crate::service::MetadataShardService;
-use crate::service::shutdown::ShutdownProgress;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long a metadata shard delays its reply to another shard's messages, so that the S3 deletes
@@ -56,7 +54,8 @@ impl MetadataShardService {
                 self.users.billing.upload_billing_lines(None).await.map(|()| ShardReply::Done)?
             }
             ShardCall::Bucket(call, table_version) => {
-                Box::pin(self.handle_bucket_call_in_shard(call, table_version)).await?
+                Box::pin(self.admin.buckets.handle_bucket_call_in_shard(call, table_version))
+                    .await?
             }
             ShardCall::ReleaseBuckets => {
                 self.bucket_manager.release_added_buckets().await.map(|()| ShardReply::Done)?
@@ -168,20 +167,10 @@ impl MetadataShardService {
             }
             ShardCall::Counts => ShardReply::Counts(self.collect_shard_stats().await?),
             ShardCall::ShutDown(down) => {
-                if !down {
-                    *self.shard_shutdown_progress.lock().await = ShutdownProgress::default();
-                    self.flusher
-                        .flush_tracker
-                        .is_flushing_everything
-                        .store(false, Ordering::Release);
-                }
-                self.submit_server_command(Command::SetShutdown(down)).await.map(done)?
+                self.admin.shutdown.set_own_shutdown_flag(down).await?;
+                ShardReply::Done
             }
-            ShardCall::Drain => {
-                self.flusher.flush_tracker.is_flushing_everything.store(true, Ordering::Release);
-                let mut progress = self.shard_shutdown_progress.lock().await;
-                ShardReply::Number(self.count_shutdown_blockers(&mut progress).await?)
-            }
+            ShardCall::Drain => ShardReply::Number(self.admin.shutdown.drain_own_shard().await?),
             ShardCall::Prepare(p, by) => {
                 let _own = self.skip_kernel_cache_wait_for_renamer(by, p.transaction_id);
                 let tx = p.transaction_id;
@@ -213,12 +202,15 @@ impl MetadataShardService {
                 // old object of a file that was renamed away from here. Wait for these deletes, but
                 // for `S3_DELETE_WAIT_MAX` at most. So when the sender gets the reply, the objects
                 // are normally gone.
-                self.wait_for_object_deletes(released, Instant::now() + S3_DELETE_WAIT_MAX).await?;
+                self.admin
+                    .flushes
+                    .wait_for_object_deletes(released, Instant::now() + S3_DELETE_WAIT_MAX)
+                    .await?;
                 ShardReply::Done
             }
-            ShardCall::OldKeys(after) => {
-                ShardReply::OldKeys(self.hasten_deletes_for_other_shard(&after).await?)
-            }
+            ShardCall::OldKeys(after) => ShardReply::OldKeys(
+                self.admin.flushes.hasten_deletes_for_other_shard(&after).await?,
+            ),
             ShardCall::RecallOpenLeases(mut files) => {
                 // Recall the open leases on `files`, and reply with the files that a client may
                 // still have open. Such opens have no Raft log entry, so only the current leader

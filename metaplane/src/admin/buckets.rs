@@ -4,13 +4,20 @@
 //! and changes the user table last. A call that fails at any step may be repeated.
 
 use super::flush::{INODES_PER_TREE_WALK_STEP, REPORTED_FLUSH_FAILURES_MAX};
-use crate::base::fs_error;
+use crate::base::{ShardContext, fs_error};
+use crate::bucket::BucketManager;
 use crate::bucket::added::first_answer_of;
-use crate::bucket::open::{AddedBucketOwnership, OpenBucket, has_secret, parse_bucket_config};
-use crate::service::MetadataShardService;
+use crate::bucket::open::{OpenBucket, has_secret, parse_bucket_config};
+use crate::clients::delegations::Delegations;
+use crate::clients::lookups::Lookups;
+use crate::flush::Flusher;
+use crate::nodes::DataNodeManager;
+use crate::users::table::UserTableAdmin;
 use ebb_bucket::BucketConfig;
 use ebb_dataplane_protocol::{BucketId, VolumeId};
-use ebb_metaplane_protocol::buckets::*;
+use ebb_metaplane_protocol::buckets::{
+    AddedBucket, BucketCall, BucketCommand, BucketPhase, BucketState, BucketStatus,
+};
 use ebb_metaplane_protocol::shards::{
     ShardCall, ShardReply, shard_of_root_dir_entry, unexpected_shard_reply_error,
 };
@@ -18,7 +25,7 @@ use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_namespace::{BucketRecord, RECORDS_FORGOTTEN_PER_COMMAND_MAX, RemovalBlocker};
 use ebb_rpc::awake::Instant;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// One call works on a removal for this long, and then reports what it waits for.
@@ -61,19 +68,50 @@ fn check_no_volume_in_bucket(table: &UserTable, directory: &str) -> FsResult<()>
     ))
 }
 
-impl MetadataShardService {
-    pub(super) async fn handle_bucket_call(
-        self: &Arc<Self>,
-        call: BucketCall,
-    ) -> FsResult<Vec<BucketStatus>> {
+/// Adds, removes and lists buckets.
+pub(crate) struct BucketAdmin {
+    context: Arc<ShardContext>,
+    bucket_manager: Arc<BucketManager>,
+    nodes: Arc<DataNodeManager>,
+    flusher: Arc<Flusher>,
+    delegations: Arc<Delegations>,
+    lookups: Arc<Lookups>,
+    users: Arc<UserTableAdmin>,
+    /// Locked while a bucket is added, so that each addition is tested against the earlier ones.
+    addition_lock: tokio::sync::Mutex<()>,
+}
+
+impl BucketAdmin {
+    pub(crate) fn new(
+        context: &Arc<ShardContext>,
+        bucket_manager: &Arc<BucketManager>,
+        nodes: &Arc<DataNodeManager>,
+        flusher: &Arc<Flusher>,
+        delegations: &Arc<Delegations>,
+        lookups: &Arc<Lookups>,
+        users: &Arc<UserTableAdmin>,
+    ) -> Self {
+        Self {
+            context: Arc::clone(context),
+            bucket_manager: Arc::clone(bucket_manager),
+            nodes: Arc::clone(nodes),
+            flusher: Arc::clone(flusher),
+            delegations: Arc::clone(delegations),
+            lookups: Arc::clone(lookups),
+            users: Arc::clone(users),
+            addition_lock: Default::default(),
+        }
+    }
+
+    pub(crate) async fn handle_bucket_call(&self, call: BucketCall) -> FsResult<Vec<BucketStatus>> {
         let (BucketCall::Add { directory, .. } | BucketCall::Remove { directory, .. }) = &call
         else {
             return self.list_all_buckets().await;
         };
-        self.users.table.check_user_table_can_change()?;
+        self.users.check_user_table_can_change()?;
         let is_addition = matches!(call, BucketCall::Add { .. });
         if let BucketCall::Add { config_json, .. } = &call
-            && self.user_table()?.buckets.iter().all(|entry| entry.directory != *directory)
+            && self.context.user_table()?.buckets.iter().all(|entry| entry.directory != *directory)
         {
             // A silent endpoint must not hold the lock, for which all other additions wait.
             let config = self.with_limits_of_servers(parse_bucket_config(config_json)?);
@@ -81,17 +119,16 @@ impl MetadataShardService {
             let bucket = self.bucket_manager.first_bucket.open_other(entry.id, config);
             let _ = Box::pin(first_answer_of(&bucket)).await?;
         }
-        let alone = if is_addition { Some(self.bucket_addition_lock.lock().await) } else { None };
-        let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
+        let alone = if is_addition { Some(self.addition_lock.lock().await) } else { None };
+        let table = self.context.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
         let entry = table.buckets.iter().find(|entry| entry.directory == *directory);
         if !is_addition && entry.is_some() {
             check_no_volume_in_bucket(&table, directory)?;
         }
-        let shard = shard_of_root_dir_entry(directory.as_bytes(), self.shard.shard_count);
+        let shard = shard_of_root_dir_entry(directory.as_bytes(), self.context.shard.shard_count);
         match self.send_bucket_call_to_shard(shard, call.clone(), table.version).await? {
             ShardReply::Reserved(entry) => {
                 self.users
-                    .table
                     .replace_user_table(|latest, now_ms| {
                         // Another leader may have added a bucket, which the test hasn't seen.
                         if latest.buckets.iter().any(|other| !table.buckets.contains(other)) {
@@ -115,7 +152,6 @@ impl MetadataShardService {
             ShardReply::Buckets(left) if left.is_empty() => {
                 // If the directory has got another bucket meanwhile, that one stays.
                 self.users
-                    .table
                     .replace_user_table(|table, now_ms| {
                         match entry.and_then(|entry| table.bucket_by_id(entry.id)) {
                             Some(_) => check_no_volume_in_bucket(table, directory)
@@ -125,7 +161,7 @@ impl MetadataShardService {
                     })
                     .await?;
                 // The reply to this call shows that the shard has the new table.
-                let version = self.user_table()?.version;
+                let version = self.context.user_table()?.version;
                 self.send_bucket_call_to_shard(shard, BucketCall::List, version).await?;
                 Ok(left)
             }
@@ -135,28 +171,30 @@ impl MetadataShardService {
     }
 
     async fn send_bucket_call_to_shard(
-        self: &Arc<Self>,
+        &self,
         shard: u8,
         call: BucketCall,
         table_version: u64,
     ) -> FsResult<ShardReply> {
-        match shard == self.shard.index {
+        match shard == self.context.shard.index {
             true => Box::pin(self.handle_bucket_call_in_shard(call, table_version)).await,
-            false => self.call_shard_leader(shard, ShardCall::Bucket(call, table_version)).await,
+            false => {
+                self.context.call_shard_leader(shard, ShardCall::Bucket(call, table_version)).await
+            }
         }
     }
 
-    async fn list_buckets_of_shard(self: &Arc<Self>, shard: u8) -> FsResult<Vec<BucketStatus>> {
-        let version = self.user_table()?.version;
+    async fn list_buckets_of_shard(&self, shard: u8) -> FsResult<Vec<BucketStatus>> {
+        let version = self.context.user_table()?.version;
         match self.send_bucket_call_to_shard(shard, BucketCall::List, version).await? {
             ShardReply::Buckets(all) => Ok(all),
             other => unexpected_shard_reply_error(&other),
         }
     }
 
-    async fn list_all_buckets(self: &Arc<Self>) -> FsResult<Vec<BucketStatus>> {
+    async fn list_all_buckets(&self) -> FsResult<Vec<BucketStatus>> {
         let mut all: Vec<BucketStatus> = Vec::new();
-        for shard in 0..self.shard.shard_count {
+        for shard in 0..self.context.shard.shard_count {
             for status in self.list_buckets_of_shard(shard).await? {
                 match all.first_mut().filter(|_| status.id.is_none()) {
                     Some(first) => {
@@ -181,7 +219,7 @@ impl MetadataShardService {
     }
 
     async fn wait_until_bucket_is_ready(
-        self: &Arc<Self>,
+        &self,
         shard: u8,
         id: BucketId,
     ) -> FsResult<Vec<BucketStatus>> {
@@ -198,12 +236,12 @@ impl MetadataShardService {
 
     /// Does the part of an operator's call that concerns this metadata shard.
     pub(crate) async fn handle_bucket_call_in_shard(
-        self: &Arc<Self>,
+        &self,
         call: BucketCall,
         table_version: u64,
     ) -> FsResult<ShardReply> {
         let until = Instant::now() + READY_WAIT_MAX;
-        while self.voter.read(|_, r| r.user_table_version()).await.map_err(fs_error)??
+        while self.context.voter.read(|_, r| r.user_table_version()).await.map_err(fs_error)??
             < table_version
         {
             if Instant::now() >= until {
@@ -211,7 +249,7 @@ impl MetadataShardService {
             }
             tokio::time::sleep(BUCKET_POLL_INTERVAL).await;
         }
-        self.loop_wakeups.buckets_changed.notify_one();
+        self.context.loop_wakeups.buckets_changed.notify_one();
         match call {
             BucketCall::Add { directory, config_json, steals } => {
                 let config = parse_bucket_config(&config_json)?;
@@ -219,15 +257,17 @@ impl MetadataShardService {
             }
             BucketCall::Remove { directory, gives_up_changes } => {
                 // The call may be late, and meant for an earlier bucket of this directory.
-                if self.user_table()?.version != table_version {
+                if self.context.user_table()?.version != table_version {
                     return Err(ebb_namespace::retry_later_error("the user table has changed"));
                 }
                 let left = self.advance_bucket_removal(&directory, gives_up_changes).await?;
                 Ok(ShardReply::Buckets(Vec::from_iter(left)))
             }
             BucketCall::List => {
-                let mut all = vec![self.bucket_status(&self.bucket_manager.first_bucket, None)];
-                all.extend(self.added_bucket_statuses()?);
+                let mut all = vec![
+                    self.bucket_manager.bucket_status(&self.bucket_manager.first_bucket, None),
+                ];
+                all.extend(self.bucket_manager.added_bucket_statuses()?);
                 for status in &mut all {
                     self.count_dirty_inodes_of_bucket(status).await?;
                     if status.state == BucketState::Ready
@@ -244,40 +284,40 @@ impl MetadataShardService {
     /// Returns an upload's error, if the share that has the top of the bucket is stuck. The other
     /// volumes in the bucket don't count.
     fn why_top_of_bucket_is_stuck(&self, status: &BucketStatus) -> FsResult<Option<String>> {
-        let table = self.user_table()?;
+        let table = self.context.user_table()?;
         let volume = table.volume_by_path(&status.directory).map_or(VolumeId::NONE, |v| v.id);
         let bucket = status.id.unwrap_or(BucketId::FIRST);
         Ok(self.flusher.share_states().stuck.reason_for(bucket, volume).cloned())
     }
 
     async fn submit_bucket_command(&self, command: BucketCommand) -> FsResult<()> {
-        self.submit_server_command(Command::Bucket(command)).await?;
-        self.loop_wakeups.buckets_changed.notify_one();
+        self.context.submit_server_command(Command::Bucket(command)).await?;
+        self.context.loop_wakeups.buckets_changed.notify_one();
         Ok(())
     }
 
     /// The limits of requests are settings of the servers.
     fn with_limits_of_servers(&self, config: BucketConfig) -> BucketConfig {
-        let BucketConfig { timeouts, concurrency, read_attempts, .. } = self.config.bucket;
+        let BucketConfig { timeouts, concurrency, read_attempts, .. } = self.context.config.bucket;
         BucketConfig { timeouts, concurrency, read_attempts, ..config }
     }
 
     /// Tests a bucket, reserves its directory, and takes the bucket. Returns its entry.
     async fn reserve_bucket(
-        self: &Arc<Self>,
+        &self,
         directory: &str,
         config: BucketConfig,
         steals: bool,
     ) -> FsResult<AddedBucket> {
-        let (manager, table) = (&self.bucket_manager, self.user_table()?);
+        let (manager, table) = (&self.bucket_manager, self.context.user_table()?);
         let mut config = self.with_limits_of_servers(config);
-        let known = manager.read_state(|r| r.bucket_record_of_directory(directory))?;
+        let known = self.context.read_state(|r| r.bucket_record_of_directory(directory))?;
         // Without --uid or --gid, a repeated addition keeps the owner, and a new one gets that of
         // the first bucket's objects.
         let former = known.as_ref().filter(|record| !record.entry.is_unverified);
         let former = former.map(|record| parse_bucket_config(&record.entry.config_json));
         let former = former.transpose()?;
-        let defaults = former.as_ref().unwrap_or(&self.config.bucket);
+        let defaults = former.as_ref().unwrap_or(&self.context.config.bucket);
         let or_default = |id: u32, default: u32| if id == u32::MAX { default } else { id };
         config.uid = or_default(config.uid, defaults.uid);
         config.gid = or_default(config.gid, defaults.gid);
@@ -320,17 +360,17 @@ impl MetadataShardService {
     }
 
     /// Checks that a top-level directory is missing or empty, in the first bucket too.
-    async fn check_dir_can_get_bucket(self: &Arc<Self>, directory: &str) -> FsResult<()> {
+    async fn check_dir_can_get_bucket(&self, directory: &str) -> FsResult<()> {
         let manager = &self.bucket_manager;
-        match self.clients.lookups.attr_at_path(directory).await {
+        match self.lookups.attr_at_path(directory).await {
             Ok(attr) if attr.kind == FileKind::Directory => {
-                self.clients.delegations.wait_for_queued_changes(attr.inode).await?;
+                self.delegations.wait_for_queued_changes(attr.inode).await?;
                 manager.advance_dir_listing(attr.inode).await?;
             }
             Ok(_) | Err(FsError::NotFound) => {}
             Err(e) => return Err(e),
         }
-        let in_state = manager.read_state(|r| r.check_dir_can_get_bucket(directory));
+        let in_state = self.context.read_state(|r| r.check_dir_can_get_bucket(directory));
         if !matches!(in_state, Err(FsError::Invalid(_)))
             && let Some(key) = manager.first_bucket_key_below(directory).await?
         {
@@ -345,25 +385,26 @@ impl MetadataShardService {
     /// Works on a removal for about [`REMOVAL_REPLY_INTERVAL`]. Returns `None` when the user table
     /// may drop the bucket.
     async fn advance_bucket_removal(
-        self: &Arc<Self>,
+        &self,
         directory: &str,
         gives_up_changes: bool,
     ) -> FsResult<Option<BucketStatus>> {
         let manager = &self.bucket_manager;
-        let Some(record) = manager.read_state(|r| r.bucket_record_of_directory(directory))? else {
+        let Some(record) = self.context.read_state(|r| r.bucket_record_of_directory(directory))?
+        else {
             return Ok(None);
         };
         let bucket = manager.bucket_by_id(record.entry.id);
         let mut removal = bucket.removal.lock().await;
         let step = async {
-            let phase = manager.read_state(|r| r.bucket_record(bucket.id()))?.map(|r| r.phase);
+            let phase = self.context.read_state(|r| r.bucket_record(bucket.id()))?.map(|r| r.phase);
             if matches!(phase, Some(BucketPhase::Adding | BucketPhase::Serving)) {
                 removal.has_queued_changes = false;
                 self.submit_bucket_command(BucketCommand::Drain(bucket.id())).await?;
                 self.flusher.flush_tracker.retry_all_failures_now();
             }
             if !removal.has_queued_changes {
-                self.clients.delegations.wait_for_queued_changes(record.dir).await?;
+                self.delegations.wait_for_queued_changes(record.dir).await?;
                 removal.has_queued_changes = true;
             }
             self.drain_and_forget_bucket(&bucket, &record, gives_up_changes).await
@@ -372,8 +413,8 @@ impl MetadataShardService {
         removal.last_call_at = Instant::now();
         let Some(waits_for) = waits_for? else { return Ok(None) };
         // The status has an error from the phase on in which the removal is final.
-        let record = manager.read_state(|r| r.bucket_record(bucket.id()))?.unwrap_or(record);
-        let mut status = self.bucket_status(&bucket, Some(&record));
+        let record = self.context.read_state(|r| r.bucket_record(bucket.id()))?.unwrap_or(record);
+        let mut status = self.bucket_manager.bucket_status(&bucket, Some(&record));
         self.count_dirty_inodes_of_bucket(&mut status).await?;
         status.is_uploading = self.is_uploading_closed_file(&bucket)?;
         Ok(Some(BucketStatus { state: BucketState::Removing, waits_for, ..status }))
@@ -382,13 +423,13 @@ impl MetadataShardService {
     /// See [`BucketStatus::is_uploading`].
     fn is_uploading_closed_file(&self, bucket: &OpenBucket) -> FsResult<bool> {
         let (manager, flusher) = (&self.bucket_manager, &self.flusher);
-        let oldest = manager.read_state(|r| {
+        let oldest = self.context.read_state(|r| {
             r.dirty_inodes_of_bucket(bucket.id(), INODES_PER_TREE_WALK_STEP, None)
         })?;
         let is_uploading = |inode| {
             flusher.flush_tracker.is_inode_being_flushed(inode)
                 && flusher.flush_failure_reason(inode).is_none()
-                && manager.read_state(|r| r.is_open_for_writing(inode)) == Ok(false)
+                && self.context.read_state(|r| r.is_open_for_writing(inode)) == Ok(false)
         };
         Ok(manager.why_no_uploads_to(bucket).is_none()
             && oldest.iter().any(|dirty| is_uploading(dirty.inode)))
@@ -405,13 +446,13 @@ impl MetadataShardService {
         let path = format!("/{}", record.entry.directory);
         let needs_release = !bucket.config().read_only && !record.entry.is_unverified;
         let mut waits_for = Vec::new();
-        while let Some(now) = manager.read_state(|r| r.bucket_record(id))?
+        while let Some(now) = self.context.read_state(|r| r.bucket_record(id))?
             && now.phase != BucketPhase::Forgotten
         {
             if began.elapsed() >= REMOVAL_REPLY_INTERVAL {
                 return Ok(Some(waits_for));
             }
-            let (blockers, mut unlinked_files) = manager.read_state(|r| {
+            let (blockers, mut unlinked_files) = self.context.read_state(|r| {
                 r.removal_blockers_and_unlinked_files(id, REPORTED_FLUSH_FAILURES_MAX)
             })?;
             waits_for = blockers.into_iter().map(|b| self.describe_blocker(b, &path)).collect();
@@ -428,11 +469,11 @@ impl MetadataShardService {
                 return Ok(Some(vec![(path, why)]));
             }
             if gives_up_changes || waits_for.is_empty() {
-                let inodes_before = manager.read_state(|r| r.inode_count())?;
+                let inodes_before = self.context.read_state(|r| r.inode_count())?;
                 unlinked_files.truncate(RECORDS_FORGOTTEN_PER_COMMAND_MAX);
                 let forget = BucketCommand::Forget { bucket: id, unlinked_files, gives_up_changes };
                 self.submit_bucket_command(forget).await?;
-                if manager.read_state(|r| r.inode_count())? < inodes_before {
+                if self.context.read_state(|r| r.inode_count())? < inodes_before {
                     continue;
                 }
             }
@@ -450,7 +491,7 @@ impl MetadataShardService {
     }
 
     fn describe_blocker(&self, blocker: RemovalBlocker, bucket_path: &str) -> (String, String) {
-        let file = |inode, why: &str| (self.path_text(inode), why.to_owned());
+        let file = |inode, why: &str| (self.context.path_text(inode), why.to_owned());
         match blocker {
             RemovalBlocker::Dirty(inode) => {
                 let why = self.flusher.flush_failure_reason(inode);
@@ -462,66 +503,16 @@ impl MetadataShardService {
                 let failure = self.flusher.flush_tracker.failures_by_s3_key.get(&key);
                 let why = failure.map(|failure| failure.message_with_advice());
                 let why = why.unwrap_or_else(|| "a request may still change its object".into());
-                (format!("/{}", self.key_text(&key)), why)
+                (format!("/{}", self.context.key_text(&key)), why)
             }
             RemovalBlocker::DirRename => (bucket_path.into(), "a rename is under way".into()),
-        }
-    }
-
-    /// The status of this shard's added buckets, without counts of dirty inodes.
-    pub(crate) fn added_bucket_statuses(&self) -> FsResult<Vec<BucketStatus>> {
-        let records = self.bucket_manager.read_state(|r| r.bucket_records())?;
-        let status = |record: &BucketRecord| {
-            self.bucket_status(&self.bucket_manager.bucket_by_id(record.entry.id), Some(record))
-        };
-        Ok(records.iter().map(status).collect())
-    }
-
-    /// `record` is `None` for the first bucket.
-    fn bucket_status(&self, bucket: &OpenBucket, record: Option<&BucketRecord>) -> BucketStatus {
-        let (manager, config) = (&self.bucket_manager, bucket.config());
-        let (ownership, phase) = (bucket.ownership().clone(), record.map(|record| record.phase));
-        let no_view = bucket.why_no_view.get().filter(|_| bucket.capabilities.get().is_none());
-        let closed = record.and_then(BucketRecord::why_closed).or(no_view.cloned());
-        let has_started = match config.read_only {
-            true => bucket.capabilities.get().is_some(),
-            false => manager.owns(bucket),
-        };
-        let (state, error) = match (phase, closed, ownership, bucket.present_error()) {
-            (Some(BucketPhase::Adding), why, ..) => (BucketState::Adding, why),
-            (Some(phase), why, ..) if phase != BucketPhase::Serving => (BucketState::Removing, why),
-            (_, Some(why), ..) | (_, _, AddedBucketOwnership::Lost(why), _) => {
-                (BucketState::Closed, Some(why))
-            }
-            _ if record.is_none() && manager.ownership.is_lost() => {
-                (BucketState::Closed, Some(crate::bucket::owner::BUCKET_LOST_MESSAGE.into()))
-            }
-            (.., Some((why, _))) => (BucketState::Failing, Some(why)),
-            _ if !has_started => (BucketState::Starting, None),
-            _ => (BucketState::Ready, None),
-        };
-        let mut warnings = bucket.capability_warnings();
-        let hidden = bucket.hidden_key.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        warnings.extend(hidden.map(|key| format!("it hides the first bucket's key '{key}'")));
-        let without_secret = BucketConfig { credentials: None, ..config.clone() };
-        BucketStatus {
-            id: record.map(|record| record.entry.id),
-            directory: record.map(|record| record.entry.directory.clone()).unwrap_or_default(),
-            url: config.url(),
-            config_json: serde_json::to_string(&without_secret).unwrap_or_default(),
-            read_only: config.read_only,
-            versioned_time_ms: bucket.server_time_ms_if_versioned().filter(|_| !config.read_only),
-            state,
-            error,
-            warnings,
-            ..BucketStatus::default()
         }
     }
 
     async fn count_dirty_inodes_of_bucket(&self, status: &mut BucketStatus) -> FsResult<()> {
         let (id, mut after) = (status.id.unwrap_or(BucketId::FIRST), None);
         while status.dirty_inodes < BucketStatus::DIRTY_INODES_COUNTED_MAX as u64 {
-            let step = self.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
+            let step = self.context.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
                 let page = r.dirty_inodes_of_bucket(id, INODES_PER_TREE_WALK_STEP, after)?;
                 for dirty in &page {
                     let attr = r.attr_and_is_incomplete(dirty.inode);

@@ -1,4 +1,4 @@
-//! The progress of the latest run of `ebb warm` for each subtree. `server/warm.rs` does the work.
+//! The progress of the latest run of `ebb warm` for each subtree. `warm.rs` does the work.
 //! The table is only in memory: after a change of leader, `ebb warm --wait` begins a new run.
 
 use ebb_dataplane_protocol::InodeId;

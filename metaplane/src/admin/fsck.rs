@@ -7,21 +7,28 @@
 //! - If too many findings wait to be fetched, further findings are counted but not stored.
 //! - A check ends when no client polls it any more.
 
-use crate::base::fs_error;
-use crate::service::MetadataShardService;
-use crate::service::check::{FsckRun, FsckState};
+use crate::base::{ShardContext, fs_error};
+use crate::nodes::DataNodeManager;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
-use ebb_dataplane_protocol::{CoreRef, PgId};
+use ebb_dataplane_protocol::{CoreRef, InodeId, PgId};
 use ebb_metaplane_protocol::check::{
-    FINDINGS_PER_CALL_MAX, FsckProgress, StrayDirtyData, StrayDirtyDataReport,
+    FINDINGS_PER_CALL_MAX, FsckFinding, FsckProgress, StrayDirtyData, StrayDirtyDataReport,
 };
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_namespace::{NamespaceChecker, StateReader};
 use ebb_rpc::awake::Instant;
+use ebb_voter::raft::kv::PointInTimeStateView;
 use futures::StreamExt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
+/// Maximum number of `ebb fsck` findings that are kept until the client fetches them. Further
+/// findings are only counted.
+const BUFFERED_FSCK_FINDINGS_MAX: usize = 10 * FINDINGS_PER_CALL_MAX;
+/// A consistency check (`ebb fsck`) is cancelled if no client polls it for this long.
+const FSCK_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the leader holds a client's poll of `ebb fsck`, in case the consistency check finishes
 /// meanwhile.
 const FSCK_POLL_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -30,19 +37,97 @@ const FSCK_POLL_WAIT_MAX: Duration = Duration::from_secs(1);
 const CONCURRENT_PG_STATUS_CALLS_MAX: usize = 64;
 const PG_STATUS_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl MetadataShardService {
+struct FsckRun {
+    run_id: u64,
+    state: Mutex<FsckState>,
+    finished: Notify,
+}
+
+struct FsckState {
+    progress: FsckProgress,
+    last_polled_at: Instant,
+    error_text: Option<String>,
+}
+
+impl FsckRun {
+    fn state(&self) -> MutexGuard<'_, FsckState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_over(&self) -> bool {
+        let state = self.state();
+        state.progress.is_done || state.last_polled_at.elapsed() > FSCK_IDLE_TIMEOUT
+    }
+
+    /// Checks the whole snapshot. Stops early after an error, or if no client has polled for
+    /// `FSCK_IDLE_TIMEOUT`. Blocks on disk.
+    fn check_snapshot(&self, frozen_state: &PointInTimeStateView) {
+        let view = frozen_state.reader();
+        let (mut check, mut found) = (NamespaceChecker::new(), Vec::new());
+        loop {
+            let step =
+                check.check_next_page(StateReader(&view), &mut |f: FsckFinding| found.push(f));
+            let step = match (step, view.take_storage_error()) {
+                (Ok(more), Ok(())) => Ok(more),
+                (Err(e), _) => Err(e.to_string()),
+                (_, Err(e)) => Err(e.to_string()),
+            };
+            let mut state = self.state();
+            let capacity = BUFFERED_FSCK_FINDINGS_MAX
+                .saturating_sub(state.progress.findings.len())
+                .min(found.len());
+            state.progress.omitted_finding_count += (found.len() - capacity) as u64;
+            state.progress.findings.extend(found.drain(..).take(capacity));
+            state.progress.scan_counts = check.checked_counts();
+            let over = match step {
+                Ok(more) => !more,
+                Err(why) => {
+                    state.error_text = Some(why);
+                    true
+                }
+            };
+            state.progress.is_done |= over;
+            drop(state);
+            if over || self.is_over() {
+                self.finished.notify_waiters();
+                return;
+            }
+        }
+    }
+}
+
+/// Checks the namespace of one metadata shard, and compares it with the data nodes.
+pub(crate) struct Fsck {
+    context: Arc<ShardContext>,
+    nodes: Arc<DataNodeManager>,
+    /// The running check, or the last one.
+    latest_run: Mutex<Option<Arc<FsckRun>>>,
+}
+
+impl Fsck {
+    pub(crate) fn new(context: &Arc<ShardContext>, nodes: &Arc<DataNodeManager>) -> Self {
+        Self {
+            context: Arc::clone(context),
+            nodes: Arc::clone(nodes),
+            latest_run: Mutex::default(),
+        }
+    }
+
+    fn lock_latest_run(&self) -> MutexGuard<'_, Option<Arc<FsckRun>>> {
+        self.latest_run.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Starts a consistency check (`ebb fsck`) if `fsck_number` is `None`. Otherwise polls the
     /// running check with that number. Returns the check's progress, and the findings that the
     /// caller hasn't fetched yet.
-    pub(super) async fn start_or_poll_fsck(
+    pub(crate) async fn start_or_poll_fsck(
         &self,
         fsck_number: Option<u64>,
     ) -> FsResult<FsckProgress> {
         let running = match fsck_number {
             None => self.start_fsck().await?,
             Some(number) => {
-                let running =
-                    self.current_fsck.lock_latest_run().clone().filter(|r| r.run_id == number);
+                let running = self.lock_latest_run().clone().filter(|r| r.run_id == number);
                 running.ok_or_else(|| {
                     FsError::Invalid(
                         "this check ended (new leader, or a timeout): start again".into(),
@@ -74,12 +159,13 @@ impl MetadataShardService {
         // This read is linearizable. So the snapshot that is taken right after it includes every
         // change that was acknowledged before this call.
         let inodes = self
+            .context
             .voter
             .read(|_, r| r.namespace_status().map(|c| c.inode_count))
             .await
             .map_err(fs_error)??;
-        let frozen_state = self.voter.point_in_time_view().await.map_err(fs_error)?;
-        let mut current = self.current_fsck.lock_latest_run();
+        let frozen_state = self.context.voter.point_in_time_view().await.map_err(fs_error)?;
+        let mut current = self.lock_latest_run();
         if current.as_ref().is_some_and(|r| !r.is_over()) {
             return Err(FsError::Again {
                 retry_after_ms: 1_000,
@@ -106,8 +192,13 @@ impl MetadataShardService {
 
     /// Finds stray dirty data: a data node has dirty data of an inode, but the namespace doesn't
     /// list the inode as dirty in that placement group. Such data violates invariant I2.
-    pub(super) async fn find_dirty_data_of_clean_inodes(&self) -> FsResult<StrayDirtyDataReport> {
-        let map = self.voter.read(|_, r| self.cluster_map_in(r)).await.map_err(fs_error)??;
+    pub(crate) async fn find_dirty_data_of_clean_inodes(&self) -> FsResult<StrayDirtyDataReport> {
+        let map = self
+            .context
+            .voter
+            .read(|_, r| self.context.cluster_map_in(r))
+            .await
+            .map_err(fs_error)??;
         let mut held: Vec<(CoreRef, PgId)> = Vec::new();
         for (pg, entry) in map.pgs_in_use() {
             held.extend(entry.members.iter().map(|m| (*m, pg)));
@@ -143,16 +234,17 @@ impl MetadataShardService {
             // is marked dirty in the namespace before any client may write it (I2). With the
             // opposite order, a file written between the two reads would be wrongly reported as
             // stray.
-            let strays = self.voter.read_local_state(|_, r| -> FsResult<Vec<StrayDirtyData>> {
-                let mut strays = Vec::new();
-                for inode in holding.dirty_inodes {
-                    if !r.may_pg_have_dirty_data(pg, inode)? {
-                        let known = r.attr_and_is_incomplete(inode).is_ok();
-                        strays.push(StrayDirtyData { core, pg, inode, known });
+            let strays =
+                self.context.voter.read_local_state(|_, r| -> FsResult<Vec<StrayDirtyData>> {
+                    let mut strays = Vec::new();
+                    for inode in holding.dirty_inodes {
+                        if !r.may_pg_have_dirty_data(pg, inode)? {
+                            let known = r.attr_and_is_incomplete(inode).is_ok();
+                            strays.push(StrayDirtyData { core, pg, inode, known });
+                        }
                     }
-                }
-                Ok(strays)
-            });
+                    Ok(strays)
+                });
             let strays = strays.map_err(fs_error)??;
             let stray_inodes: Vec<_> = strays.iter().map(|s| (s.pg, s.inode)).collect();
             let elsewhere = self.query_dirty_inodes_in_other_shards(&stray_inodes).await?;
@@ -167,5 +259,32 @@ impl MetadataShardService {
         found.silent.sort();
         found.silent.dedup();
         Ok(found)
+    }
+
+    /// Asks the other metadata shards about inodes that have dirty data on a data node. See
+    /// [`ShardCall::Dirty`]. Returns two flags for each pair of placement group and inode:
+    /// 1. Another shard lists the inode as possibly dirty in that placement group.
+    /// 2. The inode exists in another shard.
+    async fn query_dirty_inodes_in_other_shards(
+        &self,
+        pg_inode_pairs: &[(PgId, InodeId)],
+    ) -> FsResult<Vec<(bool, bool)>> {
+        let mut known = vec![(false, false); pg_inode_pairs.len()];
+        if pg_inode_pairs.is_empty() {
+            return Ok(known);
+        }
+        for reply in self
+            .context
+            .call_other_shard_leaders(&ShardCall::Dirty(pg_inode_pairs.to_vec()))
+            .await?
+        {
+            let ShardReply::Dirty(theirs) = reply else {
+                return unexpected_shard_reply_error(&reply);
+            };
+            for (known, (dirty, there)) in known.iter_mut().zip(theirs) {
+                *known = (known.0 || dirty, known.1 || there);
+            }
+        }
+        Ok(known)
     }
 }

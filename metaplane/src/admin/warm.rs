@@ -1,7 +1,7 @@
 //! Preloads a subtree from S3 into the data nodes' caches (`ebb warm`, PROTOCOL R218).
 //!
 //! A walk over the subtree puts its files into a queue. Each stripe of these files becomes a call
-//! to its primary, and all primaries fetch at once. `service/warm.rs` keeps the progress.
+//! to its primary, and all primaries fetch at once. `warm_runs.rs` keeps the progress.
 //!
 //! **R218 `ebb warm` uses all primaries at once.** Each stripe is a call to its primary, and each
 //! core fetches 64 MiB or 16 files at a time. The progress is only in the leader's memory. A caller
@@ -11,22 +11,24 @@
 //!
 //! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test this rule.
 
-use super::flush::FLUSH_RETRY_DELAY_MIN;
-use crate::base::fs_error;
+use super::warm_runs::{WarmRun, WarmRuns};
+use crate::base::{ShardContext, fs_error};
+use crate::bucket::BucketManager;
 use crate::clients::NO_SESSION;
+use crate::clients::lookups::Lookups;
+use crate::flush::Flusher;
+use crate::nodes::DataNodeManager;
 use crate::nodes::cores::{self, DataNodeCallError, WARM_CALLS_PER_CORE_MAX};
-use crate::service::MetadataShardService;
-use crate::service::warm::WarmRun;
 use ebb_dataplane_protocol::control::ControlRequest;
 use ebb_dataplane_protocol::{
-    ByteRange, CoreRef, FileAccessGrant, InodeId, MapVersion, NodeState, STRIPE_BYTES, StripeIndex,
+    ByteRange, CoreRef, FileAccessGrant, InodeId, MapVersion, STRIPE_BYTES, StripeIndex,
 };
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
+use ebb_metaplane_protocol::warm::WarmProgress;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, QueryReply};
 use ebb_namespace::{DirPage, S3ListingState};
 use ebb_rpc::awake::Instant;
 use std::collections::{BTreeMap, HashSet};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -36,8 +38,6 @@ use tokio::task::JoinSet;
 const QUEUED_FILES_MAX: usize = 2_000;
 /// Maximum number of calls of one run that are in flight, or wait for their core.
 const WARM_CALLS_MAX: usize = 4_096;
-/// How long a run waits for data nodes to start.
-const NODE_START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a file is looked up again, if its inode is evicted before its turn.
 const EVICTED_FILE_LOOKUPS_MAX: usize = 4;
 /// Maximum number of calls for one stripe, if its object or its primary changes during each, or the
@@ -78,16 +78,54 @@ struct QueuedFile {
     place: Option<(InodeId, Vec<u8>)>,
 }
 
-impl MetadataShardService {
-    /// Begins to warm the subtree of `root` in the background. `guard` is dropped at the end.
-    pub(super) fn start_warming(self: &Arc<Self>, root: InodeId, guard: impl Send + 'static) {
-        let (service, run) =
-            (Arc::clone(self), self.warm_runs.begin(root, self.voter.leading_term()));
+/// Starts the runs of `ebb warm`, and keeps their progress.
+pub(crate) struct Warmer {
+    context: Arc<ShardContext>,
+    bucket_manager: Arc<BucketManager>,
+    nodes: Arc<DataNodeManager>,
+    flusher: Arc<Flusher>,
+    lookups: Arc<Lookups>,
+    runs: WarmRuns,
+}
+
+impl Warmer {
+    pub(crate) fn new(
+        context: &Arc<ShardContext>,
+        bucket_manager: &Arc<BucketManager>,
+        nodes: &Arc<DataNodeManager>,
+        flusher: &Arc<Flusher>,
+        lookups: &Arc<Lookups>,
+    ) -> Self {
+        Self {
+            context: Arc::clone(context),
+            bucket_manager: Arc::clone(bucket_manager),
+            nodes: Arc::clone(nodes),
+            flusher: Arc::clone(flusher),
+            lookups: Arc::clone(lookups),
+            runs: WarmRuns::default(),
+        }
+    }
+
+    /// Returns the progress of this leader's latest run for the subtree of `root`.
+    pub(crate) fn warm_progress(&self, root: InodeId) -> Option<WarmProgress> {
+        self.runs.progress_of(root, self.context.voter.leading_term())
+    }
+
+    /// Begins to warm the subtree of `root` in the background. The fetches wait for
+    /// `nodes_started`. `guard` is dropped at the end.
+    pub(crate) fn start_run(
+        self: &Arc<Self>,
+        root: InodeId,
+        nodes_started: impl Future<Output = FsResult<()>> + Send + 'static,
+        guard: impl Send + 'static,
+    ) {
+        let (warmer, run) =
+            (Arc::clone(self), self.runs.begin(root, self.context.voter.leading_term()));
         tokio::spawn(async move {
             let (queue, files) = mpsc::channel(QUEUED_FILES_MAX);
             let (queued, fetched) = tokio::join!(
-                service.queue_files_to_warm(root, &run, queue),
-                service.fetch_queued_files(files, &run)
+                warmer.queue_files_to_warm(root, &run, queue),
+                warmer.fetch_queued_files(files, &run, nodes_started)
             );
             if let Err(e) = fetched.and(queued) {
                 tracing::warn!(%root, error = %e, "warming stopped");
@@ -100,13 +138,13 @@ impl MetadataShardService {
 
     /// Sends each file below `root` into `queue`, and adds it to the run's totals.
     async fn queue_files_to_warm(
-        self: &Arc<Self>,
+        &self,
         root: InodeId,
         run: &WarmRun,
         queue: mpsc::Sender<QueuedFile>,
     ) -> FsResult<()> {
         self.bucket_manager.list_uncounted_objects(root, true).await?;
-        let found = self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(root));
+        let found = self.context.voter.read_local_state(|_, r| r.attr_and_is_incomplete(root));
         let mut entries: Vec<(Attr, _)> = vec![(found.map_err(fs_error)??.0, None)];
         // The directories that are still to be read, each with the name after which it goes on.
         let mut dirs = Vec::new();
@@ -144,21 +182,16 @@ impl MetadataShardService {
 
     /// Returns the entries of `dir` after the name `after`. Lists them from S3 if the directory
     /// lacks any, so that a subtree may have more files than the state (R207).
-    async fn read_page_to_warm(self: &Arc<Self>, dir: InodeId, after: &[u8]) -> FsResult<DirPage> {
-        let known = self.voter.read_local_state_then_yield(|_, r| {
+    async fn read_page_to_warm(&self, dir: InodeId, after: &[u8]) -> FsResult<DirPage> {
+        let known = self.context.voter.read_local_state_then_yield(|_, r| {
             let is_complete = r.s3_prefix_and_listing_state(dir)?.1 == S3ListingState::Complete;
             is_complete.then(|| r.read_dir_page(dir, after, DIR_PAGE_ENTRIES_MAX)).transpose()
         });
         if let Some(page) = known.await.map_err(fs_error)?? {
             return Ok(page);
         }
-        let listed = self.clients.lookups.readdir_in_this_shard(
-            NO_SESSION,
-            dir,
-            after,
-            DIR_PAGE_ENTRIES_MAX,
-            false,
-        );
+        let listed =
+            self.lookups.readdir_in_this_shard(NO_SESSION, dir, after, DIR_PAGE_ENTRIES_MAX, false);
         match Box::pin(listed).await? {
             QueryReply::Page { entries, end } => Ok(DirPage { entries, is_last_page: end }),
             _ => Err(FsError::Io("a listing without a session has returned a lease".into())),
@@ -170,10 +203,11 @@ impl MetadataShardService {
         self: &Arc<Self>,
         mut files: mpsc::Receiver<QueuedFile>,
         run: &WarmRun,
+        nodes_started: impl Future<Output = FsResult<()>>,
     ) -> FsResult<()> {
-        let term = self.voter.leading_term();
-        self.start_nodes_and_wait().await?;
-        let (map, failures) = (self.cluster_map()?, Arc::<Mutex<FirstFailures>>::default());
+        let term = self.context.voter.leading_term();
+        nodes_started.await?;
+        let (map, failures) = (self.context.cluster_map()?, Arc::<Mutex<FirstFailures>>::default());
         let primaries: HashSet<CoreRef> = map.pgs.iter().filter_map(|pg| pg.primary()).collect();
         let calls_max = (primaries.len().max(1) * WARM_CALLS_PER_CORE_MAX).min(WARM_CALLS_MAX);
         let (mut calls, mut call_count) = (JoinSet::new(), 0);
@@ -185,15 +219,15 @@ impl MetadataShardService {
                 }
                 call_count += 1;
                 if call_count % calls_max == 0 {
-                    self.check_still_leader(term)?;
+                    self.context.check_still_leader(term)?;
                 }
-                let (service, failures, run) =
+                let (warmer, failures, run) =
                     (Arc::clone(self), Arc::clone(&failures), run.clone());
                 let (file, start) = (Arc::clone(&file), stripe.start_offset());
                 let range = ByteRange { start, end: size.min(start + STRIPE_BYTES) };
                 calls.spawn(async move {
-                    let result = service.warm_stripe(&failures, &file, stripe, range).await;
-                    let describe = |why| format!("{}: {why}", service.path_text(inode));
+                    let result = warmer.warm_stripe(&failures, &file, stripe, range).await;
+                    let describe = |why| format!("{}: {why}", warmer.context.path_text(inode));
                     run.record_fetch(range.end - range.start, result.map_err(describe));
                 });
             }
@@ -204,20 +238,17 @@ impl MetadataShardService {
 
     /// Returns a grant to read a queued file, or `None` if the file was deleted. Imports the file
     /// again if its inode was evicted meanwhile (R199).
-    async fn grant_for_queued_file(
-        self: &Arc<Self>,
-        file: &QueuedFile,
-    ) -> FsResult<Option<FileAccessGrant>> {
+    async fn grant_for_queued_file(&self, file: &QueuedFile) -> FsResult<Option<FileAccessGrant>> {
         let mut inode = file.inode;
         for _ in 0..=EVICTED_FILE_LOOKUPS_MAX {
-            let grant = self.voter.read_local_state(|_, r| r.make_read_grant_for_leader(inode));
+            let grant =
+                self.context.voter.read_local_state(|_, r| r.make_read_grant_for_leader(inode));
             let (dir, name) = match (grant.map_err(fs_error)?, &file.place) {
                 (Err(FsError::Stale), Some(place)) => place,
                 (Err(FsError::Stale), None) => break,
                 (grant, _) => return Ok(grant.ok()),
             };
-            let found =
-                Box::pin(self.clients.lookups.load_name_from_s3_if_unknown(*dir, name)).await?;
+            let found = Box::pin(self.lookups.load_name_from_s3_if_unknown(*dir, name)).await?;
             let Some(found) = found.inode else { return Ok(None) };
             self.bucket_manager.record_file_opened(found);
             inode = found;
@@ -228,13 +259,13 @@ impl MetadataShardService {
     /// Has a stripe's primary fetch `range`. Asks again if the fetch has failed and the file has
     /// another object by now, as after a flush or a rename (R35). Also follows a group that moves.
     async fn warm_stripe(
-        self: &Arc<Self>,
+        &self,
         failures: &Mutex<FirstFailures>,
         file: &QueuedFile,
         stripe: StripeIndex,
         range: ByteRange,
     ) -> Result<(), String> {
-        let cluster_map = || self.cluster_map().map_err(|e| e.to_string());
+        let cluster_map = || self.context.cluster_map().map_err(|e| e.to_string());
         let (mut refused_object, mut failure) = (None, String::new());
         for _ in 0..WARM_ATTEMPTS_PER_STRIPE_MAX {
             let grant = self.grant_for_queued_file(file).await.map_err(|e| e.to_string())?;
@@ -245,7 +276,7 @@ impl MetadataShardService {
             let map = cluster_map()?;
             let primary = cores::primary_of_stripe(&map, grant.inode, stripe);
             let core = primary.ok_or("no data node runs")?;
-            let request = ControlRequest::Warm(self.sign_grant(&grant), range);
+            let request = ControlRequest::Warm(self.context.sign_grant(&grant), range);
             let connections = &self.nodes.core_connections;
             let unreachable;
             (failure, unreachable) =
@@ -269,29 +300,5 @@ impl MetadataShardService {
             }
         }
         Err(failure)
-    }
-
-    /// If a placement group has no data node, asks for nodes to be started. Then waits until the
-    /// nodes are active and no group has to migrate any more, but for `NODE_START_TIMEOUT` at most.
-    /// Returns at once if every group already has a node.
-    ///
-    /// Call this before warming the cache from S3. A migration doesn't copy cached data, so data
-    /// that was warmed before it would stay on the wrong node.
-    async fn start_nodes_and_wait(&self) -> FsResult<()> {
-        self.nodes.is_node_start_requested.store(true, Ordering::Release);
-        if !self.nodes.should_start_nodes(&*self.cluster_map()?) {
-            return Ok(());
-        }
-        let begun = Instant::now();
-        while begun.elapsed() < NODE_START_TIMEOUT {
-            let s = Box::pin(self.status()).await?;
-            let active = s.map.nodes.iter().filter(|n| n.state == NodeState::Active).count();
-            let has_enough_nodes = !s.wake_wanted && active >= s.desired_nodes as usize;
-            if has_enough_nodes && s.moves.is_empty() && s.misplaced_pgs == 0 {
-                break;
-            }
-            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
-        }
-        Ok(())
     }
 }

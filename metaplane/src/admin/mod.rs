@@ -1,0 +1,90 @@
+//! The operators' commands that take long, or several calls. Each is a type with the state of its
+//! runs. `server/admin.rs` passes the calls on, and `shards/` those from other metadata shards.
+//!
+//! `ebb bucket remove`, for example:
+//!
+//! 1. The first shard's leader gets the call. `buckets.rs` sends it to the shard that has the
+//!    bucket's directory.
+//! 2. There it works for a second, and replies with what the removal still waits for.
+//! 3. The command calls again until nothing is left. If it stops calling, the leader undoes the
+//!    removal.
+//!
+//! `shutdown.rs` (`ebb down`) works in the same way. `fsck.rs` and `dump.rs` read a snapshot of the
+//! state, and return a part with each call. `warm.rs` runs in the background, and `warm_runs.rs`
+//! has its progress. `flush.rs` and `deletes.rs` reply when S3 has a subtree.
+
+mod buckets;
+mod deletes;
+mod dump;
+pub(crate) mod flush;
+mod fsck;
+mod shutdown;
+mod warm;
+mod warm_runs;
+
+use crate::base::ShardContext;
+use crate::bucket::BucketManager;
+use crate::clients::ClientServices;
+use crate::flush::Flusher;
+use crate::nodes::DataNodeManager;
+use crate::users::UserServices;
+use buckets::BucketAdmin;
+use dump::MetadataDump;
+use flush::RequestedFlushes;
+use fsck::Fsck;
+use shutdown::Shutdown;
+use std::sync::Arc;
+use warm::Warmer;
+
+/// The parts of one metadata shard that carry out operators' commands.
+pub(crate) struct AdminServices {
+    pub(crate) buckets: BucketAdmin,
+    pub(crate) dump: MetadataDump,
+    pub(crate) flushes: RequestedFlushes,
+    pub(crate) fsck: Fsck,
+    pub(crate) shutdown: Shutdown,
+    pub(crate) warmer: Arc<Warmer>,
+}
+
+impl AdminServices {
+    pub(crate) fn new(
+        context: &Arc<ShardContext>,
+        bucket_manager: &Arc<BucketManager>,
+        nodes: &Arc<DataNodeManager>,
+        flusher: &Arc<Flusher>,
+        clients: &ClientServices,
+        users: &UserServices,
+    ) -> Self {
+        let ClientServices { sessions, delegations, lookups, unlinked_files, .. } = clients;
+        Self {
+            buckets: BucketAdmin::new(
+                context,
+                bucket_manager,
+                nodes,
+                flusher,
+                delegations,
+                lookups,
+                &users.table,
+            ),
+            dump: MetadataDump::new(context),
+            flushes: RequestedFlushes::new(
+                context,
+                bucket_manager,
+                flusher,
+                delegations,
+                unlinked_files,
+            ),
+            fsck: Fsck::new(context, nodes),
+            shutdown: Shutdown::new(
+                context,
+                bucket_manager,
+                flusher,
+                sessions,
+                delegations,
+                unlinked_files,
+                &users.billing,
+            ),
+            warmer: Arc::new(Warmer::new(context, bucket_manager, nodes, flusher, lookups)),
+        }
+    }
+}
