@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 const STUCK_BYTES_MIN: u64 = 16 << 20;
 /// It also does if it has this many files with stuck data.
 const STUCK_FILES_MIN: usize = 500;
+/// Maximum number of full shares that `ebb status` names, for each metadata shard.
+const FULL_SHARE_WARNINGS_MAX: usize = 5;
 /// How long a drop waits for files that are being uploaded, which it can't drop.
 const DROP_WAIT_MAX: Duration = Duration::from_secs(10);
 const DROP_RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -190,5 +192,12 @@ impl Flusher {
             step.await.map_err(fs_error)??;
         }
         Ok(found)
+    }
+
+    /// Returns the warnings for `ebb status` about this metadata shard's full shares.
+    pub(crate) fn full_share_warnings(&self) -> Vec<String> {
+        let states = self.share_states();
+        let reasons = states.full.0.values().take(FULL_SHARE_WARNINGS_MAX);
+        reasons.map(|why| format!("some writers wait, because {why}")).collect()
     }
 }

@@ -1,10 +1,11 @@
 //! Starts and ends the leader's loops of each bucket (PROTOCOL R243), and undoes a removal that its
 //! `ebb bucket remove` has abandoned (R242).
 
-use crate::base::StopSignal;
+use crate::base::{ShardContext, StopSignal};
+use crate::bucket::BucketManager;
 use crate::bucket::open::OpenBucket;
+use crate::flush::Flusher;
 use crate::flush::keys::UnansweredRequestsByNonce;
-use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::BucketId;
 use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
 use ebb_metaplane_protocol::buckets::{BucketCommand, BucketPhase};
@@ -28,19 +29,38 @@ type Recovery = Shared<BoxFuture<'static, Option<UnansweredRequestsByNonce>>>;
 /// The added buckets that have loops. Dropping a guard ends them.
 type RunningLoops = BTreeMap<BucketId, (Arc<OpenBucket>, DropGuard)>;
 
-impl MetadataShardService {
+/// Runs each bucket's loops during one leadership.
+pub(super) struct BucketLoops {
+    context: Arc<ShardContext>,
+    bucket_manager: Arc<BucketManager>,
+    flusher: Arc<Flusher>,
+}
+
+impl BucketLoops {
+    pub(super) fn new(
+        context: &Arc<ShardContext>,
+        bucket_manager: &Arc<BucketManager>,
+        flusher: &Arc<Flusher>,
+    ) -> Self {
+        Self {
+            context: Arc::clone(context),
+            bucket_manager: Arc::clone(bucket_manager),
+            flusher: Arc::clone(flusher),
+        }
+    }
+
     /// The leader's loop that keeps loops running for the first bucket, and for each added bucket
     /// of this metadata shard.
-    pub(crate) async fn run_bucket_loops(self: &Arc<Self>, stop: StopSignal) {
-        let (service, stop_of_recovery) = (Arc::clone(self), stop.clone());
-        let recovery = async move { service.recover_s3_requests(stop_of_recovery).await };
-        let recovery = self.background_runtime.spawn(recovery);
+    pub(super) async fn run(self: Arc<Self>, stop: StopSignal) {
+        let (loops, stop_of_recovery) = (Arc::clone(&self), stop.clone());
+        let recovery = async move { loops.recover_s3_requests(stop_of_recovery).await };
+        let recovery = self.context.background_runtime.spawn(recovery);
         let recovery = recovery.map(|ended| ended.ok().flatten()).boxed().shared();
         self.spawn_loops_of_bucket(&self.bucket_manager.first_bucket, &recovery, &stop);
-        let wakeups = &self.loop_wakeups;
+        let wakeups = &self.context.loop_wakeups;
         let follow_records = async {
             let (mut running, tick) =
-                (RunningLoops::new(), self.config.timings.idle_loop_interval());
+                (RunningLoops::new(), self.context.config.timings.idle_loop_interval());
             loop {
                 if let Err(error) = self.follow_bucket_records(&mut running, &recovery, &stop).await
                 {
@@ -79,7 +99,7 @@ impl MetadataShardService {
         };
         self.bucket_manager
             .raft_term_of_s3_request_recovery
-            .store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
+            .store(self.context.voter.leading_term().unwrap_or(0), Ordering::Release);
         Some(unanswered)
     }
 
@@ -95,7 +115,7 @@ impl MetadataShardService {
         tokio::spawn(async move { manager.run_bucket_scans(&open, until).await });
         let (flusher, bucket) = (Arc::clone(&self.flusher), Arc::clone(bucket));
         let (recovery, stop) = (recovery.clone(), stop.clone());
-        self.background_runtime.spawn(async move {
+        self.context.background_runtime.spawn(async move {
             let Some(unanswered) = recovery.await else { return };
             futures::future::join4(
                 flusher.run_pending_s3_key_ops_loop(&bucket, stop.clone(), unanswered),
@@ -108,14 +128,16 @@ impl MetadataShardService {
     }
 
     async fn follow_bucket_records(
-        self: &Arc<Self>,
+        &self,
         running: &mut RunningLoops,
         recovery: &Recovery,
         stop: &StopSignal,
     ) -> FsResult<()> {
         let manager = &self.bucket_manager;
-        manager.has_added_buckets.store(!self.user_table()?.buckets.is_empty(), Ordering::Relaxed);
-        let records = manager.read_state(|r| r.bucket_records())?;
+        manager
+            .has_added_buckets
+            .store(!self.context.user_table()?.buckets.is_empty(), Ordering::Relaxed);
+        let records = self.context.read_state(|r| r.bucket_records())?;
         manager.close_removed_buckets(&records);
         running.retain(|id, _| records.iter().any(|record| record.entry.id == *id));
         for record in records.iter().filter(|record| record.phase != BucketPhase::Adding) {
@@ -131,7 +153,7 @@ impl MetadataShardService {
                 && removal.last_call_at.elapsed() >= UNCONFIRMED_SHUTDOWN_TIMEOUT
             {
                 let resume = Command::Bucket(BucketCommand::Resume(bucket.id()));
-                self.submit_server_command(resume).await?;
+                self.context.submit_server_command(resume).await?;
                 let directory = &record.entry.directory;
                 tracing::warn!(directory, "`ebb bucket remove` has ended early: the bucket stays");
             }

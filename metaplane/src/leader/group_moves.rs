@@ -2,16 +2,15 @@
 //! [`crate::nodes::members`] plans. Each step is valid only for the group's epoch for which it was
 //! planned (R43). All lasting state is in the cluster map, so a new leader plans again and goes on.
 
-use crate::base::{StopSignal, fs_error, increment_counter, retry_later_error};
-use crate::nodes::members::{PgMembershipChange, PgMembershipPlanInput};
+use crate::base::{ShardContext, StopSignal, fs_error, increment_counter, retry_later_error};
+use crate::flush::Flusher;
+use crate::nodes::DataNodeManager;
+use crate::nodes::members::PgMembershipChange;
 use crate::nodes::move_queue::PgDataCleanupMode;
-use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::control::{ControlRequest, PgDirtyState};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, PgEntry, PgId};
 use ebb_metaplane_protocol::admin::UnreachableNode;
-use ebb_metaplane_protocol::placement::TargetMembers;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
-use ebb_namespace::NamespaceStatus;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -55,13 +54,32 @@ pub(crate) fn check_cores_exist(map: &ClusterMap, to: &[CoreRef]) -> FsResult<()
     }
 }
 
-impl MetadataShardService {
+/// Changes the members of placement groups during one leadership.
+pub(super) struct GroupMover {
+    context: Arc<ShardContext>,
+    nodes: Arc<DataNodeManager>,
+    flusher: Arc<Flusher>,
+}
+
+impl GroupMover {
+    pub(super) fn new(
+        context: &Arc<ShardContext>,
+        nodes: &Arc<DataNodeManager>,
+        flusher: &Arc<Flusher>,
+    ) -> Self {
+        Self {
+            context: Arc::clone(context),
+            nodes: Arc::clone(nodes),
+            flusher: Arc::clone(flusher),
+        }
+    }
+
     /// The leader's loop that plans and changes the members of the placement groups.
-    pub(crate) async fn run_pg_membership_reconciler(self: &Arc<Self>, stop: StopSignal) {
+    pub(super) async fn run_pg_membership_reconciler(self: Arc<Self>, stop: StopSignal) {
         *self.nodes.pg_migrations.state() = Default::default();
         while !stop
             .is_stopped_after_wakeup(
-                &self.loop_wakeups.pg_membership_change_requested,
+                &self.context.loop_wakeups.pg_membership_change_requested,
                 PG_MEMBERSHIP_RECONCILE_INTERVAL_MAX,
             )
             .await
@@ -73,51 +91,6 @@ impl MetadataShardService {
                 return;
             }
         }
-    }
-
-    /// Plans the membership of the placement groups. Returns the target members of each group whose
-    /// present members differ from them, and the next step for each group.
-    pub(crate) fn plan_pg_members(
-        &self,
-        map: &ClusterMap,
-        status: &NamespaceStatus,
-        unreachable_nodes: &[UnreachableNode],
-    ) -> (TargetMembers, Vec<(PgId, PgMembershipChange)>) {
-        let (liveness, lease) =
-            (&self.nodes.liveness, Duration::from_millis(self.config.timings.lease_ms));
-        let bucket_reach = self.nodes.bucket_reach().nodes.clone();
-        let moves = &mut *self.nodes.pg_migrations.state();
-        moves.retry_at_by_pg.retain(|_, until| *until > Instant::now());
-        let known = PgMembershipPlanInput {
-            map,
-            default_replica_count: self.config.replicas,
-            alive_nodes: &map
-                .nodes
-                .iter()
-                .map(|n| n.id)
-                .filter(|n| liveness.has_heartbeat_within(*n, lease))
-                .collect(),
-            lease_expired_nodes: &unreachable_nodes.iter().map(|c| c.node).collect(),
-            bucket_reach: &bucket_reach,
-            membership_requests_by_node: &liveness.membership_requests(),
-            pgs_waiting_for_lost_node: &unreachable_nodes
-                .iter()
-                .flat_map(|c| &c.waiting)
-                .copied()
-                .collect(),
-            operator_requested_members: &moves.operator_requested_members,
-            pgs_with_unfinished_change: &moves
-                .migrating_pgs
-                .iter()
-                .chain(moves.retry_at_by_pg.keys())
-                .copied()
-                .collect(),
-            map_version_by_synced_primary: &liveness.map_version_by_in_sync_core(),
-            running_change_count: moves.migrating_pgs.len(),
-            should_run_data_nodes: status.desired_node_count > 0,
-            is_cluster_shutting_down: status.is_cluster_shutting_down,
-        };
-        moves.planner.plan(&known)
     }
 
     /// Returns the data nodes whose leases have expired. For each node, lists the placement groups
@@ -145,10 +118,10 @@ impl MetadataShardService {
     /// membership change for each group that differs.
     async fn reconcile_pg_members(self: &Arc<Self>, stop: &StopSignal) -> FsResult<()> {
         let asked = self.nodes.pg_migrations.state().operator_requested_members.clone();
-        let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
+        let read = self.context.voter.read_local_state(|_, r| -> FsResult<_> {
             Ok((
                 r.replica_and_min_in_sync_counts()?,
-                self.cluster_map_in(r)?,
+                self.context.cluster_map_in(r)?,
                 r.namespace_status()?,
             ))
         });
@@ -157,9 +130,12 @@ impl MetadataShardService {
             return Ok(());
         }
         self.nodes.clear_dirty_data_of_replaced_nodes(&map);
-        let (replicas, min_in_sync) = (self.config.replicas, self.config.min_in_sync);
+        let (replicas, min_in_sync) =
+            (self.context.config.replicas, self.context.config.min_in_sync);
         if current_replication != (replicas, min_in_sync) {
-            self.submit_server_command(Command::SetReplication { replicas, min_in_sync }).await?;
+            self.context
+                .submit_server_command(Command::SetReplication { replicas, min_in_sync })
+                .await?;
         }
         let mut new_primary_terms = self
             .nodes
@@ -168,13 +144,13 @@ impl MetadataShardService {
             .into_iter()
             .flat_map(|(_, w)| w.cores_requesting_new_primary_term);
         if let Some((core, from)) = new_primary_terms.find(|(_, from)| *from == map.version) {
-            self.submit_server_command(Command::NewPrimaryTerm(core, from)).await?;
+            self.context.submit_server_command(Command::NewPrimaryTerm(core, from)).await?;
             tracing::info!(?core, "a core leads its groups anew, to make room in its index");
             return Ok(());
         }
         let lost_nodes = self.lost_nodes(&map).await;
         self.nodes.update_bucket_reach(&map);
-        let (targets, steps) = self.plan_pg_members(&map, &status, &lost_nodes);
+        let (targets, steps) = self.nodes.plan_pg_members(&map, &status, &lost_nodes);
         {
             let mut moves = self.nodes.pg_migrations.state();
             let is_done = |pg: &PgId, to: &[CoreRef]| {
@@ -211,7 +187,7 @@ impl MetadataShardService {
             // Tell the primary about the new cluster map now, so that it starts copying the
             // placement group's dirty data to the new member. Otherwise the primary would start
             // only after its next heartbeat.
-            let (nodes, map) = (Arc::clone(&self.nodes), self.cluster_map()?);
+            let (nodes, map) = (Arc::clone(&self.nodes), self.context.cluster_map()?);
             tokio::spawn(async move {
                 nodes
                     .send_control_request(&map, primary, &ControlRequest::AwaitMap(map.version))
@@ -243,37 +219,37 @@ impl MetadataShardService {
             PgMembershipChange::Stay => (Command::CancelPgMove { pg, from }, None),
             PgMembershipChange::Add(member) => (
                 Command::AddMember { pg, from, member },
-                Some(&self.event_counters.pg_members_added),
+                Some(&self.context.event_counters.pg_members_added),
             ),
             PgMembershipChange::InSync(member) => (
                 Command::MemberInSync { pg, from, member },
-                Some(&self.event_counters.pg_members_marked_in_sync),
+                Some(&self.context.event_counters.pg_members_marked_in_sync),
             ),
             PgMembershipChange::Lost(member) | PgMembershipChange::Surplus(member) => {
                 let planned = matches!(step, PgMembershipChange::Surplus(_));
                 (
                     Command::DropMember { pg, from, member, is_planned: planned },
-                    Some(&self.event_counters.pg_members_dropped),
+                    Some(&self.context.event_counters.pg_members_dropped),
                 )
             }
         };
-        self.submit_server_command(command).await?;
+        self.context.submit_server_command(command).await?;
         counter.map(increment_counter);
         match step {
             PgMembershipChange::Surplus(old) => {
                 let how = PgDataCleanupMode::Discard { was_in_sync: group.members.contains(&old) };
                 self.nodes.pg_migrations.state().ex_members_to_clean_up.push((pg, old, how));
-                self.loop_wakeups.former_pg_member_cleanup_due.notify_one();
+                self.context.loop_wakeups.former_pg_member_cleanup_due.notify_one();
             }
             PgMembershipChange::Lost(_)
-                if map.replica_count_or_default(pg, self.config.replicas) <= 1 =>
+                if map.replica_count_or_default(pg, self.context.config.replicas) <= 1 =>
             {
                 self.spawn_pg_membership_change(map, pg, step, stop)
             }
             PgMembershipChange::Lost(_) => tracing::warn!(%pg, ?step, "the group lost a member"),
             _ => tracing::debug!(%pg, ?step, "the group's members change"),
         }
-        self.loop_wakeups.pg_membership_change_requested.notify_one();
+        self.context.loop_wakeups.pg_membership_change_requested.notify_one();
         Ok(())
     }
 
@@ -287,11 +263,11 @@ impl MetadataShardService {
         if !self.nodes.pg_migrations.state().migrating_pgs.insert(pg) {
             return;
         }
-        let (service, map, stop) = (Arc::clone(self), Arc::clone(map), stop.clone());
+        let (mover, map, stop) = (Arc::clone(self), Arc::clone(map), stop.clone());
         tokio::spawn(async move {
-            let result = service.run_pg_migration_or_handover(&map, pg, step, &stop).await;
+            let result = mover.run_pg_migration_or_handover(&map, pg, step, &stop).await;
             match &result {
-                Ok(()) => increment_counter(&service.event_counters.pg_migrations_completed),
+                Ok(()) => increment_counter(&mover.context.event_counters.pg_migrations_completed),
                 Err(FsError::Invalid(why)) => {
                     tracing::warn!(%pg, ?step, why, "the group can't move there")
                 }
@@ -303,9 +279,9 @@ impl MetadataShardService {
                 return;
             }
             let primary = map.pg(pg).and_then(|group| map.node(group.primary()?.node));
-            let is_urgent = map.replica_count_or_default(pg, service.config.replicas) <= 1
+            let is_urgent = map.replica_count_or_default(pg, mover.context.config.replicas) <= 1
                 || primary.is_none_or(|n| n.state.is_draining());
-            let mut moves = service.nodes.pg_migrations.state();
+            let mut moves = mover.nodes.pg_migrations.state();
             match result {
                 Err(_) if matches!(step, PgMembershipChange::HandOver(_)) && !is_urgent => {
                     moves.retry_at_by_pg.insert(pg, Instant::now() + PRIMARY_HANDOVER_RETRY_DELAY);
@@ -314,7 +290,7 @@ impl MetadataShardService {
                 _ => {}
             }
             moves.migrating_pgs.remove(&pg);
-            service.loop_wakeups.pg_membership_change_requested.notify_one();
+            mover.context.loop_wakeups.pg_membership_change_requested.notify_one();
         });
     }
 
@@ -327,7 +303,7 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         let group = pg_entry(map, pg)?;
         if !matches!(step, PgMembershipChange::Lost(_))
-            && pg_entry(&*self.cluster_map()?, pg)?.epoch != group.epoch
+            && pg_entry(&*self.context.cluster_map()?, pg)?.epoch != group.epoch
         {
             // The placement group's epoch has changed since this step was planned, so the step is
             // outdated and is dropped.
@@ -387,7 +363,7 @@ impl MetadataShardService {
         };
         self.nodes.discard_stale_data_on_new_members(map, pg, group, to).await?;
         if !group.moving {
-            self.submit_server_command(Command::PgMoving(pg)).await?;
+            self.context.submit_server_command(Command::PgMoving(pg)).await?;
         }
         for _ in 0..FLUSHES_BEFORE_PG_FREEZE_MAX {
             let dirty_state = self.nodes.query_pg_dirty_state(map, old_primary, pg).await?;
@@ -414,7 +390,7 @@ impl MetadataShardService {
             // Notify the data nodes of the finished flushes at once. The old primary keeps a
             // flush's blocks pinned until it is notified, and this loop can't end while any block
             // is pinned.
-            self.loop_wakeups.notifications_to_nodes_pending.notify_one();
+            self.context.loop_wakeups.notifications_to_nodes_pending.notify_one();
             tokio::time::sleep(PG_MIGRATION_DRAIN_POLL_INTERVAL).await;
         }
         self.nodes.transfer_dedup_entries(map, pg, group, to).await?;
@@ -431,13 +407,13 @@ impl MetadataShardService {
             .state()
             .ex_members_to_clean_up
             .extend(group.in_sync_and_syncing_members().map(|m| (pg, m, how(m))));
-        self.loop_wakeups.former_pg_member_cleanup_due.notify_one();
+        self.context.loop_wakeups.former_pg_member_cleanup_due.notify_one();
         Ok(())
     }
 
     async fn commit_new_pg_members(&self, pg: PgId, was: &PgEntry, to: &[CoreRef]) -> FsResult<()> {
         let members = to.to_vec();
-        self.submit_server_command(Command::SetPg { pg, from: was.epoch, members }).await?;
+        self.context.submit_server_command(Command::SetPg { pg, from: was.epoch, members }).await?;
         tracing::info!(%pg, holder = ?to.first(), "the group has a new primary");
         Ok(())
     }
@@ -454,17 +430,17 @@ impl MetadataShardService {
 
     /// The leader's loop that tells former members of placement groups to drop the groups' data. A
     /// former member that is down drops the data when it returns and reads the cluster map.
-    pub(crate) async fn run_former_pg_member_cleanup(self: &Arc<Self>, stop: StopSignal) {
+    pub(super) async fn run_former_pg_member_cleanup(self: Arc<Self>, stop: StopSignal) {
         while !stop
             .is_stopped_after_wakeup(
-                &self.loop_wakeups.former_pg_member_cleanup_due,
-                self.config.timings.idle_loop_interval(),
+                &self.context.loop_wakeups.former_pg_member_cleanup_due,
+                self.context.config.timings.idle_loop_interval(),
             )
             .await
         {
             let releases =
                 std::mem::take(&mut self.nodes.pg_migrations.state().ex_members_to_clean_up);
-            let Ok(map) = self.cluster_map() else { continue };
+            let Ok(map) = self.context.cluster_map() else { continue };
             join_all(releases.into_iter().map(|(pg, former_member, how)| {
                 self.drop_pg_data_on_former_member(&map, pg, former_member, how)
             }))
@@ -494,7 +470,7 @@ impl MetadataShardService {
         };
         if let Err(e) = self.nodes.send_control_request(map, former_member, &release).await {
             tracing::debug!(%pg, error = %e, "releasing a group failed");
-            let lease = Duration::from_millis(self.config.timings.lease_ms);
+            let lease = Duration::from_millis(self.context.config.timings.lease_ms);
             if self.nodes.liveness.has_heartbeat_within(former_member.node, lease * 10) {
                 self.nodes.pg_migrations.state().ex_members_to_clean_up.push((
                     pg,

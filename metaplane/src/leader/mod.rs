@@ -37,9 +37,12 @@ pub(crate) mod walks;
 
 use crate::base::StopSignal;
 use crate::service::MetadataShardService;
+use buckets::BucketLoops;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use followed_users::UserTableFollower;
 use futures::StreamExt;
+use group_moves::GroupMover;
+use shares::ShareEnforcer;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -174,8 +177,9 @@ fn spawn_leader_background_loops(
             tokio::spawn(async move { service.$($name).+(stop).await });
         }};
     }
-    let MetadataShardService { shard_context: context, bucket_manager, nodes, users, .. } =
-        &**service;
+    let MetadataShardService {
+        shard_context: context, bucket_manager, nodes, flusher, users, ..
+    } = &**service;
     task!(update_own_raft_address);
     task!(cluster.handover.run_leadership_handover);
     task!(nodes.run_primary_notification_loop);
@@ -186,7 +190,7 @@ fn spawn_leader_background_loops(
     tokio::spawn(UserTableFollower::new(context, bucket_manager, &users.tokens).run(stop.clone()));
     task!(bucket_manager.run_inode_eviction);
     task!(run_user_limit_enforcement);
-    task!(run_share_enforcement);
+    tokio::spawn(ShareEnforcer::new(context, bucket_manager, nodes, flusher).run(stop.clone()));
     tokio::spawn(
         UsageScanner::new(context, nodes, &users.limiter, &users.billing).run(stop.clone()),
     );
@@ -201,8 +205,9 @@ fn spawn_leader_background_loops(
         task!(users.table.run_revoked_session_cleanup);
         task!(admin.shutdown.run_undo_abandoned_shutdown_loop);
         task!(bucket_manager.run_ownership_renewal);
-        task!(run_pg_membership_reconciler);
-        task!(run_former_pg_member_cleanup);
+        let mover = Arc::new(GroupMover::new(context, nodes, flusher));
+        tokio::spawn(Arc::clone(&mover).run_pg_membership_reconciler(stop.clone()));
+        tokio::spawn(mover.run_former_pg_member_cleanup(stop.clone()));
         task!(flusher.run_temporary_file_spill_loop);
         task!(nodes.run_lost_node_job_data_cleanup);
         let (planning, stop) = (Arc::clone(service), stop.clone());
@@ -214,7 +219,7 @@ fn spawn_leader_background_loops(
         task!(clients.sessions.run_session_end_propagation_loop);
         task!(bucket_manager.run_first_bucket_pings);
     }
-    task!(run_bucket_loops);
+    tokio::spawn(Arc::new(BucketLoops::new(context, bucket_manager, flusher)).run(stop));
 }
 
 /// How long `run_background_loop_waker` lets Raft commands accumulate before it checks which

@@ -4,54 +4,78 @@
 //! grants (`server/uploadable.rs`), and the grants that it has are revoked. A grant covers its
 //! whole file, and only a flush would end it.
 
-use crate::base::StopSignal;
+use crate::base::{ShardContext, StopSignal};
+use crate::bucket::BucketManager;
 use crate::bucket::open::AddedBucketOwnership;
+use crate::flush::Flusher;
 use crate::flush::stuck::{ReasonByShare, Share};
-use crate::service::MetadataShardService;
+use crate::nodes::DataNodeManager;
 use ebb_metaplane_protocol::FsResult;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How often the stuck data is counted.
 const STUCK_DATA_COUNT_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of full shares that `ebb status` names, for each metadata shard.
-const FULL_SHARE_WARNINGS_MAX: usize = 5;
 
-impl MetadataShardService {
+/// Stops the writers of full shares during one leadership.
+pub(super) struct ShareEnforcer {
+    context: Arc<ShardContext>,
+    bucket_manager: Arc<BucketManager>,
+    nodes: Arc<DataNodeManager>,
+    flusher: Arc<Flusher>,
+    /// The shares that have been full ever since their grants were revoked.
+    revoked: ReasonByShare,
+}
+
+impl ShareEnforcer {
+    pub(super) fn new(
+        context: &Arc<ShardContext>,
+        bucket_manager: &Arc<BucketManager>,
+        nodes: &Arc<DataNodeManager>,
+        flusher: &Arc<Flusher>,
+    ) -> Self {
+        Self {
+            context: Arc::clone(context),
+            bucket_manager: Arc::clone(bucket_manager),
+            nodes: Arc::clone(nodes),
+            flusher: Arc::clone(flusher),
+            revoked: ReasonByShare::default(),
+        }
+    }
+
     /// The leader's loop that decides which shares are full.
-    pub(crate) async fn run_share_enforcement(self: &Arc<Self>, stop: StopSignal) {
-        let service = Arc::clone(self);
+    pub(super) async fn run(mut self, stop: StopSignal) {
+        let runtime = self.context.background_runtime.clone();
         // A count reads the inode of each failed flush, so it mustn't delay requests.
-        self.background_runtime.spawn(async move {
-            let tick = service.config.timings.idle_loop_interval();
-            let (mut counted_at, mut revoked) = (Instant::now(), ReasonByShare::default());
+        runtime.spawn(async move {
+            let tick = self.context.config.timings.idle_loop_interval();
+            let mut counted_at = Instant::now();
             while !stop.is_stopped_after_sleep(tick).await {
                 if counted_at.elapsed() >= STUCK_DATA_COUNT_INTERVAL
-                    && service.flusher.count_stuck_data().await.is_ok()
+                    && self.flusher.count_stuck_data().await.is_ok()
                 {
                     counted_at = Instant::now();
                 }
-                if let Err(error) = service.stop_writers_of_full_shares(&mut revoked).await {
+                if let Err(error) = self.stop_writers_of_full_shares().await {
                     tracing::debug!(%error, "stopping the writers of full shares failed; retrying");
                 }
             }
         });
     }
 
-    /// `revoked` has the shares that have been full ever since their grants were revoked.
-    async fn stop_writers_of_full_shares(&self, revoked: &mut ReasonByShare) -> FsResult<()> {
+    async fn stop_writers_of_full_shares(&mut self) -> FsResult<()> {
         let full = self.find_full_shares()?;
         self.flusher.share_states().full = full.clone();
-        revoked.0.retain(|share, _| full.0.contains_key(share));
+        self.revoked.0.retain(|share, _| full.0.contains_key(share));
         let mut new = full.clone();
-        new.0.retain(|share, _| !revoked.0.contains_key(share));
+        new.0.retain(|share, _| !self.revoked.0.contains_key(share));
         if !new.0.is_empty() {
             self.nodes
                 .revoke_write_grants_where(|bucket, volume| {
                     new.reason_for(bucket, volume).is_some()
                 })
                 .await?;
-            *revoked = full;
+            self.revoked = full;
         }
         Ok(())
     }
@@ -61,7 +85,7 @@ impl MetadataShardService {
         if !self.nodes.liveness.has_space_pressure() {
             return Ok(full);
         }
-        let table = self.user_table()?;
+        let table = self.context.user_table()?;
         // Writers may fill the nodes if there are no others, or if nobody can upload.
         if table.buckets.is_empty()
             && (table.volumes.is_empty() || !manager.first_bucket.breaker().is_closed())
@@ -95,12 +119,5 @@ impl MetadataShardService {
             full.0.insert(share, no_uploads(&name, &error));
         }
         Ok(full)
-    }
-
-    /// Returns the warnings for `ebb status` about this metadata shard's full shares.
-    pub(crate) fn full_share_warnings(&self) -> Vec<String> {
-        let states = self.flusher.share_states();
-        let reasons = states.full.0.values().take(FULL_SHARE_WARNINGS_MAX);
-        reasons.map(|why| format!("some writers wait, because {why}")).collect()
     }
 }

@@ -7,6 +7,7 @@
 //! 1. `liveness.rs` finds that the node's lease has ended.
 //! 2. `planner.rs` places the groups on the remaining nodes. `members.rs` plans a membership change
 //!    for each of the node's placement groups, and `move_queue.rs` tracks the running changes.
+//!    `placement.rs` gathers the input of these plans.
 //! 3. If the group has an in-sync backup, `replicas.rs` promotes that backup to primary.
 //! 4. Otherwise, if S3 has all of the group's data, `replacement.rs` gives the group to another
 //!    node.
@@ -28,6 +29,7 @@ pub(crate) mod liveness;
 pub(crate) mod members;
 pub(crate) mod move_queue;
 pub(crate) mod notices;
+pub(crate) mod placement;
 pub(crate) mod planner;
 pub(crate) mod replacement;
 pub(crate) mod replicas;

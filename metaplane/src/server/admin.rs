@@ -45,7 +45,7 @@ impl MetadataShardService {
                 Ok(AdminReply::Status(Box::new(status)))
             }
             AdminCall::UnsyncedPgs(node) => {
-                self.count_unsynced_pgs(node).await.map(AdminReply::UnsyncedPgs)
+                self.nodes.count_unsynced_pgs(node).await.map(AdminReply::UnsyncedPgs)
             }
             AdminCall::History => {
                 Ok(AdminReply::History(self.cluster.history.load_history_snapshot()))

@@ -33,7 +33,6 @@ mod follower;
 mod held;
 mod mutate;
 mod nodes;
-mod placement;
 mod query;
 pub(crate) mod status;
 mod token_check;

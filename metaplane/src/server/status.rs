@@ -2,6 +2,7 @@
 
 use crate::base::fs_error;
 use crate::nodes::liveness::S3_FAILURE_WARNING_TTL_MS;
+use crate::nodes::placement::too_few_pgs_warning;
 use crate::nodes::tally::ReportingProcessId;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::stats::SLOW_SYNC_MS;
@@ -158,7 +159,7 @@ impl MetadataShardService {
         // replicas serves as usual while its members change. So such a group is listed only if it
         // has no members, is losing all of them, or is marked `moving` in the cluster map.
         let moves =
-            self.plan_pg_members(&map, &counts, &cut_off).0.into_iter().filter(|(pg, to)| {
+            self.nodes.plan_pg_members(&map, &counts, &cut_off).0.into_iter().filter(|(pg, to)| {
                 let is_unheld = map.pg(*pg).is_some_and(|group| group.members.is_empty());
                 is_unheld
                     || to.is_empty()
@@ -168,7 +169,7 @@ impl MetadataShardService {
         moves.extend(map.pgs_in_use().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
         moves.sort_unstable();
         moves.dedup();
-        warnings.extend(super::placement::too_few_pgs_warning(&map));
+        warnings.extend(too_few_pgs_warning(&map));
         warnings.extend(self.bucket_manager.first_bucket.capability_warnings());
         let mut added_buckets = self.bucket_manager.added_bucket_statuses()?;
         added_buckets.extend(others.iter().flat_map(|other| other.added_buckets.clone()));
@@ -195,7 +196,7 @@ impl MetadataShardService {
         }
         warnings.extend(self.low_disk_space_warning());
         warnings.extend(self.users.limiter.inline_data_warning()?);
-        warnings.extend(self.full_share_warnings());
+        warnings.extend(self.flusher.full_share_warnings());
         warnings.extend(self.users.tokens.followed_user_table_warning()?);
         warnings.extend(self.bucket_manager.inode_warnings()?);
         warnings.extend(others.iter().flat_map(|other| other.warnings.clone()));
@@ -329,7 +330,7 @@ impl MetadataShardService {
                 .autoscale_limits
                 .map(|sizing| (sizing, self.cluster.history.resize_reason())),
             moves,
-            misplaced_pgs: self.count_misplaced_pgs(&map),
+            misplaced_pgs: self.nodes.count_misplaced_pgs(&map),
             nodes,
             cut_off,
             lost_files: counts.lost_file_count,

@@ -66,7 +66,7 @@ impl MetadataShardService {
                     .limiter
                     .inline_data_warning()?
                     .into_iter()
-                    .chain(self.full_share_warnings())
+                    .chain(self.flusher.full_share_warnings())
                     .chain(self.bucket_manager.inode_warnings()?),
             ),
             voters: self.voter.voters(),

@@ -1,18 +1,22 @@
-//! Reports how the placement groups lie on the data nodes: for the status, and for a node's
-//! readiness check.
+//! Plans the members of the placement groups from what the leader knows of the data nodes, and
+//! reports how the groups lie: for the status, and for a node's readiness check.
 
+use super::DataNodeManager;
+use super::members::{PgMembershipChange, PgMembershipPlanInput};
 use crate::base::fs_error;
-use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{
     ClusterMap, NodeId, NodeState, PgCount, PgEntry, PgId, StorageMedium,
 };
 use ebb_metaplane_protocol::FsResult;
+use ebb_metaplane_protocol::admin::UnreachableNode;
 use ebb_metaplane_protocol::placement::{TargetMembers, has_target_members};
+use ebb_namespace::NamespaceStatus;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// The warning for a cluster in which some cores can't be the primary of any group.
-pub(super) fn too_few_pgs_warning(map: &ClusterMap) -> Option<String> {
+pub(crate) fn too_few_pgs_warning(map: &ClusterMap) -> Option<String> {
     let active = map.nodes.iter().filter(|n| n.state == NodeState::Active);
     let with_devices = active.filter(|n| n.storage_medium() == StorageMedium::Device);
     let cores: usize = with_devices.map(|n| n.ports.len()).sum();
@@ -25,16 +29,61 @@ pub(super) fn too_few_pgs_warning(map: &ClusterMap) -> Option<String> {
     ))
 }
 
-impl MetadataShardService {
+impl DataNodeManager {
+    /// Plans the membership of the placement groups. Returns the target members of each group whose
+    /// present members differ from them, and the next step for each group.
+    pub(crate) fn plan_pg_members(
+        &self,
+        map: &ClusterMap,
+        status: &NamespaceStatus,
+        unreachable_nodes: &[UnreachableNode],
+    ) -> (TargetMembers, Vec<(PgId, PgMembershipChange)>) {
+        let (liveness, lease) =
+            (&self.liveness, Duration::from_millis(self.config.timings.lease_ms));
+        let bucket_reach = self.bucket_reach().nodes.clone();
+        let moves = &mut *self.pg_migrations.state();
+        moves.retry_at_by_pg.retain(|_, until| *until > Instant::now());
+        let known = PgMembershipPlanInput {
+            map,
+            default_replica_count: self.config.replicas,
+            alive_nodes: &map
+                .nodes
+                .iter()
+                .map(|n| n.id)
+                .filter(|n| liveness.has_heartbeat_within(*n, lease))
+                .collect(),
+            lease_expired_nodes: &unreachable_nodes.iter().map(|c| c.node).collect(),
+            bucket_reach: &bucket_reach,
+            membership_requests_by_node: &liveness.membership_requests(),
+            pgs_waiting_for_lost_node: &unreachable_nodes
+                .iter()
+                .flat_map(|c| &c.waiting)
+                .copied()
+                .collect(),
+            operator_requested_members: &moves.operator_requested_members,
+            pgs_with_unfinished_change: &moves
+                .migrating_pgs
+                .iter()
+                .chain(moves.retry_at_by_pg.keys())
+                .copied()
+                .collect(),
+            map_version_by_synced_primary: &liveness.map_version_by_in_sync_core(),
+            running_change_count: moves.migrating_pgs.len(),
+            should_run_data_nodes: status.desired_node_count > 0,
+            is_cluster_shutting_down: status.is_cluster_shutting_down,
+        };
+        moves.planner.plan(&known)
+    }
+
     fn placement_on_active_nodes(&self, map: &ClusterMap) -> Arc<TargetMembers> {
-        let mut state = self.nodes.pg_migrations.state();
+        let mut state = self.pg_migrations.state();
         state.planner.placement_on_active_nodes(map, self.config.replicas)
     }
 
     /// Returns [`ebb_metaplane_protocol::ClusterStatus::misplaced_pgs`].
-    pub(super) fn count_misplaced_pgs(&self, map: &ClusterMap) -> u32 {
+    pub(crate) fn count_misplaced_pgs(&self, map: &ClusterMap) -> u32 {
         let placement = self.placement_on_active_nodes(map);
-        let bucket_reach = self.nodes.bucket_reach().nodes.clone();
+        let bucket_reach = self.bucket_reach().nodes.clone();
         let is_misplaced = |(pg, entry): &(PgId, &PgEntry)| {
             let target = placement.get(pg).filter(|_| entry.primary().is_some());
             let target = target.map(|target| bucket_reach.with_usable_primary(entry, target));
@@ -44,14 +93,14 @@ impl MetadataShardService {
     }
 
     /// Answers [`ebb_metaplane_protocol::AdminCall::UnsyncedPgs`].
-    pub(super) async fn count_unsynced_pgs(&self, node: NodeId) -> FsResult<u32> {
+    pub(crate) async fn count_unsynced_pgs(&self, node: NodeId) -> FsResult<u32> {
         let map = self.voter.read(|_, r| self.cluster_map_in(r)).await.map_err(fs_error)??;
         let placement = self.placement_on_active_nodes(&map);
-        let lost = map.nodes.iter().map(|n| n.id).filter(|id| self.nodes.has_lease_expired(*id));
+        let lost = map.nodes.iter().map(|n| n.id).filter(|id| self.has_lease_expired(*id));
         let lost = BTreeSet::from_iter(lost);
         // A backup that has restarted stays a member in the map while it catches up. Only its
         // primary's counters show that.
-        let synced_primaries = self.nodes.liveness.map_version_by_in_sync_core();
+        let synced_primaries = self.liveness.map_version_by_in_sync_core();
         let is_unsynced = |(pg, entry): &(PgId, &PgEntry)| {
             let Some(primary) = entry.primary() else { return false };
             let has_copies = map.replica_count_or_default(*pg, self.config.replicas) > 1;
