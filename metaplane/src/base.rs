@@ -190,9 +190,9 @@ pub(crate) fn unexpected_reply_error(reply: &CommandReply) -> FsError {
     }
 }
 
-/// The state that all components of one metadata shard share: `MetadataShardService` (requests),
-/// `Flusher` (uploads to S3), `BucketManager` (reads of the bucket) and `DataNodeManager` (calls to
-/// data nodes). Each of them dereferences to this struct.
+/// The state that all components of one metadata shard share. `MetadataShardService`, `Flusher`,
+/// `BucketManager` and `DataNodeManager` dereference to this struct. The other components have it
+/// in a field `context`.
 pub(crate) struct ShardContext {
     pub(crate) config: MetaConfig,
     pub(crate) cluster_id: ClusterId,

@@ -3,8 +3,8 @@
 //!
 //! A file, from its create to its S3 object:
 //!
-//! 1. `server/` receives the create, and checks the caller's token.
-//! 2. `bucket/` asks S3 whether the name exists, if the directory isn't listed yet.
+//! 1. `server/` receives the create, and has `users/` check the caller's token.
+//! 2. `clients/` looks the name up. `bucket/` asks S3 for it, if the directory isn't listed yet.
 //! 3. `base.rs` submits the command to the voter (`ebb-voter`). The state machine (`ebb-namespace`)
 //!    decides it. `server/` replies with a signed permission to write the file on the data nodes.
 //!    If the create must wait, for example for a recall, `retry/` removes the obstacle.
@@ -12,6 +12,8 @@
 //!    nodes hold the file's present content unchanged and upload it, with the calls of `nodes/`.
 //!    Any new leader can resume the flush.
 //! 5. With several metadata shards, `peers.rs` calls another shard's leader, and `shards/` answers.
+//!
+//! `admin/` carries out operators' long commands, and `cluster/` looks after the servers.
 //!
 //! File data goes from the nodes to S3 directly. The exceptions are small files kept in the
 //! metadata (inline data), and parts that S3 can't copy.

@@ -59,6 +59,7 @@ impl RecallTimers {
 
     /// Resends the recall for each delegation that a client hasn't returned yet. Returns the
     /// sessions that have kept a recalled delegation for [`DELEGATION_RETURN_TIMEOUT`] or longer.
+    /// `is_node_silent` says that writes may be waiting for a silent data node.
     pub(crate) fn overdue_holders(&self, is_node_silent: bool) -> FsResult<HashSet<SessionId>> {
         let read = self.context.voter.read_local_state(|_, r| {
             let recalled = &mut *self.lock_recalls();

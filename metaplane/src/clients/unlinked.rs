@@ -29,7 +29,7 @@ const UNLINKED_FILES_PER_FLUSH_MAX: usize = 200;
 /// under a lease. The leader needn't wait for an ended session before removing an unlinked file.
 const ENDED_SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Removes the unlinked files that no client has open any more, and frees the S3 keys of the others.
+/// Removes the unlinked files that no client has open, and frees the S3 keys of the others.
 pub(crate) struct UnlinkedFiles {
     context: Arc<ShardContext>,
     flusher: Arc<Flusher>,

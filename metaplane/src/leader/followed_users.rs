@@ -83,7 +83,6 @@ impl UserTableFollower {
             return;
         }
         let bucket = self.open_present_first_bucket();
-
         loop {
             let began = Instant::now();
             let poll = Box::pin(self.follow_user_table(&bucket));

@@ -11,19 +11,18 @@
 //!
 //! For example, after a client is killed with an unlinked file open:
 //!
-//! 1. `sessions.rs` finds that the session isn't renewed, and ends it.
-//! 2. `open_leases.rs` removes the file, since no session has it open any more.
+//! 1. The loop of [`crate::clients::sessions`] finds that the session isn't renewed, and ends it.
+//! 2. That of [`crate::clients::unlinked`] removes the file, since no session has it open any more.
 //! 3. The removal queues notifications to data nodes, and deletes in S3.
 //!    `run_background_loop_waker` wakes the loops that send them, in [`crate::nodes`] and
 //!    [`crate::flush`].
 //! 4. `walks.rs` removes the temporary files of the client's jobs, a step at a time.
 //!
-//! `group_moves.rs` and `planner.rs` manage the data nodes, `users.rs` and `bill.rs` the users'
-//! limits and usage. `buckets.rs` starts the loops of each bucket. `history.rs` samples the status,
-//! `shutdown.rs` undoes an abandoned shutdown, and `upgrade.rs` raises the cluster version.
-//! `zones.rs` records the zones of the metadata servers.
-//! `shares.rs` stops the writers whose data can't be uploaded.
-//! `handover.rs` gives the leadership away while this server can't use S3.
+//! A loop that shares its state with requests is a method of the type that has the state. The other
+//! loops are here. `group_moves.rs` and `planner.rs` manage the data nodes. `users.rs` and
+//! `usage_scan.rs` count what users hold, and `followed_users.rs` keeps the users of a read-only
+//! cluster current. `buckets.rs` starts the loops of each bucket. `shares.rs` stops the writers
+//! whose data can't be uploaded. `history.rs` samples the status.
 
 pub(crate) mod buckets;
 mod followed_users;

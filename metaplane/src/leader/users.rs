@@ -1,5 +1,5 @@
-//! Once a second, has [`crate::users::limits`] count what each user holds (R122, R123), and ends the
-//! sessions that ignore the recall of a delegation.
+//! Once a second, has [`crate::users::limits`] count what each user holds (R122, R123), and ends
+//! the sessions that ignore the recall of a delegation.
 
 use crate::base::StopSignal;
 use crate::service::MetadataShardService;

@@ -1,6 +1,6 @@
 //! Dispatches the requests of operators and the controller, and handles those that resize the
-//! cluster or migrate placement groups. The requests that take long are in `flush.rs`, `cache.rs`,
-//! `warm.rs` and `shutdown.rs`.
+//! cluster or migrate placement groups. The requests that take long are in [`crate::admin`] and
+//! `cache.rs`.
 
 use crate::base::fs_error;
 use crate::leader::group_moves::check_cores_exist;

@@ -1,5 +1,5 @@
-//! Prepares a client's batch of queued changes for the Raft log, and builds its reply. That includes
-//! the choice of the directories that are delegated to the client (PROTOCOL R49).
+//! Prepares a client's batch of queued changes for the Raft log, and builds its reply. That
+//! includes the choice of the directories that are delegated to the client (PROTOCOL R49).
 
 use crate::base::fs_error;
 use crate::bucket::evict::EvictionPin;

@@ -7,14 +7,14 @@
 //! 2. `token_check.rs` checks the token, and its rights to each inode of the request.
 //! 3. A change goes to `mutate.rs`, which submits one Raft command and signs any access grant in
 //!    the reply. A read goes to `query.rs`, and an open for reading to `fetch.rs`, or with many
-//!    paths to `fetch_paths.rs`. The renewal of a lease goes to `watch.rs`.
-//! 4. The request may wait: in `delegations.rs` for a recall, in `mutate.rs` for a lock, in
+//!    paths to `fetch_paths.rs`. `batch.rs` prepares a batch of queued changes.
+//! 4. The request may wait: in [`crate::clients`] for a recall, in `mutate.rs` for a lock, in
 //!    `write_through.rs` for S3.
 //! 5. `audit.rs` logs the request with its result.
 //!
-//! Data nodes call `nodes.rs`. Operators call `admin.rs`, which uses `status.rs`, `placement.rs`,
-//! `user_table.rs`, `buckets.rs`, `flush.rs`, `cache.rs`, `warm.rs`, `shutdown.rs`, `check.rs`,
-//! `dump.rs`, `upgrade.rs` and `zones.rs`.
+//! Data nodes call `nodes.rs`. Operators call `admin.rs`, which uses `status.rs` and `cache.rs`,
+//! and the types of [`crate::admin`], [`crate::cluster`] and [`crate::users`]. `follower.rs` has
+//! the few requests that a server answers while it doesn't lead.
 //!
 //! Reads are linearizable and mutations are done exactly once, both by Raft and the state machine.
 //! Everything that a peer sends is checked before use: an invalid request is refused and counted,

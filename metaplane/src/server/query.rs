@@ -1,4 +1,4 @@
-//! Answers clients' metadata reads. Those of names and attributes go to [`crate::clients::lookups`].
+//! Answers clients' metadata reads. [`crate::clients::lookups`] does those of names and attributes.
 
 use crate::base::{UPLOAD_PROGRESS_COUNTER_NAME, fs_error};
 use crate::service::MetadataShardService;

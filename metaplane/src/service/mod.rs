@@ -2,26 +2,23 @@
 //! calls only the layers listed after it:
 //!
 //! ```text
-//! MetadataShardService   answers requests; runs the loops that need several layers
-//! Flusher                uploads, moves and deletes S3 objects
-//! BucketManager          talks to S3             (these two are one layer)
-//! DataNodeManager        talks to the data nodes
-//! ShardContext           has the Raft voter, counters, and clients for other shards
+//! MetadataShardService          answers requests; runs the loops that need several layers
+//! AdminServices      admin/     fsck, dump, warm, shutdown, buckets, requested flushes
+//! ClusterServices    cluster/   network, handover, seating, zones, upgrade  (these two are
+//! UserServices       users/     tokens, limits, the user table, the bill     one layer)
+//! ClientServices     clients/   sessions, delegations, lookups, unlinked files
+//! Flusher            flush/     uploads, moves and deletes S3 objects
+//! BucketManager      bucket/    talks to S3                                 (these two are
+//! DataNodeManager    nodes/     talks to the data nodes                      one layer)
+//! ShardContext       base.rs    has the Raft voter, counters, and clients for other shards
 //! ```
 //!
-//! The methods of [`MetadataShardService`] are in `server/`, `leader/` and `shards/`. This folder
-//! has the types of its fields: tables that are only in memory, and that know nothing of those
-//! three folders.
+//! The four `…Services` only group types. Each of those types owns its state, and its constructor
+//! lists all that it may call. None of them can reach the service.
 //!
-//! - `access.rs` caches the rights of users' tokens.
-//! - `users.rs` limits each user's concurrent requests.
-//! - `lock_waits.rs` tracks the requests that wait for a file lock.
-//! - `transactions.rs` tracks the running renames between shards.
-//! - `delegations.rs` remembers the directories whose delegations were just recalled.
-//! - `network.rs` and `packet_loss.rs` have the known faults of the network.
-//! - `sessions.rs` records when each session was renewed.
-//! - `check.rs`, `dump.rs`, `shutdown.rs` and `warm.rs` have the state of operators' commands that
-//!   take several calls.
+//! The methods of [`MetadataShardService`] are in `server/`, `leader/` and `shards/`. Add one only
+//! if it dispatches a request, or needs most layers. `transactions.rs` tracks the running renames
+//! between shards.
 
 mod transactions;
 
@@ -38,8 +35,7 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_namespace::StateReader;
 use std::sync::{Arc, Mutex};
 
-/// Serves one metadata shard in this process. Holds the components that talk to S3, talk to the
-/// data nodes and run flushes, and the in-memory state of requests in progress.
+/// Serves one metadata shard in this process. Holds its layers, and the state of its own methods.
 pub(crate) struct MetadataShardService {
     pub(crate) shard_context: Arc<ShardContext>,
     pub(crate) bucket_manager: Arc<BucketManager>,

@@ -1,5 +1,5 @@
-//! Operations on all metadata shards, mostly run by the first shard's leader: counts, flushes,
-//! shutdown.
+//! Operations on all metadata shards, mostly run by the first shard's leader: counts, flushes, and
+//! other calls of operators.
 
 use crate::base::fs_error;
 use crate::peers::FORWARDED_ADMIN_CALL_TIMEOUT;

@@ -15,10 +15,7 @@
 //!
 //! The other files:
 //! - `follow.rs` copies the cluster map and the user table from the first shard.
-//! - `root.rs` presents the root directory, whose entries are spread over all shards, as one
-//!   directory.
 //! - `gather.rs` sends operators' calls to all shards.
-//! - `seating.rs` spreads voters and leaders over the servers.
 
 pub(crate) mod follow;
 mod gather;

@@ -1,5 +1,5 @@
-//! Per-user limits on the leader's resources: sessions, concurrent requests, open files, file locks,
-//! stored replies, leases and dirty data (PROTOCOL R122, R123).
+//! Per-user limits on the leader's resources: sessions, concurrent requests, open files, file
+//! locks, stored replies, leases and dirty data (PROTOCOL R122, R123).
 //!
 //! Each user's handles, locks and cached replies are counted once a second, not at each request. So
 //! a user can exceed these limits by as many as the user can acquire in one second.
