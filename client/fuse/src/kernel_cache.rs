@@ -384,6 +384,10 @@ impl InvalidationsBlockedGuard<'_> {
         let left = self.kernel_cache.fs.attr_cache_ttl(a).filter(|_| may_cache);
         let ttl = left.unwrap_or_default().saturating_sub(TTL_ROUNDING_MARGIN).min(ATTR_TTL);
         if !ttl.is_zero() {
+            debug_assert!(
+                Some(ttl + TTL_ROUNDING_MARGIN) <= left,
+                "R85: the kernel's attributes outlast their lease"
+            );
             lock(&self.kernel_cache.recent_attr_replies).record(a.inode, Instant::now());
         }
         ttl

@@ -356,12 +356,16 @@ impl ClusterClientState {
                 .request_sequence();
             let MutationCacheInvalidations { dropped_cache_leases, recall_exemptions } =
                 &*cache_invalidations;
+            let lowest_unanswered_sequence =
+                self.metadata_request_sequences.lowest_unanswered_sequence();
+            debug_assert!(
+                lowest_unanswered_sequence <= sequence,
+                "principle 3: a request lets the leader forget its own reply"
+            );
             let request = Request::Mutate {
                 session,
                 sequence,
-                lowest_unanswered_sequence: self
-                    .metadata_request_sequences
-                    .lowest_unanswered_sequence(),
+                lowest_unanswered_sequence,
                 op: op.clone(),
                 dropped_from_cache: dropped_cache_leases.iter().map(|l| l.to_wire()).collect(),
                 recall_exempt: recall_exemptions.iter().map(|e| e.to_wire()).collect(),

@@ -592,6 +592,10 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
             flags: self.header_flags,
             ..Header::request(opcode, 0)
         };
+        debug_assert!(
+            map.version >= grant.decoded_grant.min_map_version,
+            "R22: a request under a map that is older than its grant"
+        );
         let mut context = build_data_request_context(grant, map, entry);
         let (body, payload) = match &self.write_payload {
             None => (Bytes::copy_from_slice(&context.encode()), Bytes::new()),

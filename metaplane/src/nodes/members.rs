@@ -153,10 +153,26 @@ pub(crate) fn plan_membership_changes(
             .take(free_backfill_slots)
             .map(|(_, pg, who)| (pg, PgMembershipChange::Add(who))),
     );
+    debug_assert!(
+        steps.iter().all(|&(pg, step)| known.keeps_acknowledged_writes(pg, step)),
+        "R43, R44: a step gives up the primary, or promotes a member that isn't in sync"
+    );
     steps
 }
 
 impl PgMembershipPlanInput<'_> {
+    /// Whether the group's primary after `step` is one of its in-sync members. A replacement
+    /// counts, because the state machine checks that (R24).
+    fn keeps_acknowledged_writes(&self, pg: PgId, step: PgMembershipChange) -> bool {
+        use PgMembershipChange::{Add, HandOver, InSync, Lost, Replace, Stay, Surplus, TakeOver};
+        let entry = &self.map.pgs[usize::from(pg.0)];
+        match step {
+            TakeOver(next) | HandOver(next) => entry.members.contains(&next),
+            Lost(member) | Surplus(member) => entry.primary() != Some(member),
+            Add(_) | InSync(_) | Replace(_) | Stay => true,
+        }
+    }
+
     fn replica_count(&self, pg: PgId) -> u8 {
         self.map.replica_count_or_default(pg, self.default_replica_count)
     }

@@ -129,6 +129,11 @@ impl ChangeBatchQueue {
         let next = self
             .unsent_batches
             .pop_front_if(|_| self.last_sent_batch_number == self.last_answered_or_failed_batch)?;
+        debug_assert_eq!(
+            next.batch_number,
+            self.last_sent_batch_number + 1,
+            "R143: a batch leaves out of order"
+        );
         self.last_sent_batch_number = next.batch_number;
         Some(next)
     }
