@@ -441,8 +441,14 @@ impl MetadataShardService {
         caller: Option<&AuthenticatedCaller>,
         request: Request,
     ) -> Response {
+        debug_assert_eq!(
+            caller.is_some(),
+            peer.token_claims_and_hash.is_some(),
+            "R116: a token's request passes for one with the cluster's key"
+        );
         match request {
             Request::Query { session, query } => {
+                debug_assert!(caller.is_none(), "R116: a token's query gets an unfiltered answer");
                 Response::Query(self.answer_query_with_metrics(session, query).await)
             }
             Request::Mutate {
