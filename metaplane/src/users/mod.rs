@@ -1,4 +1,4 @@
-//! Users, their tokens and their volumes (docs/change/PROTOCOL-USERS.md). The *user table* in the
+//! Users, their tokens and their volumes (docs/change/rules/15-rights.md). The *user table* in the
 //! state machine lists them.
 //!
 //! The life of a user:

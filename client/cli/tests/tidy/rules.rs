@@ -102,6 +102,19 @@ fn each_cited_rule_exists() {
     none("each cited rule exists", &offenders);
 }
 
+#[test]
+fn each_page_that_the_code_cites_exists() {
+    let sources = sources();
+    let exists = |name: &str| sources.iter().any(|s| s.path == format!("docs/change/{name}.md"));
+    let cites_missing_page = |line: &str| {
+        let names = line.split("docs/change/").skip(1).filter_map(|rest| rest.split_once(".md"));
+        let is_name = |name: &&str| name.chars().all(|c| c.is_alphanumeric() || "/-".contains(c));
+        names.map(|(name, _)| name).filter(is_name).any(|name| !exists(name))
+    };
+    let offenders = sources.iter().flat_map(|s| lines(&s.path, &s.text, cites_missing_page));
+    none("each cited page of docs/change exists", &Vec::from_iter(offenders));
+}
+
 /// A failed assertion in `apply` would stop all voters, and again at each replay of the log.
 #[test]
 fn builds_for_users_have_no_debug_assertions() {
