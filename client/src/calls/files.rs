@@ -408,7 +408,7 @@ impl FileSystem {
     ///
     /// Waits until the data nodes have acknowledged all writes, and the metadata plane has the
     /// file's new size and times. In a write-through directory, also waits for the flush to S3. For
-    /// a small new file, the bytes may instead just be queued.
+    /// a small new file, the bytes may instead just be queued (see the head of `queue/mod.rs`).
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         if !file.is_open_for_write
