@@ -94,6 +94,7 @@ impl<'a> Retries<'a> {
 
         let service = self.service;
         let buckets = &service.bucket_manager;
+        let delegations = &service.clients.delegations;
         match (reason, self.change) {
             // The metadata lacks something that S3 has. The next attempt follows without a pause.
             (NeedsS3Lookup, Mutation { op, .. }) => {
@@ -128,28 +129,24 @@ impl<'a> Retries<'a> {
 
             // Other clients must return their delegations.
             (DirDelegated, Mutation { session, op }) => {
-                service.clients.delegations.recall_delegations_blocking_op(session, op)?;
+                delegations.recall_delegations_blocking_op(session, op)?;
             }
             (DirDelegated, OutgoingRename { rename, .. }) => {
-                service.clients.delegations.backoff.back_off_all_dirs();
+                delegations.backoff.back_off_all_dirs();
                 let (parent, name) = (rename.source_dir, &rename.source_name);
                 let dirs = buckets.read_state(|r| r.directories_in_subtree(parent, name))?;
                 for dir in dirs.into_iter().chain([parent]) {
-                    service.clients.delegations.recall_dir_delegation(
-                        dir,
-                        SessionId(0),
-                        SessionId(0),
-                    )?;
+                    delegations.recall_dir_delegation(dir, SessionId(0), SessionId(0))?;
                 }
             }
             (SubtreeDelegated, Mutation { op, .. }) => {
                 if let Some(place) = op.effects().added_name {
-                    service.clients.delegations.backoff.back_off_all_dirs();
-                    service.clients.delegations.recall_delegations_of_subtree(place.dir)?;
+                    delegations.backoff.back_off_all_dirs();
+                    delegations.recall_delegations_of_subtree(place.dir)?;
                 }
             }
             (QuotaHeldByDelegations(account), Mutation { .. }) => {
-                service.clients.delegations.recall_delegations_in_volume(*account)?;
+                delegations.recall_delegations_in_volume(*account)?;
             }
 
             // The first shard maintains the cluster map.
