@@ -401,23 +401,28 @@ impl StateReader<'_> {
         self.scan_all_dirty_queues(UnixNanos(i64::MAX), after_entry, limit, |stage| stage != 0)
     }
 
-    /// Continues a traversal of a subtree by up to `limit` entries, and returns the dirty inodes
-    /// among them. `walk` comes from [`StateReader::begin_dirty_subtree_walk`], and
+    /// Whether the inode is dirty, or the walk of a renamed directory is going to make it so.
+    pub fn needs_flush(&self, inode: InodeId) -> FsResult<bool> {
+        Ok(self.dirty_inode(inode)?.is_some() || self.awaits_dir_rename_walk(inode)?)
+    }
+
+    /// Continues a traversal of a subtree by up to `limit` entries, and returns the inodes that
+    /// need a flush. `walk` comes from [`StateReader::begin_dirty_subtree_walk`], and
     /// [`SubtreeWalkCursor::is_done`] shows its end.
     pub fn next_dirty_inodes_in_subtree(
         &self,
         walk: &mut SubtreeWalkCursor,
         limit: usize,
-    ) -> FsResult<Vec<DirtyInode>> {
+    ) -> FsResult<Vec<InodeId>> {
         let mut dirty = Vec::new();
         for id in self.next_subtree_inodes(walk, limit)? {
-            dirty.extend(self.dirty_inode(id)?);
+            dirty.extend(self.needs_flush(id)?.then_some(id));
             let file = self.resolve_hard_link(id)?;
             if file != id {
                 // This entry is an additional hard link. Also include the linked file, which holds
                 // the data. The walk could miss that file, because the file's own directory entry
                 // may be outside the subtree.
-                dirty.extend(self.dirty_inode(file)?);
+                dirty.extend(self.needs_flush(file)?.then_some(file));
             }
         }
         Ok(dirty)

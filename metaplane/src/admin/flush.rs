@@ -185,19 +185,19 @@ impl RequestedFlushes {
     ) -> FsResult<()> {
         // A directory rename changes the S3 keys of all files below the directory, and a background
         // tree walk marks those files dirty. Waits for pending walks first, so that the flush
-        // misses none of these files.
+        // misses none of these files. If a later rename takes some away from such a walk, the flush
+        // finds them by their keys, and waits for their new walk.
         let last = self.context.read_state(|r| r.last_dir_rename_id())?;
         while !self.context.read_state(|r| r.are_dir_renames_done_up_to(last))? {
             self.context.check_still_leader(term)?;
             self.context.loop_wakeups.background_tree_walk_due.notify_one();
             tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
         }
-        let own = self.context.read_state(|r| r.dirty_inode(root))?;
+        let own = self.context.read_state(|r| r.needs_flush(root))?.then_some(root);
         let below = self.collect_in_subtree(root, |r, walk| {
-            let dirty = r.next_dirty_inodes_in_subtree(walk, INODES_PER_TREE_WALK_STEP)?;
-            Ok(dirty.into_iter().map(|d| d.inode).collect())
+            r.next_dirty_inodes_in_subtree(walk, INODES_PER_TREE_WALK_STEP)
         });
-        let mut dirty = Vec::from_iter(own.map(|d| d.inode));
+        let mut dirty = Vec::from_iter(own);
         dirty.extend(below.await?);
         let mut no_node_since = None;
         for these in dirty.chunks(INODES_PER_TREE_WALK_STEP) {
@@ -302,7 +302,9 @@ impl RequestedFlushes {
             }
             let states = self.context.voter.read_local_state(|_, r| {
                 let state_of = |id| r.begin_dirty_subtree_walk(id).map(|(_, dirty)| dirty);
-                Vec::from_iter(ids.iter().map(|id| (*id, state_of(*id))))
+                // The others stay in `waiting` until their walk has marked them.
+                let marked = ids.iter().filter(|id| r.awaits_dir_rename_walk(**id) != Ok(true));
+                Vec::from_iter(marked.map(|id| (*id, state_of(*id))))
             });
             let states = states.map_err(fs_error)?;
             let mut ready = Vec::new();

@@ -138,7 +138,9 @@ impl StateReader<'_> {
             let s3_key = s3_key_of_record(&k)?;
             let is_old = match self.find_inode(inode)? {
                 Some(n) if n.is_moving_shards() => true,
-                Some(n) if n.flush_phase == FlushPhase::Clean => false,
+                Some(n) if n.flush_phase == FlushPhase::Clean => {
+                    self.awaits_dir_rename_walk(inode)?
+                }
                 Some(n) => match self.s3_key_of_inode(&n) {
                     Ok(present) => present.is_some_and(|present| present != s3_key),
                     Err(_) => true,

@@ -5,6 +5,8 @@
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
+use crate::state::dirtiness::FlushPhase;
+use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{BucketId, InodeId, codec};
 use ebb_metaplane_protocol::FsResult;
@@ -81,12 +83,23 @@ impl StateReader<'_> {
 
     /// Whether the background walks have finished for all directory renames up to the serial number
     /// `last_rename_id`. Each inode whose S3 object must move because of these renames has then
-    /// been marked as dirty.
+    /// been marked as dirty, unless a later rename has left it to a later walk.
     pub fn are_dir_renames_done_up_to(&self, last_rename_id: u64) -> FsResult<bool> {
         match self.scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() {
             Some((oldest, _)) => Ok(u64_at(&oldest, 1)? > last_rename_id),
             None => Ok(true),
         }
+    }
+
+    /// Whether `inode` is clean only because the walk of a renamed directory hasn't reached it yet.
+    pub fn awaits_dir_rename_walk(&self, inode: InodeId) -> FsResult<bool> {
+        if self.pending_dir_rename_count()? == 0 {
+            return Ok(false);
+        }
+        let can_get_dirty = |n: &LoadedInode| n.flush_phase == FlushPhase::Clean && !n.is_data_lost;
+        let Some(n) = self.find_inode(inode)?.filter(can_get_dirty) else { return Ok(false) };
+        let Some(object) = &n.layout.backing_object else { return Ok(false) };
+        Ok(matches!(self.s3_key_of_inode(&n), Ok(Some(key)) if key != object.key))
     }
 
     /// Whether the background walk of a renamed directory in this bucket hasn't finished.

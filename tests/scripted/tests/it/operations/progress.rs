@@ -10,6 +10,7 @@ use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::os::now;
 use ebb_sim::s3::FaultKind;
 use futures::future::join_all;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -145,6 +146,46 @@ fn a_flush_of_a_path_stores_a_file_that_is_renamed_behind_its_walk() {
         });
         assert!(rig.has("d/a", "last") || rig.has("d/z", "last"));
     });
+}
+
+async fn rename_empty_dirs(m: &Client, numbers: Range<u32>) {
+    let rename = async |n: u32| m.rename(&format!("empty/{n}"), &format!("empty/{n}.new")).await;
+    join_all(numbers.map(rename)).await;
+}
+
+/// Renames `p/a` to `p/b`, and flushes `path`. Before that rename's walk has begun, further renames
+/// move `p/b/sub` to `to`. The renames of empty directories keep both walks waiting.
+async fn flush_beside_a_second_rename(rig: &Rig, path: &str, to: &str) {
+    rig.start(plan()).await;
+    let m = rig.library().await;
+    for dir in ["p", "p/a", "p/a/sub", "empty"] {
+        m.mkdir(dir).await;
+    }
+    m.write_synced("p/a/sub/file", "text").await;
+    rig.flush().await;
+    for n in 0..240 {
+        m.mkdir(&format!("empty/{n}")).await;
+    }
+    rig.cluster().servers()[0].set_disk_latency_max(Some(Duration::from_millis(50)));
+    rename_empty_dirs(&m, 0..200).await;
+    m.rename("p/a", "p/b").await;
+    tokio::join!(rig.flush_path(m.stat(path).await.inode), async {
+        rename_empty_dirs(&m, 200..240).await;
+        m.rename("p/b/sub", to).await;
+        assert!(rig.counter("moves_pending").await > 41, "the first walk was not late");
+    });
+    assert!(rig.has(&format!("{to}/file"), "text"));
+    assert_eq!(rig.keys("p/a/sub/"), [""; 0]);
+}
+
+#[test]
+fn a_flush_of_a_path_moves_a_clean_file_whose_directory_is_renamed_again_within_it() {
+    run(async |rig| Box::pin(flush_beside_a_second_rename(rig, "p/b", "p/b/new")).await);
+}
+
+#[test]
+fn a_flush_of_a_path_moves_a_clean_file_whose_directory_is_renamed_again_out_of_it() {
+    run(async |rig| Box::pin(flush_beside_a_second_rename(rig, "p", "new")).await);
 }
 
 #[test]
