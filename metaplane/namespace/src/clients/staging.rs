@@ -16,7 +16,7 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::CommandContext;
 use ebb_dataplane_protocol::{
     AccessGrantMode, BLOCK_BYTES, ChunkIndex, ClusterMap, FileAccessGrant, InlineData, InodeId,
-    NodeId, SessionId,
+    NodeId, PgCount, PgEntry, SessionId,
 };
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{ChangeBatch, DelegatedChangeKind};
@@ -47,9 +47,18 @@ struct SilentNodes {
 impl SilentNodes {
     /// Whether a write to the file `id` would have to wait.
     fn block(&self, id: InodeId) -> bool {
-        self.map.pg_of(id, ChunkIndex(0)).is_some_and(|(_, group)| {
-            group.primary().is_none_or(|primary| self.nodes.contains(&primary.node))
-        })
+        self.map.pg_of(id, ChunkIndex(0)).is_some_and(|(_, group)| self.block_group(group))
+    }
+
+    fn block_group(&self, group: &PgEntry) -> bool {
+        group.primary().is_none_or(|primary| self.nodes.contains(&primary.node))
+    }
+
+    /// Whether a write to any file of the memory pool would have to wait.
+    fn block_memory_pool(&self) -> bool {
+        let mut groups =
+            self.map.pgs_in_use().filter(|(pg, _)| self.map.is_pg_for_memory_nodes(*pg));
+        !self.nodes.is_empty() && groups.all(|(_, group)| self.block_group(group))
     }
 }
 
@@ -293,7 +302,11 @@ impl CommandContext<'_> {
 
     /// Allocates an id for a file in `dir`, if possible on a node that isn't silent.
     fn new_replacement_id(&mut self, dir: InodeId, silent: &SilentNodes) -> FsResult<InodeId> {
-        let pool = self.choose_pg_pool_for_new_inode(dir, FileKind::File)?;
+        let pool = match self.choose_pg_pool_for_new_inode(dir, FileKind::File)? {
+            // One memory node often has the whole pool. The default pool is on devices.
+            PgCount::MEMORY_NODE_PG_POOL_INDEX if silent.block_memory_pool() => 0,
+            pool => pool,
+        };
         for _ in 1..REPLACEMENT_ID_ATTEMPTS_MAX {
             let id = self.new_inode_id_in_pool(pool, dir, FileKind::File)?;
             if !silent.block(id) {

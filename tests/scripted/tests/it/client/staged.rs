@@ -9,7 +9,8 @@ use super::relay::Relay;
 use super::shards::{SHARDS, name_in};
 use super::team::Team;
 use ebb_client::{
-    Attr, Cluster, FileSystem, InodeId, LockMode, OpenFlags, OpenResult, RangeLockRequest, SetAttr,
+    Attr, Cluster, FileSystem, InodeId, JobHints, LockMode, OpenFlags, OpenResult,
+    RangeLockRequest, SetAttr,
 };
 use ebb_dataplane_protocol::{CoreId, CoreRef};
 use ebb_metaplane_protocol::xattr::SetXattrCondition;
@@ -229,6 +230,32 @@ fn a_silent_node_holds_up_a_queue_only_briefly_and_ends_no_session() {
         sleep(Duration::from_secs(40)).await;
         fs.mkdir(dir.inode, b"later", 0o755, OWNER).await.expect("made");
         assert_eq!(fs.cluster().session_id(), session);
+    });
+}
+
+/// A node with a device stands for the job's only memory node.
+#[test]
+fn a_replacement_leaves_the_memory_pool_if_a_silent_node_has_all_of_it() {
+    ebb_sim::test(|| async {
+        let mut cluster = TestCluster::start(2).await;
+        let fs = cluster.queueing_fs("writer").await;
+        let hints = JobHints { latency_sensitive: true, ..JobHints::default() };
+        let job = fs.cluster().begin_job("j", hints, Duration::ZERO).await.expect("begun");
+        let map = cluster.status().await.map;
+        let node = map.nodes[0].id;
+        for (pg, _) in map.pgs_in_use().filter(|(pg, _)| map.is_pg_for_memory_nodes(*pg)) {
+            cluster.move_group(pg, Some(CoreRef { node, core: CoreId(0) })).await;
+        }
+        let dir = fs.getattr(job.dir).await.expect("there");
+        put(&fs, &dir, 0, SIZE).await;
+        fs.unlink(dir.inode, b"0").await.expect("removed");
+        delegate(&fs, &dir).await;
+        let _node = cluster.lose_node(node).await;
+        assert!(at_once(put(&fs, &dir, 0, SIZE)).await.1, "the file joins the queue");
+        let synced = timeout(Duration::from_secs(15), fs.sync_queued_changes()).await;
+        synced.expect("the queue doesn't wait for the node").expect("no change is lost");
+        assert_eq!(fs.cluster().replacing_batches(), 1);
+        check(&fs, &job.dir_path(), 1, SIZE).await;
     });
 }
 
