@@ -43,6 +43,7 @@ use ebb_rpc::awake::Instant;
 use ebb_rpc::host::Listener;
 use ebb_voter::raft::disk::{Disk, HostDisk};
 use ebb_voter::raft::environment::{RaftTuning, VoterEnvironment};
+use ebb_voter::raft::retire::SnapshotTurns;
 use ebb_voter::{Voter, VoterError};
 use futures::future::{join_all, select_all};
 use nix::fcntl::{Flock, FlockArg};
@@ -182,6 +183,7 @@ async fn run_server_until_shutdown(
         bucket,
         fair_queue,
         rpc_counters,
+        snapshot_turns: SnapshotTurns::default(),
     };
     let mut shards = Vec::new();
     for shard in 0..config.shards {
@@ -204,6 +206,7 @@ struct ProcessResources {
     network_faults: Arc<Mutex<NetworkFaults>>,
     fair_queue: Arc<S3RequestFairQueue>,
     rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,
+    snapshot_turns: SnapshotTurns,
 }
 
 impl ProcessResources {
@@ -228,6 +231,7 @@ impl ProcessResources {
             VoterEnvironment {
                 disk: Arc::clone(disk),
                 raft_tuning: raft_tuning.clone(),
+                snapshot_turns: self.snapshot_turns.clone(),
                 ..VoterEnvironment::production(identity.clone())
             },
         )

@@ -189,6 +189,7 @@ impl Voter {
                 Arc::clone(&identity_file),
                 log.clone(),
                 own.log_version.min(version),
+                env.snapshot_turns,
             ),
             least,
             tuning.clone(),

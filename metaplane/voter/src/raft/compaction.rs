@@ -23,7 +23,7 @@
 use super::Raft;
 use super::catch_up::CatchUpTracker;
 use super::log::{LogSize, LogStore};
-use super::retire::LogRetirement;
+use super::retire::{LogRetirement, SnapshotTurn};
 use super::state::{StateSize, StateStoreHandle};
 use crate::raft::environment::RaftTuning;
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
@@ -183,6 +183,8 @@ pub(crate) struct Compaction {
     state: StateStoreHandle,
     catch_ups: CatchUpTracker,
     retirement: LogRetirement,
+    /// Held from the request of a snapshot for `retirement` until that snapshot is built.
+    snapshot_turn: Option<SnapshotTurn>,
     /// Minimum number of bytes of Raft log between two snapshots.
     log_bytes_between_snapshots_min: u64,
     tuning: RaftTuning,
@@ -218,6 +220,7 @@ impl Compaction {
             state,
             catch_ups,
             retirement,
+            snapshot_turn: None,
             log_bytes_between_snapshots_min: interval_bytes_min,
             tuning,
             applied_index_at_snapshot_request: requested,
@@ -328,18 +331,23 @@ impl Compaction {
         let progress = self.progress();
         let limits = self.log_limits(snapshot_bytes, space, &progress);
         let old_entries_end = self.retirement.old_entries_end(self.state.version_start());
-        let is_due_for_old_entries = self.needs_snapshot_to_purge(&progress, old_entries_end);
+        let held_turn = self.snapshot_turn.take();
+        let turn = match self.needs_snapshot_to_purge(&progress, old_entries_end) {
+            true => held_turn.or_else(|| self.retirement.snapshot_turns.try_take()),
+            false => None,
+        };
         self.purge_snapshotted_log(&progress, limits.for_followers, old_entries_end).await?;
         if is_building {
+            self.snapshot_turn = turn;
             return Ok(());
         }
         let grown = self.log.size_between(
             progress.first_index_after_snapshot.max(self.applied_index_at_snapshot_request),
             progress.first_unapplied_index,
         );
-        let is_due = limits.is_snapshot_due(grown) || is_due_for_old_entries;
+        let is_due = limits.is_snapshot_due(grown) || turn.is_some();
         if is_due && space.has_room_for_file(self.state.snapshot_bytes_upper_bound()) {
-            return self.request_snapshot(&progress).await;
+            return self.request_snapshot(&progress, turn).await;
         }
         if !(is_due || space.is_low()) || Instant::now() < self.next_state_size_scan_at {
             return Ok(());
@@ -366,7 +374,7 @@ impl Compaction {
             return Ok(());
         }
         if space.has_room_for_file(size.snapshot_bytes) {
-            return self.request_snapshot(&progress).await;
+            return self.request_snapshot(&progress, turn).await;
         }
         tracing::error!(
             free,
@@ -412,7 +420,12 @@ impl Compaction {
         Ok(())
     }
 
-    async fn request_snapshot(&mut self, progress: &RaftLogProgress) -> io::Result<()> {
+    async fn request_snapshot(
+        &mut self,
+        progress: &RaftLogProgress,
+        turn: Option<SnapshotTurn>,
+    ) -> io::Result<()> {
+        self.snapshot_turn = turn;
         self.applied_index_at_snapshot_request = progress.first_unapplied_index;
         self.raft.trigger().snapshot().await.map_err(io::Error::other)
     }

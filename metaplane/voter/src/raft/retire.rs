@@ -9,7 +9,8 @@
 //! 1. `state.rs` applies the raise, or installs a snapshot that includes it. [`AppliedVersions`]
 //!    notes where the new version starts in the log.
 //! 2. `compaction.rs` builds a snapshot, and purges the log up to there. It keeps none of these
-//!    entries for a follower: one that lacks them gets the snapshot.
+//!    entries for a follower: one that lacks them gets the snapshot. The voters of one server
+//!    build these snapshots in [`SnapshotTurns`].
 //! 3. When the purge is durable, [`LogRetirement`] writes the version into `voter.json`. A voter
 //!    that restarts before that begins again.
 //!
@@ -26,13 +27,15 @@ use super::log::LogStore;
 use ebb_dataplane_protocol::{Program, ProtocolVersion};
 use std::io;
 use std::sync::Arc;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// A log has entries of a protocol version that this program can't apply any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the metadata log has entries of protocol version {log_version}, but this program ({own}) \
      applies only version {oldest} and later. Run release {next} first, finish that upgrade, and \
-     wait until this server has purged its log (docs/run/UPGRADE.md)",
+     wait until this server has purged its log. If it doesn't, because it has left this shard, \
+     replace the server (docs/run/UPGRADE.md)",
     own = Program::own().release,
     next = self.release_to_run()
 )]
@@ -133,12 +136,28 @@ impl AppliedVersions {
     }
 }
 
+/// Lets the voters on one disk build their snapshots after a raise one at a time. Each checks only
+/// the space for its own snapshot, so together they could fill the disk. Clones share the turn.
+#[derive(Clone, Debug, Default)]
+pub struct SnapshotTurns(Arc<Mutex<()>>);
+
+/// The turn lasts until this is dropped.
+pub(super) type SnapshotTurn = OwnedMutexGuard<()>;
+
+impl SnapshotTurns {
+    /// Takes the turn, unless another voter has it.
+    pub(super) fn try_take(&self) -> Option<SnapshotTurn> {
+        Arc::clone(&self.0).try_lock_owned().ok()
+    }
+}
+
 /// Knows which versions the log is rid of, and records that in `voter.json`.
 pub(crate) struct LogRetirement {
     identity_file: Arc<IdentityFile>,
     log: LogStore,
     /// The log has no entries of versions before this one.
     log_version: ProtocolVersion,
+    pub(super) snapshot_turns: SnapshotTurns,
 }
 
 impl LogRetirement {
@@ -147,8 +166,9 @@ impl LogRetirement {
         identity_file: Arc<IdentityFile>,
         log: LogStore,
         log_version: ProtocolVersion,
+        snapshot_turns: SnapshotTurns,
     ) -> Self {
-        Self { identity_file, log, log_version }
+        Self { identity_file, log, log_version, snapshot_turns }
     }
 
     /// Returns the index before which the log must be purged, or 0. `current` is the state's.

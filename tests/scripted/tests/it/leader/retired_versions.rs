@@ -121,6 +121,25 @@ fn a_log_that_is_too_old_is_refused_with_the_release_to_run_first_and_nothing_is
 }
 
 #[test]
+fn the_shards_of_a_server_build_their_snapshots_one_after_the_other() {
+    ebb_sim::test(|| async {
+        let world = World::new().await;
+        let mut configs = cluster(&world, 1, 1, 1);
+        configs[0].shards = 4;
+        let _running = world.start_all(&configs).await;
+        finish_upgrade(&configs).await;
+        // A simulated snapshot takes no time, but a shard keeps its turn until its next round.
+        let mut counts = vec![0];
+        for _ in 0..40 {
+            sleep(Duration::from_millis(250)).await;
+            counts.push(snapshot_count(&world, &configs));
+        }
+        counts.dedup();
+        assert_eq!(counts, [0, 1, 2, 3, 4]);
+    });
+}
+
+#[test]
 fn a_cluster_that_is_born_in_a_version_has_nothing_to_purge() {
     for is_born_in_later_release in [false, true] {
         ebb_sim::test(move || async move {
