@@ -138,7 +138,8 @@ impl Cluster {
         let mut synthetic_dir_table = None;
         if credential.token().is_some() {
             let rights = Request::Query { session: SessionId(0), query: Query::Rights(None) };
-            synthetic_dir_table = match meta.call(&rights, config.call_timeout).await? {
+            let deadline = Instant::now() + config.call_timeout;
+            synthetic_dir_table = match call_until_decided(&meta, &rights, deadline).await? {
                 Response::Query(Ok(QueryReply::Rights(rights))) => {
                     Some(SyntheticDirTable::new(rights))
                 }
@@ -494,6 +495,24 @@ impl ClusterClientState {
             connection_index,
             should_offer_to_skip_tls: true,
             ..CallerIdentity::new(self.credential.for_data_nodes(user, pass), CallerRole::Client)
+        }
+    }
+}
+
+/// Sends a request that can be repeated, until `deadline` or a reply other than `Again`. A leader
+/// gives that reply to any request while it is overloaded, is stopping, or has a failed disk.
+pub(crate) async fn call_until_decided(
+    meta: &MetaClient,
+    request: &Request,
+    deadline: Instant,
+) -> Result<Response> {
+    loop {
+        let response = meta.call(request, deadline.time_remaining()).await?;
+        match response.error() {
+            Some(again @ FsError::Again { .. }) => {
+                pause_before_retry(deadline, again.clone()).await?
+            }
+            _ => return Ok(response),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Opens the client's session with the metadata plane, and replaces the session when it has expired
 //! (PROTOCOL R18–R20). `watch.rs` keeps the session alive.
 
-use super::cluster::pause_before_retry;
+use super::cluster::call_until_decided;
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::{ClientError, unexpected_reply_error};
@@ -51,18 +51,8 @@ async fn request_session(
         .map_err(|e| ClientError::Metadata(format!("no random bytes: {e}")))?;
     let client = client.unwrap_or(u128::from_le_bytes(random));
     let request = Request::Session(SessionCall::Open { client, label: label.to_owned() });
-    let deadline = Instant::now() + timeout;
-    // A leader that is overloaded, or is stopping, tells the client to try again. The repeated
-    // request has the same identity, so it opens no second session.
-    let response = loop {
-        match meta.call(&request, deadline.time_remaining()).await? {
-            Response::Session(Err(refusal @ FsError::Again { .. })) => {
-                pause_before_retry(deadline, refusal).await?;
-            }
-            response => break response,
-        }
-    };
-    match response {
+    // A repeated request has the same identity, so it opens no second session.
+    match call_until_decided(meta, &request, Instant::now() + timeout).await? {
         Response::Session(reply) => match reply? {
             SessionReply::Opened { session, ttl_ms, shards, data_node_credential } => {
                 meta.set_shard_count(shards);
