@@ -14,7 +14,7 @@
 //! The file gets a new log version only after the older entries are purged ([`super::retire`]).
 
 use super::disk::{self, Disk};
-use crate::{VoterConfig, VoterError};
+use super::setup::{VoterConfig, VoterError};
 use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::version::{AtomicVersion, UnsupportedVersion};
 use serde::{Deserialize, Serialize};

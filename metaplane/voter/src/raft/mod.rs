@@ -34,6 +34,7 @@ pub(crate) mod pieces;
 pub mod propose;
 pub mod retire;
 mod rows;
+pub(crate) mod setup;
 mod skips;
 pub mod snapshot;
 pub mod state;

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_starts_after_its_first_raise_whatever_the_encoding_of_later_entries() {
+    fn a_version_starts_after_its_first_raise_with_any_encoding_of_later_entries() {
         assert_eq!(start_of_version_2(V1, &[&[RESIZE], &[RAISE], &[RESIZE], &[RAISE]]), Ok(2));
         assert_eq!(start_of_version_2(V1, &[&[RESIZE, RAISE]]), Ok(1));
     }
