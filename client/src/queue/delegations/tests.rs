@@ -119,3 +119,21 @@ fn a_recalled_directory_is_returned_when_the_kernels_copies_have_expired() {
         assert_eq!(batch.changes, [all]);
     }
 }
+
+#[test]
+fn a_file_that_may_get_a_replacement_is_opened_only_at_the_leader() {
+    let mut core = DelegationTable::new(ChangeBatchQueue::new(0, 999), ());
+    let (dir, now) = (dir_in(0), Instant::now());
+    ask(&mut core, dir, now).expect("it asks");
+    let content = Some((QueuedContentKind::Staged, &[7; 50_000][..]));
+    let new = NewInodeSpec { kind: FileKind::File, mode: 0, uid: 0, gid: 0, content };
+    let time = MonotonicAndWallTime { monotonic: now, wall_clock: Default::default() };
+    let QueueChangeOutcome::Queued(file) = core.try_queue_create(dir, b"f", new, time) else {
+        panic!("the create is not queued")
+    };
+    assert!(core.try_reopen_new_file(file.inode, now).is_some());
+    core.untrack_open_unknown_to_leader(dir, file.inode);
+
+    core.forbid_reopening(std::iter::once(file.inode));
+    assert!(core.try_reopen_new_file(file.inode, now).is_none());
+}

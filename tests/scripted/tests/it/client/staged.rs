@@ -295,28 +295,6 @@ fn a_queue_that_waits_for_the_only_node_keeps_its_session_and_its_inodes() {
     });
 }
 
-/// As rsync does, to change a new file's mode.
-#[test]
-fn an_open_beside_a_files_replacement_gives_no_stale_descriptor() {
-    ebb_sim::test(|| async {
-        let mut team = Team::of(TestCluster::start(2).await).await;
-        let ((fs, dir), map) = (users_held_dir(&team).await, team.cluster.status().await.map);
-        let manifest = open_manifest(&fs, &dir).await;
-        let _node = team.cluster.lose_node(node_of(&map, manifest.attr.inode)).await;
-        fs.write(manifest.handle, 0, &bytes(0, SIZE)).await.expect("buffered");
-        close(&fs, &manifest).await;
-        // One of these opens falls between the decision for another node and the batch.
-        for _ in 0..200_000 {
-            let Ok(file) = fs.open(manifest.attr.inode, OpenFlags::default()).await else { break };
-            assert_eq!(fs.cluster().replacing_batches(), 0, "the inode is gone");
-            close(&fs, &file).await;
-            sleep(Duration::from_micros(500)).await;
-        }
-        assert_eq!(fs.cluster().replacing_batches(), 1);
-        check(&fs, "shared/d", 1, SIZE).await;
-    });
-}
-
 /// The put waits for the node by itself, so the queue stays free.
 #[test]
 fn no_shard_lets_a_client_queue_a_file_for_a_silent_node() {
