@@ -18,14 +18,14 @@ say()  { printf '\033[1m==> %s\033[0m\n' "$*"; }
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
 # beside COMMAND …   starts a command in the background. Only one may run at a time. The command is
-# killed when the script ends.
+# killed when the script ends, and its output so far is printed.
 beside() {
   beside_log=$(mktemp)
   set -m
   "$@" </dev/null >"$beside_log" 2>&1 &
   set +m
   beside_pid=$!
-  trap 'kill -- "-$beside_pid" 2>/dev/null; rm -f "$beside_log"' EXIT
+  trap 'kill -- "-$beside_pid" 2>/dev/null || true; cat "$beside_log"; rm -f "$beside_log"' EXIT
 }
 
 # wait_beside   waits for that command, prints its output, and fails if it has failed
