@@ -398,7 +398,7 @@ fn grace_periods_keep_old_names_out_of_the_kernels_of_version_1() {
     use Kind::{Version1, Waits};
     for mounts in [&[Version1, Version1][..], &[Version1, Waits], &[Version1, Version1, Waits]] {
         let (mut early, mut waits) = (0, 0);
-        for sim in run_seeds(mounts, 60) {
+        for sim in run_seeds(mounts, 120) {
             early += sim.early;
             waits += sim.kernel_waits();
         }
