@@ -177,15 +177,18 @@ async fn write_sparse_file(client: &Client, path: &str, size: usize) -> InodeId 
 fn many_silent_buckets_delay_the_flushes_of_another_only_for_seconds() {
     run(async |rig| {
         let store = &start_with_second_store(rig, plan()).await.store;
-        let (client, mut inodes) = (rig.library().await, Vec::new());
-        for name in (0..24).map(|number| format!("silent{number}")).chain(["healthy".into()]) {
+        let client = rig.library().await;
+        add_with_prefix(rig, store, "healthy").await;
+        for name in (0..24).map(|number| format!("silent{number}")) {
             add_with_prefix(rig, store, &name).await;
-            inodes.push(write_sparse_file(&client, &format!("{name}/file"), 15 * MIB).await);
+            write_sparse_file(&client, &format!("{name}/file"), 15 * MIB).await;
         }
         store.choose_faults_with(|r| only_if(r.key.starts_with("silent"), FaultKind::Hold));
         rig.begin_flush().await;
         sleep(SECOND).await;
-        timeout(12 * SECOND, rig.flush_path(inodes[24])).await.expect("a short delay");
+        // Only now, or this upload could get ahead of the others, and leave the delay to the next.
+        let inode = write_sparse_file(&client, "healthy/file", 15 * MIB).await;
+        timeout(12 * SECOND, rig.flush_path(inode)).await.expect("a short delay");
         assert!(store.get("healthy/file").is_some() && store.get("silent0/file").is_none());
 
         let inode = write_sparse_file(&client, "first", 15 * MIB).await;
