@@ -17,18 +17,18 @@
 //!    the change to its journal (`journal.rs`). Now the create returns.
 //! 4. **Close.** The file's size and bytes take steps 1 to 3, too. Up to 16 KiB are *inline data*,
 //!    in the batch itself (R142). Up to 1 MiB are *staged*: they stay beside the batch (R252).
-//! 5. **Send** (`sender.rs`). Within 0.2 s a background task takes the batch. It writes the staged
-//!    files to the data nodes (`staging.rs`), and then sends the batch, which is one log entry. The
-//!    reply frees the copies of step 3, and wakes the calls that wait (`wait.rs`).
+//! 5. **Send** (`sender.rs`). Within 0.2 s, but behind the batch before it, a task takes the batch.
+//!    It writes the staged files to the nodes (`staging.rs`), and sends the batch as one log entry.
+//!    The reply frees the copies of step 3, and wakes the calls that wait (`wait.rs`).
 //! 6. **Return** (`returns.rs`). An idle or recalled delegation goes back, behind its changes.
 //!
 //! # What a close waits for
 //!
-//! - If the file's bytes join the queue: for nothing, so the file is not durable yet. Only if the
-//!   queue is full, or a batch has had no reply for 100 ms, does the close wait for that reply.
-//! - If they can't: for the batch with the create, for the data nodes to acknowledge the bytes, and
-//!   for the leader to record the size. That happens to a file above 1 MiB, to one that the leader
-//!   knows to be open, and to one that would be staged while a node is silent or short of space.
+//! - If the file's bytes join the queue: for nothing, so the file is not durable yet. It waits for
+//!   a batch's reply if the queue is full, or that batch is 100 ms old or asks for a delegation.
+//! - If they can't: for the batch with the create, the nodes' replies, and the leader to record the
+//!   size. In a write-through directory also for S3. They can't if the file is above 1 MiB, the
+//!   leader knows it to be open, the delegation ends, or a node is known to be down or half full.
 //!
 //! An fsync always waits until all queued changes are durable. `wait.rs` lists all waits.
 //!
@@ -36,7 +36,8 @@
 //!
 //! - **The data node of a queued file** (`node_failure.rs`). Nothing is lost, because the client
 //!   has the bytes until the batch has its reply. They go to the node's backup, or after 10 s to
-//!   another node, under a new inode number. Inline data needs no node.
+//!   another node, under a new inode number. While there is none, or a file of the batch is open,
+//!   the queue waits. Inline data needs no node.
 //! - **The leader, or the session** (`sender.rs`). The batch is sent again, and applied once (I7).
 //!   If the leader has to drop a change, later changes and syncs fail (`loss.rs`).
 //! - **A mount's server process** (`journal.rs`). The next one sends the batches from the journal.

@@ -1,9 +1,9 @@
 //! Writes the staged files of a batch to the data nodes, before the batch is sent: one request for
 //! their grants, and then all their writes at once (docs/change/PROTOCOL.md, R252).
 //!
-//! Programs have already closed these files, so nothing here gives up. A file whose write fails is
-//! staged again, which also discards what the failed write may have left. So is a file whose node
-//! is silent (`node_failure.rs`).
+//! Programs have already closed these files, so a write is repeated while the client is in use. Its
+//! file is staged again, which also discards what the failed write may have left. So is a file
+//! whose node is silent (`node_failure.rs`). A file that gets no grant is a loss (`loss.rs`).
 
 use crate::Result;
 use crate::base::error::ClientError;

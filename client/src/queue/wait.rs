@@ -2,14 +2,14 @@
 //!
 //! | the call | waits for |
 //! |---|---|
-//! | a queued change, such as a create or the close of a small new file | nothing, unless the queue is full or its batch in flight is 100 ms old: then for the reply to that batch (`enqueue.rs`) |
+//! | a queued change, such as a create or the close of a small new file | nothing, unless the queue is full, or its batch in flight is 100 ms old or asks for a delegation: then for the reply to that batch (`enqueue.rs`) |
 //! | a change that asks for a delegation | the reply to the batch with that request (`enqueue.rs`) |
 //! | an fsync, and a change that is sent directly | all queued changes. It fails if one was lost ([`ChangeQueue::sync`]) |
 //! | an open, a request for a grant, a query | all queued changes ([`ChangeQueue::wait_for_queued_batches`]). A query that they don't affect passes them (R255) |
 //! | the close of a file whose bytes can't be queued | the queue, as the open and the commit that it sends do, and the data nodes (`FileSystem::flush`) |
 //!
-//! When a batch has had no reply for a second, the queue is *stalled*. Then only the calls that
-//! depend on its changes go on waiting (docs/change/PROTOCOL.md, R143 and R254).
+//! When a batch has had no reply for a second, the queue is *stalled*. Requests to other shards
+//! then pass it. So do grants of files that it doesn't change, if it waits for nodes (R143, R254).
 
 use crate::Result;
 use crate::base::error::ClientError;

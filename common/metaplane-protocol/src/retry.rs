@@ -3,10 +3,10 @@
 //! The state machine never waits. If it can't decide a change yet, it replies with
 //! [`FsError::Again`] and a [`RetryReason`]. The leader removes the obstacle, and proposes the
 //! change again (`metaplane/src/retry/mod.rs`). If that takes too long, the client gets the error,
-//! and sends the request again.
+//! and sends the request again. Only a quota that unlinked files hold ends in a final error.
 //!
 //! In messages and in the log, a reason is a text and a [`RetryAfter`] is a number. Only this file
-//! prints and parses them. Released programs read them too, so they never change (V6).
+//! prints and parses the named reasons. Released programs read them too, so they never change (V6).
 
 use crate::FsError;
 use ebb_dataplane_protocol::VolumeId;
