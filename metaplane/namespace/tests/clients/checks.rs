@@ -48,13 +48,19 @@ impl Sim {
         }
     }
 
-    /// Checks the result of a request, before the model has its change.
-    pub(super) fn check_result(&self, c: usize, call: &Call, result: FsResult<()>) {
+    /// Checks the result of a request, before the model has its change. Its call began after
+    /// the changes of the batch `follows`.
+    pub(super) fn check_result(&self, c: usize, call: &Call, follows: u64, result: FsResult<()>) {
         let (subject, tree) = (call.subject(), self.visible_tree(|_| true));
         let is_open = |client: &Client| client.files.contains_key(&subject);
         let is_excused = match (&result, call) {
             (Err(FsError::ShuttingDown), _) => self.is_shutting_down,
             (Err(FsError::QuotaExceeded), _) => self.used()[1] >= self.limits[1],
+            // The client's other program may have emptied the directory after this call began.
+            (Err(FsError::NotEmpty), _) => {
+                self.clients[c].queued.iter().all(|change| change.batch > follows)
+                    && self.visible_tree(|other| other != c).result(call) == Err(FsError::NotEmpty)
+            }
             (Err(FsError::NameTooLong), _) => self.has_long_names,
             (Err(FsError::NotPermitted(_)), Call::Link(..)) if self.in_job.contains(&subject) => {
                 true

@@ -341,7 +341,7 @@ impl Sim {
             return None;
         }
         self.note("requests", (c, call, result.as_ref().err()));
-        self.check_result(c, call, result.clone().map(drop));
+        self.check_result(c, call, follows, result.clone().map(drop));
         let Ok(outcome) = result else { return Some(()) };
         let (now, client) = (self.instant(), &mut self.clients[c]);
         let is_in_order = client.queued.iter().all(|change| change.batch > follows);
