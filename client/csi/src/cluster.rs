@@ -7,13 +7,12 @@ use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_metaplane_protocol::user_table::{User, UserTableChange, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
 use ebb_rpc::{CallerIdentity, MetaClient};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tonic::Status;
 
 /// Timeout of a call to the Ebbtide cluster. After a timeout, the kubelet or the CSI sidecar
 /// container retries its request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of Ebbtide users that the driver adds for one Kubernetes namespace. Users are
 /// never removed, and the cluster's user table holds only some thousands.
 const USERS_PER_K8S_NAMESPACE_MAX: usize = 64;
@@ -57,15 +56,11 @@ impl ClusterAdminClient {
     }
 
     async fn send_admin_call(&self, call: AdminCall) -> Result<AdminReply> {
-        let (request, began) = (Request::Admin(call), Instant::now());
-        loop {
-            match self.meta_client.call(&request, CALL_TIMEOUT).await.map_err(to_grpc_status)? {
-                Response::Admin(Err(FsError::Again { .. })) if began.elapsed() < CALL_TIMEOUT => {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                Response::Admin(reply) => return reply.map_err(to_grpc_status),
-                _ => return unexpected_reply_error(),
-            }
+        let request = Request::Admin(call);
+        let response = self.meta_client.call_until_decided(&request, CALL_TIMEOUT).await;
+        match response.map_err(to_grpc_status)? {
+            Response::Admin(reply) => reply.map_err(to_grpc_status),
+            _ => unexpected_reply_error(),
         }
     }
 

@@ -138,14 +138,14 @@ impl Cluster {
         let mut synthetic_dir_table = None;
         if credential.token().is_some() {
             let rights = Request::Query { session: SessionId(0), query: Query::Rights(None) };
-            let deadline = Instant::now() + config.call_timeout;
-            synthetic_dir_table = match call_until_decided(&meta, &rights, deadline).await? {
-                Response::Query(Ok(QueryReply::Rights(rights))) => {
-                    Some(SyntheticDirTable::new(rights))
-                }
-                Response::Query(Err(e)) => return Err(e.into()),
-                other => return Err(unexpected_reply_error(&other)),
-            };
+            synthetic_dir_table =
+                match meta.call_until_decided(&rights, config.call_timeout).await? {
+                    Response::Query(Ok(QueryReply::Rights(rights))) => {
+                        Some(SyntheticDirTable::new(rights))
+                    }
+                    Response::Query(Err(e)) => return Err(e.into()),
+                    other => return Err(unexpected_reply_error(&other)),
+                };
         }
         let session = Session::open(&meta, earlier, label, config.call_timeout).await?;
         let cluster_map_cache = ClusterMapCache::default();
@@ -266,7 +266,7 @@ impl Cluster {
     /// durable.
     pub async fn send_admin_call(&self, call: AdminCall, timeout: Duration) -> Result<AdminReply> {
         self.state.queue().sync(self.state.new_call_deadline()).await?;
-        match self.state.meta_client.call(&Request::Admin(call), timeout).await? {
+        match self.state.meta_client.call_until_decided(&Request::Admin(call), timeout).await? {
             Response::Admin(reply) => Ok(reply?),
             other => Err(unexpected_reply_error(&other)),
         }
@@ -495,24 +495,6 @@ impl ClusterClientState {
             connection_index,
             should_offer_to_skip_tls: true,
             ..CallerIdentity::new(self.credential.for_data_nodes(user, pass), CallerRole::Client)
-        }
-    }
-}
-
-/// Sends a request that can be repeated, until `deadline` or a reply other than `Again`. A leader
-/// gives that reply to any request while it is overloaded, is stopping, or has a failed disk.
-pub(crate) async fn call_until_decided(
-    meta: &MetaClient,
-    request: &Request,
-    deadline: Instant,
-) -> Result<Response> {
-    loop {
-        let response = meta.call(request, deadline.time_remaining()).await?;
-        match response.error() {
-            Some(again @ FsError::Again { .. }) => {
-                pause_before_retry(deadline, again.clone()).await?
-            }
-            _ => return Ok(response),
         }
     }
 }

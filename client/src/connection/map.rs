@@ -2,7 +2,6 @@
 //! The map's changes are fetched when a data node's reply, or a signed access grant for a file,
 //! names a newer version (PROTOCOL R210).
 
-use super::cluster::call_until_decided;
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::{ClientError, unexpected_reply_error};
@@ -72,7 +71,7 @@ async fn fetch_map_update(
 ) -> Result<ClusterMapUpdate> {
     let query = Query::Map { known_version, wake };
     let request = Request::Query { session: ebb_dataplane_protocol::SessionId(0), query };
-    match call_until_decided(meta, &request, deadline).await? {
+    match meta.call_until_decided(&request, deadline.time_remaining()).await? {
         Response::Query(reply) => match reply? {
             QueryReply::Map(update) => Ok(update),
             _ => Err(ClientError::Metadata("no map in the reply".into())),

@@ -1,7 +1,6 @@
 //! Opens the client's session with the metadata plane, and replaces the session when it has expired
 //! (PROTOCOL R18–R20). `watch.rs` keeps the session alive.
 
-use super::cluster::call_until_decided;
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::{ClientError, unexpected_reply_error};
@@ -52,7 +51,7 @@ async fn request_session(
     let client = client.unwrap_or(u128::from_le_bytes(random));
     let request = Request::Session(SessionCall::Open { client, label: label.to_owned() });
     // A repeated request has the same identity, so it opens no second session.
-    match call_until_decided(meta, &request, Instant::now() + timeout).await? {
+    match meta.call_until_decided(&request, timeout).await? {
         Response::Session(reply) => match reply? {
             SessionReply::Opened { session, ttl_ms, shards, data_node_credential } => {
                 meta.set_shard_count(shards);
@@ -183,7 +182,7 @@ impl Session {
     pub(crate) async fn close(&self, meta: &MetaClient, timeout: Duration) -> Result<()> {
         *lock_with_deadline(&self.is_closed, Instant::now() + timeout).await? = true;
         let request = Request::Session(SessionCall::Close(self.state().id));
-        match meta.call(&request, timeout).await? {
+        match meta.call_until_decided(&request, timeout).await? {
             Response::Session(Ok(_) | Err(FsError::SessionExpired)) => Ok(()),
             Response::Session(Err(e)) => Err(e.into()),
             other => Err(unexpected_reply_error(&other)),

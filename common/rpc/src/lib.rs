@@ -17,6 +17,7 @@
 //! 4. [`server`] reads the frame, and `keepalive.rs` sends keepalives if that takes long.
 //!    `users.rs` limits the resources of each user, and the server's handler makes the reply.
 //! 5. `connection.rs` matches the reply to its call by the request id.
+//! 6. If the caller has asked for it, `again.rs` repeats a request that the leader has put off.
 //!
 //! [`host`] has the sockets, which the simulator replaces. [`limits`] raises the operating system's
 //! limits on them, and [`tcp_counters`] reads how many of their packets are lost.
@@ -24,6 +25,7 @@
 //! What the calls mean, and how access grants, cluster maps and sessions are used, is in
 //! ebb-client.
 
+mod again;
 pub mod awake;
 pub mod blocking;
 mod connection;

@@ -3,17 +3,13 @@
 
 use super::exit::CliError;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
-use ebb_rpc::awake::Instant;
-use ebb_rpc::{LeaderClient, MetaClient, RpcError};
+use ebb_rpc::{LeaderClient, MetaClient};
 use std::time::Duration;
 
 /// Timeout of a request for the cluster's status. It is long enough to outlast a leader election.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(6);
 /// Default time for which an administrative call waits for a metadata leader that can answer.
 const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Pause before an administrative call is sent again, after the leader has replied `Again` (try
-/// again later).
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Sends an administrative call to the metadata leader. Retries while the reply is `Again` (try
 /// again later), for at most `ADMIN_CALL_TIMEOUT`.
@@ -28,8 +24,7 @@ pub async fn send_admin_call_with_timeout(
     call: AdminCall,
     timeout: Duration,
 ) -> Result<AdminReply, CliError> {
-    let request = Request::Admin(call);
-    retry_admin_request(|time_left| meta.call(&request, time_left), timeout).await
+    admin_reply(meta.call_until_decided(&Request::Admin(call), timeout).await?)
 }
 
 /// Sends an administrative call to the leader of the metadata shard that `leader` is the client
@@ -39,26 +34,14 @@ pub async fn send_admin_call_to_leader(
     call: AdminCall,
     timeout: Duration,
 ) -> Result<AdminReply, CliError> {
-    let request = Request::Admin(call);
-    retry_admin_request(|time_left| leader.call(&request, time_left), timeout).await
+    admin_reply(leader.call_until_decided(&Request::Admin(call), timeout).await?)
 }
 
-/// Calls `send` again while its reply is `Again` (try again later), for at most `timeout`. `send`
-/// gets the time that is left.
-async fn retry_admin_request<F: Future<Output = Result<Response, RpcError>>>(
-    send: impl Fn(Duration) -> F,
-    timeout: Duration,
-) -> Result<AdminReply, CliError> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        match send(deadline.time_remaining().max(RETRY_DELAY)).await? {
-            Response::Admin(Err(FsError::Again { .. })) if Instant::now() < deadline => {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            Response::Admin(Err(FsError::Invalid(why))) => return Err(CliError::new(why)),
-            Response::Admin(reply) => return Ok(reply?),
-            other => return Err(unexpected_reply_error(&other)),
-        }
+fn admin_reply(response: Response) -> Result<AdminReply, CliError> {
+    match response {
+        Response::Admin(Err(FsError::Invalid(why))) => Err(CliError::new(why)),
+        Response::Admin(reply) => Ok(reply?),
+        other => Err(unexpected_reply_error(&other)),
     }
 }
 

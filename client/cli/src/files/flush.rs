@@ -133,7 +133,7 @@ pub(crate) async fn flush_subtrees(
     let mut sum = FlushReport::default();
     for &inode in subtrees {
         let call = Request::Admin(AdminCall::Flush { inode, wait });
-        match flush_report_from_reply(meta.call(&call, FLUSH_TIMEOUT).await?) {
+        match flush_report_from_reply(meta.call_long(&call, FLUSH_TIMEOUT).await?) {
             // Skip a volume that the user's token may only read, so that the user's other volumes
             // are still flushed.
             Err(e) if e.code() == EXIT_CODE_DENIED && subtrees.len() > 1 => {}
@@ -281,7 +281,8 @@ pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(),
         return Ok(());
     }
     let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
-    let report = flush_report_from_reply(meta.call(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?)?;
+    let report =
+        flush_report_from_reply(meta.call_long(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?)?;
     if report.dirty_inode_count == 0 {
         return Ok(());
     }
@@ -318,7 +319,10 @@ pub(crate) async fn send_admin_call_per_subtree(
     call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
     for &inode in subtrees {
-        match meta.call(&Request::Admin(call(inode)), RECURSIVE_ADMIN_CALL_TIMEOUT).await? {
+        match meta
+            .call_until_decided(&Request::Admin(call(inode)), RECURSIVE_ADMIN_CALL_TIMEOUT)
+            .await?
+        {
             Response::Admin(Ok(_)) => {}
             Response::Admin(Err(FsError::Denied(_))) if subtrees.len() > 1 => {}
             Response::Admin(Err(e)) => return Err(e.into()),

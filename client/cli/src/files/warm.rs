@@ -74,7 +74,7 @@ async fn fetch_progress(meta: &MetaClient, subtrees: &[InodeId]) -> Result<WarmP
     let mut sum = WarmProgress { is_listed: true, is_done: true, ..WarmProgress::default() };
     for &inode in subtrees {
         let call = Request::Admin(AdminCall::WarmProgress { inode });
-        let progress = match meta.call(&call, PROGRESS_CALL_TIMEOUT).await? {
+        let progress = match meta.call_until_decided(&call, PROGRESS_CALL_TIMEOUT).await? {
             Response::Admin(Ok(AdminReply::Warming(Some(progress)))) => progress,
             Response::Admin(Ok(AdminReply::Warming(None))) => {
                 send_admin_call_per_subtree(meta, &[inode], |inode| AdminCall::Warm { inode })

@@ -39,16 +39,14 @@ use ebb_controller::ClusterDir;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, SessionId};
 use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::{
-    AdminCall, AdminReply, ClusterStatus, FsError, FsResult, Query, QueryReply, Request, Response,
+    AdminCall, AdminReply, ClusterStatus, FsResult, Query, QueryReply, Request, Response,
 };
 use ebb_rpc::MetaClient;
-use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
 /// Timeout of a call that the metadata leader can answer by itself. After this time, the web page
 /// reports that the cluster doesn't answer.
 const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(4);
-const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Fetches the cluster's state from the metadata leader, for the web page, `ebb status` and `ebb
 /// top`. Each call carries the credential of the person who is looking, so the leader shows only
@@ -71,15 +69,9 @@ async fn query_meta_leader(
     timeout: Duration,
 ) -> Result<FsResult<QueryReply>, CliError> {
     let request = Request::Query { session: SessionId(0), query };
-    let deadline = Instant::now() + timeout;
-    loop {
-        match meta.call(&request, deadline.time_remaining().max(RETRY_DELAY)).await? {
-            Response::Query(Err(FsError::Again { .. })) if Instant::now() < deadline => {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-            Response::Query(reply) => return Ok(reply),
-            other => return Err(unexpected_reply_error(&other)),
-        }
+    match meta.call_until_decided(&request, timeout).await? {
+        Response::Query(reply) => Ok(reply),
+        other => Err(unexpected_reply_error(&other)),
     }
 }
 

@@ -1,51 +1,67 @@
-//! A client connects while the leader stops. A stand-in for the leader gives the replies.
+//! A client makes requests while the leader stops. A stand-in for the leader gives the replies.
 
 use ebb_client::{ClientConfig, Cluster};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{
-    ClusterId, Opcode, ProtocolVersion, ReplyStatus, SessionId, UserId, codec,
+    ClusterId, InodeId, Opcode, ProtocolVersion, ReplyStatus, SessionId, UserId, codec,
 };
-use ebb_metaplane_protocol::{FsError, Query, Request, Response, SessionCall, SessionReply};
+use ebb_metaplane_protocol::{
+    AdminCall, AdminReply, FsError, FsResult, Query, QueryReply, Request, Response, SessionCall,
+    SessionReply,
+};
 use ebb_rpc::Frame;
 use ebb_rpc::server::{Peer, RpcRequestHandler, serve};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-const FINAL_REFUSAL: &str = "the next leader has decided";
+const TIMEOUT: Duration = Duration::from_secs(10);
+const STOPPING: &str = "the server is stopping";
 
-/// Tells the first two requests of each kind to try again. It then opens the session, and refuses
-/// the map.
+/// Tells the first two requests of each kind to try again, and serves the third. It never gets to
+/// an eviction.
 #[derive(Default)]
 struct StoppingLeader {
     client_ids: Mutex<Vec<u128>>,
-    map_requests: AtomicUsize,
+    request_counts: Mutex<BTreeMap<&'static str, usize>>,
 }
 
 impl StoppingLeader {
+    fn third_time<T>(&self, kind: &'static str, reply: T) -> FsResult<T> {
+        let mut counts = self.request_counts.lock().expect("no panic");
+        let count = counts.entry(kind).or_default();
+        *count += 1;
+        if *count < 3 { Err(again()) } else { Ok(reply) }
+    }
+
     fn answer(&self, request: Request) -> Option<Response> {
-        let again = FsError::Again { retry_after_ms: 1, why: "the server is stopping".into() };
-        match request {
+        Some(match request {
             Request::Session(SessionCall::Open { client, .. }) => {
-                let mut client_ids = self.client_ids.lock().expect("no panic");
-                client_ids.push(client);
+                self.client_ids.lock().expect("no panic").push(client);
                 let opened = SessionReply::Opened {
                     session: SessionId(1),
                     ttl_ms: 30_000,
                     shards: 1,
                     data_node_credential: (UserId(0), [0; 32]),
                 };
-                Some(Response::Session(if client_ids.len() < 3 { Err(again) } else { Ok(opened) }))
+                Response::Session(self.third_time("open", opened))
             }
+            Request::Session(SessionCall::Close(_)) => {
+                Response::Session(self.third_time("close", SessionReply::Done))
+            }
+            Request::Session(_) => Response::Session(Err(again())),
             Request::Query { query: Query::Map { .. }, .. } => {
-                let error = match self.map_requests.fetch_add(1, Ordering::Relaxed) {
-                    0 | 1 => again,
-                    _ => FsError::NotPermitted(FINAL_REFUSAL.into()),
-                };
-                Some(Response::Query(Err(error)))
+                Response::Query(self.third_time("map", QueryReply::Map(Default::default())))
             }
-            _ => None,
-        }
+            Request::Admin(AdminCall::Evict { .. }) => Response::Admin(Err(again())),
+            Request::Admin(_) => Response::Admin(self.third_time("admin", AdminReply::Done)),
+            _ => return None,
+        })
     }
+}
+
+fn again() -> FsError {
+    FsError::Again { retry_after_ms: 1, why: STOPPING.into() }
 }
 
 impl RpcRequestHandler for StoppingLeader {
@@ -61,20 +77,37 @@ impl RpcRequestHandler for StoppingLeader {
     }
 }
 
+async fn connect_to(leader: &Arc<StoppingLeader>) -> Cluster {
+    let listener = ebb_rpc::host::current().bind("0.0.0.0:0").await.expect("a port");
+    let address = listener.local_address().expect("bound").to_string();
+    let key = ClusterKey::new([7; 32]);
+    let (handler, counters, stop) = (Arc::clone(leader), Arc::default(), Default::default());
+    tokio::spawn(serve(listener, key.clone(), ClusterId(7), 1 << 20, handler, counters, stop));
+    let connected = Cluster::connect(vec![address], key, "client", ClientConfig::default());
+    connected.await.expect("a session and a map")
+}
+
 /// Seed 1798839315703: a write failed, because the leader's disk failed while it fetched the map.
 #[test]
-fn the_session_and_the_map_are_asked_for_again_while_the_leader_stops() {
+fn each_request_is_repeated_while_the_leader_stops() {
     ebb_sim::test(|| async {
-        let listener = ebb_rpc::host::current().bind("0.0.0.0:0").await.expect("a port");
-        let address = listener.local_address().expect("bound").to_string();
-        let (key, leader) = (ClusterKey::new([7; 32]), Arc::new(StoppingLeader::default()));
-        let (handler, counters, stop) = (Arc::clone(&leader), Arc::default(), Default::default());
-        tokio::spawn(serve(listener, key.clone(), ClusterId(7), 1 << 20, handler, counters, stop));
-        let connected =
-            Cluster::connect(vec![address], key, "client", ClientConfig::default()).await;
-        let error = connected.map(drop).expect_err("refused").to_string();
-        assert!(error.contains(FINAL_REFUSAL), "{error}");
-        let client_ids = leader.client_ids.lock().expect("no panic");
-        assert_eq!(*client_ids, [client_ids[0]; 3], "a retry must not open a second session");
+        let leader = Arc::new(StoppingLeader::default());
+        let cluster = connect_to(&leader).await;
+        let client_ids = leader.client_ids.lock().expect("no panic").clone();
+        assert_eq!(client_ids, [client_ids[0]; 3], "a retry must not open a second session");
+        cluster.send_admin_call(AdminCall::Resume, TIMEOUT).await.expect("an operator's call");
+        cluster.close().await.expect("a close");
+    });
+}
+
+#[test]
+fn a_request_that_is_put_off_until_its_timeout_fails_with_the_leaders_reason() {
+    ebb_sim::test(|| async {
+        let cluster = connect_to(&Arc::default()).await;
+        let (evict, began) = (AdminCall::Evict { inode: InodeId::ROOT }, Instant::now());
+        let refused = cluster.send_admin_call(evict, TIMEOUT).await;
+        let error = refused.expect_err("put off").to_string();
+        assert!(error.contains(STOPPING), "{error}");
+        assert_eq!(began.elapsed().as_secs_f64().round(), TIMEOUT.as_secs_f64());
     });
 }
