@@ -13,6 +13,7 @@
 //! so whether the lease is worth renewing. `many.rs` stores the leases of many files at once.
 //!
 //! This client's own changes need no recall: `own_changes.rs` drops their entries beforehand.
+//! `unleased.rs` helps it to find a directory whose name is not cached.
 
 mod activity;
 pub(crate) mod contents;
@@ -20,3 +21,4 @@ pub mod lease;
 mod many;
 pub(crate) mod own_changes;
 pub(crate) mod shared;
+mod unleased;

@@ -9,6 +9,7 @@ use crate::metadata_cache::lease::{
     CacheStateAtRequestStart, FileOpenedUnderLease, LeasedMetadataCache, MetadataCacheStats,
     NeighbourFiles,
 };
+use crate::metadata_cache::unleased::UnleasedDirNames;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
@@ -105,6 +106,7 @@ pub(crate) trait OpenFileTable: Send + Sync {
 #[derive(Default)]
 pub(crate) struct MetadataCache {
     cache: Mutex<LeasedMetadataCache>,
+    unleased_dir_names: Mutex<UnleasedDirNames>,
     pub(crate) activity: CacheActivity,
     /// The callbacks that invalidate dependent caches, such as the kernel's inode and dentry
     /// caches.
@@ -173,6 +175,10 @@ impl MetadataCache {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn unleased_dir_names(&self) -> MutexGuard<'_, UnleasedDirNames> {
+        self.unleased_dir_names.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Locks the cache for a program's call. That ends an idle time, so the lease is renewed.
     pub(super) fn cache_for_use(&self) -> MutexGuard<'_, LeasedMetadataCache> {
         self.activity.record_use();
@@ -195,9 +201,10 @@ impl MetadataCache {
         self.cache().unrecalled_attr(inode, Instant::now()).cloned()
     }
 
-    /// The inode that a name had when it was cached.
+    /// The inode that a name had when it was cached, or when a recent lookup found a directory.
     pub(crate) fn last_known_inode(&self, place: NameInDir<'_>) -> Option<InodeId> {
-        self.cache().last_known_inode(place.dir, place.name)
+        let cached = self.cache().last_known_inode(place.dir, place.name);
+        cached.or_else(|| self.unleased_dir_names().last_known_inode(place))
     }
 
     /// Answers a metadata query from the cache. Returns `None` on a cache miss.
@@ -228,6 +235,7 @@ impl MetadataCache {
     /// Returns the query for a lookup. It also asks for what the program will probably need next:
     /// the following entries of the directory, or an open lease on the file (R169, R224).
     pub(crate) fn plan_lookup(&self, parent: InodeId, name: &[u8]) -> Query {
+        self.unleased_dir_names().forget(NameInDir { dir: parent, name });
         let (cache, now, name) = (self.cache(), Instant::now(), name.to_vec());
         match cache.should_open_with_lookup(parent, now) {
             true => Query::FetchName { parent, name },
@@ -249,6 +257,9 @@ impl MetadataCache {
         reply: QueryReply,
     ) -> Result<QueryReply> {
         if let Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } = query {
+            if let QueryReply::Attr(dir @ Attr { kind: FileKind::Directory, .. }) = &reply {
+                self.unleased_dir_names().record(NameInDir { dir: *parent, name }, dir.inode);
+            }
             let found = match &reply {
                 QueryReply::Leased(attr, _) => attr.as_ref(),
                 QueryReply::LeasedPage(page) => page.entries.first().map(|own| &own.attr),
@@ -513,6 +524,7 @@ impl MetadataCache {
         if inodes.is_empty() {
             return None;
         }
+        self.unleased_dir_names().forget_names_in(inodes);
         let invalidation_callbacks =
             self.invalidation_callbacks.read().unwrap_or_else(PoisonError::into_inner);
         invalidation_callbacks.iter().filter_map(|forget| forget(inodes, why)).max()

@@ -113,3 +113,34 @@ fn an_rmdir_after_a_rename_does_not_wait_for_the_kernel() {
         }
     });
 }
+
+/// R84 and R176. Each of many ranks publishes its directory in one parent.
+#[test]
+fn a_rename_of_a_directory_in_a_contended_parent_does_not_wait_for_the_kernel() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (mount, other) = (Mount::new(cluster.leased_fs("a").await), cluster.fs("b").await);
+        let top = mkdir(&other, ROOT, "top").await;
+        let dir = mkdir(&other, top, "tmp").await;
+        mkdir(&other, dir, "name").await;
+        let mut readers = Vec::new();
+        for n in 0..8 {
+            readers.push(cluster.leased_fs(&format!("reader-{n}")).await);
+        }
+        for reader in &readers {
+            reader.lookup(top, b"tmp").await.expect("a lookup");
+        }
+        mkdir(&other, top, "new").await;
+
+        mount.fs.lookup(top, b"tmp").await.expect("a lookup");
+        assert_eq!(mount.fs.entry_cache_ttl(top, b"tmp", dir), None, "the parent is contended");
+        let expiry = mount.look_up(dir, "name").await;
+        mount.fs.rename(top, b"tmp", top, b"done", 0).await.expect("a rename");
+        assert!(Instant::now() < expiry, "the rename has waited for the kernel");
+
+        // The next `tmp` is another directory, so the first one stays leased.
+        let attr = mount.fs.getattr(dir).await.expect("attributes");
+        mkdir(&mount.fs, top, "tmp").await;
+        assert!(mount.fs.attr_cache_ttl(&attr).is_some(), "the mkdir has dropped `done`");
+    });
+}
