@@ -10,9 +10,9 @@
 //! The crate keeps the invariants I2 (dirty before data), I3 (S3 before clean), I5 (fencing), I6
 //! (order of deletes), I7 (exactly once) and its part of I9 (bounds: [`limits`]).
 //!
-//! Assertions in this crate are `debug_assert!`s, so only tests and the simulator run them: a panic
-//! in `apply` would stop all voters, and again at each replay. They read nothing from [`Kv`],
-//! because a command's reads decide what its reply waits for.
+//! Assertions in this crate are `debug_assert!`s, so only tests, the simulator and other builds for
+//! development run them: a panic in `apply` would stop all voters, and again at each replay. They
+//! read nothing from [`Kv`], because a command's reads decide what its reply waits for.
 //!
 //! The path of a create shows the modules:
 //!

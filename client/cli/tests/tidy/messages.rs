@@ -10,12 +10,13 @@ const MESSAGES: [&str; 6] = ["why", "message", "reason", "warning", "description
 const SEARCHES: [&str; 5] =
     [".contains(", ".starts_with(", ".ends_with(", ".strip_prefix(", ".strip_suffix("];
 /// The files that turn a text into a type.
-const PARSERS: [&str; 6] = [
+const PARSERS: [&str; 7] = [
     // Texts that released programs send.
     "common/metaplane-protocol/src/retry.rs",
     "common/metaplane-protocol/src/warning.rs",
     "common/rpc/src/handshake.rs",
     // Texts of others: the stores and their SDK, s3s, and fusermount3.
+    "common/bucket/src/driver/google.rs",
     "common/bucket/src/transport/classify.rs",
     "client/gateway/src/receive.rs",
     "client/cli/src/mount/commands.rs",
