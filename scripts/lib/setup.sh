@@ -22,7 +22,7 @@ fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
 beside() {
   beside_log=$(mktemp)
   set -m
-  "$@" </dev/null >"$beside_log" 2>&1 &
+  is_beside=1 "$@" </dev/null >"$beside_log" 2>&1 &
   set +m
   beside_pid=$!
   trap 'kill -- "-$beside_pid" 2>/dev/null || true; cat "$beside_log"; rm -f "$beside_log"' EXIT
@@ -49,8 +49,16 @@ when_idle() {
 }
 
 as_root() {
-  if [ "$(id -u)" = 0 ]; then "$@"; elif command -v sudo >/dev/null; then sudo "$@"; else
-    fail "this needs root: $*"; fi
+  if [ "$(id -u)" = 0 ]; then
+    "$@"
+  elif ! command -v sudo >/dev/null; then
+    fail "this needs root: $*"
+  elif [ -n "${is_beside:-}" ] && ! sudo -n true 2>/dev/null; then
+    # In the background, sudo would wait for ever for its password.
+    fail "this needs root: $*. Run \`sudo -v\`, then run this again"
+  else
+    sudo "$@"
+  fi
 }
 
 # need_debian PROGRAM:PACKAGE …   installs the packages whose program is missing
