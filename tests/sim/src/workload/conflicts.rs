@@ -61,6 +61,18 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether the other writer stores an object at this path, too.
+pub(super) fn is_contested(client: &Client, path: &str) -> bool {
+    client.shared.conflicts.borrow().iter().any(|conflict| conflict.key == path)
+}
+
+/// Removes the client's file at a contested path. The ledger must not expect an empty key then: the
+/// other writer's object stays (I13).
+pub(super) async fn unlink(client: &Client, path: &str) -> Result<()> {
+    let (dir, name) = client.parent(path).await?;
+    client.call(format!("unlink {path}"), client.fs.unlink(dir.inode, &name)).await
+}
+
 /// Checks that each durable file has reached its key, or is kept under a name of its own.
 pub(super) fn check(shared: &Shared) -> std::result::Result<(), String> {
     let (buckets, conflicts) = (shared.cluster.buckets(), shared.conflicts.borrow());

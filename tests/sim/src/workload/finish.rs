@@ -112,6 +112,9 @@ async fn remove_lost_files(client: &Rc<Client>) -> Verdict {
         }
         let removed = match fs.open_path(path.as_bytes()).await {
             Ok(file) => fs.release(file.handle).await,
+            Err(ClientError::Fs(FsError::Io(_))) if conflicts::is_contested(client, &path) => {
+                conflicts::unlink(client, &path).await
+            }
             Err(ClientError::Fs(FsError::Io(_))) => super::files::unlink(client, &path).await,
             Err(_) => Ok(()),
         };
