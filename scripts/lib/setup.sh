@@ -10,12 +10,16 @@ ebb_crates=(--workspace --exclude ebb-csi --exclude ebb-kubernetes)
 # libraries that these need.
 ebb_core_packages=(
   ebb ebbtide ebb-client ebb-fuse ebb-controller ebb-metaplane ebb-namespace ebb-dataplane ebb-store
-  ebb-rpc ebb-dataplane-protocol ebb-metaplane-protocol ebb-sim ebb-scripted
+  ebb-sim ebb-scripted
 )
 ebb_core_crates=("${ebb_core_packages[@]/#/--package=}")
 
 say()  { printf '\033[1m==> %s\033[0m\n' "$*"; }
 fail() { printf 'error: %s\n' "$*" >&2; exit 1; }
+
+# lean_builds   Incremental compilation and tables of line numbers make a first build slower, and
+# gigabytes larger. Without them a panic still names its line, and a backtrace its functions.
+lean_builds() { export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-false}; }
 
 # beside COMMAND …   starts a command in the background. Only one may run at a time. The command is
 # killed when the script ends, and its output so far is printed.
