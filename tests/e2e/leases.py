@@ -359,6 +359,18 @@ mapped[:]; wait(); until(b"1"); print(flush=True); until(b"2"); print(mapped[-1:
 """
 
 
+def wait_until_pages_stay(mount):
+    """After a short read a mount may drop the file's last page again, and a busy program then
+    faults. A page that isn't cached shows another client's bytes before the mount knows of them."""
+    read_counts = []
+
+    def has_no_new_reads():
+        read_counts.append(mount_stats(mount)["calls"]["read"]["count"])
+        return read_counts[-4:] == read_counts[-1:] * 4
+
+    wait_for("the last page fault", has_no_new_reads, pause=0.1)
+
+
 def test_a_mapping_has_the_whole_file_again_after_it_was_short():
     with cluster(nodes=1) as c:
         writer, reader, size = c.mount("writer"), c.mount("reader"), 400_000
@@ -371,6 +383,7 @@ def test_a_mapping_has_the_whole_file_again_after_it_was_short():
                 (writer / name).write_bytes(b"1" * short_size)
             print(file=program.stdin, flush=True)
             program.stdout.readline()
+            wait_until_pages_stay(reader)
             with paused_process(server_of(reader)), open(writer / name, "r+b") as file:
                 file.write(b"2" * size)
             check(finish(program) == "2", "the end of the mapping")
