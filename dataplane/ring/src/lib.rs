@@ -74,6 +74,7 @@ mod disk;
 mod error;
 mod event;
 mod file;
+mod fuse;
 mod layout;
 mod op;
 mod reactor;
@@ -98,6 +99,7 @@ pub use error::{
 };
 pub use event::{CloseReason, CompletionToken, Event};
 pub use file::{DeviceFile, DirectIoAlignment, OpenMode, ZeroFiller};
+pub use fuse::{close_fuse_backing_id, register_fuse_backing_file};
 pub use layout::{BufferPool, BufferSizeClass, IO_BLOCK_BYTES, UNALIGNED_PAYLOAD_EXTRA_BYTES};
 pub use nix::errno::Errno;
 pub use op::OpId;
