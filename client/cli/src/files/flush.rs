@@ -319,10 +319,7 @@ pub(crate) async fn send_admin_call_per_subtree(
     call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
     for &inode in subtrees {
-        match meta
-            .call_until_decided(&Request::Admin(call(inode)), RECURSIVE_ADMIN_CALL_TIMEOUT)
-            .await?
-        {
+        match meta.call_long(&Request::Admin(call(inode)), RECURSIVE_ADMIN_CALL_TIMEOUT).await? {
             Response::Admin(Ok(_)) => {}
             Response::Admin(Err(FsError::Denied(_))) if subtrees.len() > 1 => {}
             Response::Admin(Err(e)) => return Err(e.into()),

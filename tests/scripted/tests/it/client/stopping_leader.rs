@@ -1,7 +1,7 @@
 //! A client makes requests while the leader stops. A stand-in for the leader gives the replies.
 
 use ebb_client::{ClientConfig, Cluster};
-use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::{
     ClusterId, InodeId, Opcode, ProtocolVersion, ReplyStatus, SessionId, UserId, codec,
 };
@@ -9,8 +9,8 @@ use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Query, QueryReply, Request, Response, SessionCall,
     SessionReply,
 };
-use ebb_rpc::Frame;
 use ebb_rpc::server::{Peer, RpcRequestHandler, serve};
+use ebb_rpc::{CallerIdentity, Frame, MetaClient};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -77,12 +77,18 @@ impl RpcRequestHandler for StoppingLeader {
     }
 }
 
-async fn connect_to(leader: &Arc<StoppingLeader>) -> Cluster {
+/// Returns the leader's address and the cluster's key.
+async fn start(leader: &Arc<StoppingLeader>) -> (String, ClusterKey) {
     let listener = ebb_rpc::host::current().bind("0.0.0.0:0").await.expect("a port");
     let address = listener.local_address().expect("bound").to_string();
     let key = ClusterKey::new([7; 32]);
     let (handler, counters, stop) = (Arc::clone(leader), Arc::default(), Default::default());
     tokio::spawn(serve(listener, key.clone(), ClusterId(7), 1 << 20, handler, counters, stop));
+    (address, key)
+}
+
+async fn connect_to(leader: &Arc<StoppingLeader>) -> Cluster {
+    let (address, key) = start(leader).await;
     let connected = Cluster::connect(vec![address], key, "client", ClientConfig::default());
     connected.await.expect("a session and a map")
 }
@@ -109,5 +115,18 @@ fn a_request_that_is_put_off_until_its_timeout_fails_with_the_leaders_reason() {
         let error = refused.expect_err("put off").to_string();
         assert!(error.contains(STOPPING), "{error}");
         assert_eq!(began.elapsed().as_secs_f64().round(), TIMEOUT.as_secs_f64());
+    });
+}
+
+#[test]
+fn a_long_call_that_is_put_off_fails_after_half_a_minute_and_not_at_its_timeout() {
+    ebb_sim::test(|| async {
+        let (address, key) = start(&Arc::default()).await;
+        let meta = MetaClient::new(vec![address], CallerIdentity::new(key, CallerRole::Client));
+        let evict = Request::Admin(AdminCall::Evict { inode: InodeId::ROOT });
+        let began = Instant::now();
+        let reply = meta.call_long(&evict, 100 * TIMEOUT).await.expect("a reply");
+        assert_eq!(reply.error(), Some(&again()));
+        assert_eq!(began.elapsed().as_secs_f64().round(), 30.0);
     });
 }
