@@ -28,7 +28,7 @@
 //!   a batch's reply if the queue is full, or that batch is 100 ms old or asks for a delegation.
 //! - If they can't: for the batch with the create, the nodes' replies, and the leader to record the
 //!   size. In a write-through directory also for S3. They can't if the file is above 1 MiB, the
-//!   leader knows it to be open, the delegation ends, or a node is known to be down or half full.
+//!   leader knows it to be open, the delegation ends, or a node is known to be down or filling up.
 //!
 //! An fsync always waits until all queued changes are durable. `wait.rs` lists all waits.
 //!

@@ -205,6 +205,10 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
         self.lock_table().values().any(|failure| failure.cause.is_refusal())
     }
 
+    pub(crate) fn has_overdue_failure(&self, now: Instant) -> bool {
+        self.lock_table().values().any(|failure| failure.is_overdue(now))
+    }
+
     /// Returns the number of overdue failures (refused by S3, or failing for
     /// [`S3_FAILURE_WARNING_THRESHOLD`]), and the `limit` oldest of those failures.
     pub(crate) fn list_failures_to_warn_about(

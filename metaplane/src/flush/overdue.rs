@@ -259,6 +259,14 @@ impl Flusher {
         }
     }
 
+    /// Whether a bucket doesn't answer, an upload keeps failing, or the running ones stand still.
+    pub(super) fn do_flushes_fail_or_stall(&self) -> bool {
+        let now = Instant::now();
+        self.bucket_manager.open_buckets().iter().any(|bucket| !bucket.breaker().is_closed())
+            || self.flush_tracker.flush_failures.has_overdue_failure(now)
+            || self.flush_stall_warning(now).is_some()
+    }
+
     /// Returns a warning if the running flushes have made no progress for a while. Such flushes
     /// aren't recorded as failures until they time out.
     fn flush_stall_warning(&self, now: Instant) -> Option<String> {

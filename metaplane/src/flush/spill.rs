@@ -22,8 +22,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// When a data node's device is this full of dirty data, in thousandths, the leader frees space by
-/// uploading temporary files to S3. The value lies between two other thresholds. Autoscaling adds
-/// nodes at 80%, and writes to temporary files below `.ebb/jobs` wait at 90% (R90).
+/// uploading temporary files to S3, and clients stage no more files. The value lies between two
+/// other thresholds. Autoscaling adds nodes at 80%, and writes to temporary files below `.ebb/jobs`
+/// wait at 90% (R90).
 const SPILL_START_SPACE_PRESSURE_PERMILLE: u16 = 850;
 /// A data node that keeps its data in RAM is low on space when any of its threads has filled this
 /// many thousandths of its memory with dirty data. New files then go to nodes with devices. Files
@@ -93,14 +94,22 @@ impl Flusher {
             || !pressed.is_empty() && self.is_any_core_memory_backed(&pressed)
     }
 
-    /// Whether a write might have to wait: a data node has so much dirty data that flushes begin
-    /// early, or a node with placement groups is silent.
+    /// Whether a write might have to wait (R254): a node is silent or nearly full of dirty data, or
+    /// it is half full and flushes don't free it.
     pub(crate) fn may_writes_wait(&self) -> bool {
+        let liveness = &self.node_manager.liveness;
+        self.may_node_be_silent()
+            || liveness.has_device_filled_to(SPILL_START_SPACE_PRESSURE_PERMILLE)
+            || liveness.has_space_pressure() && self.do_flushes_fail_or_stall()
+    }
+
+    /// Whether a node with placement groups is silent. Only the first metadata shard hears the
+    /// nodes. The others learn that writes may wait, but not why.
+    pub(crate) fn may_node_be_silent(&self) -> bool {
         let liveness = &self.node_manager.liveness;
         let has_groups =
             |node| self.cluster_map().is_ok_and(|map| map.pgs_of_node(node).next().is_some());
-        liveness.has_space_pressure()
-            || liveness.are_writes_reported_to_wait()
+        liveness.are_writes_reported_to_wait()
             || liveness.silent_nodes().into_iter().any(has_groups)
     }
 

@@ -26,8 +26,7 @@ impl MetadataShardService {
             return Ok(());
         }
         self.users.limiter.count_usage_of_sessions()?;
-        let is_node_silent =
-            self.flusher.may_writes_wait() && !self.nodes.liveness.has_space_pressure();
+        let is_node_silent = self.flusher.may_node_be_silent();
         for session in self.clients.delegations.recall_timers.overdue_holders(is_node_silent)? {
             tracing::warn!(%session, "the session ends, because it doesn't return a delegation");
             let close = Request::Session(SessionCall::Close(session));

@@ -417,16 +417,19 @@ impl DataNodeLiveness {
 
     /// Whether any data node has so much dirty data that files must be flushed earlier than usual.
     pub(crate) fn has_space_pressure(&self) -> bool {
+        let is_reported = self.table().has_space_pressure;
+        is_reported || self.has_device_filled_to(EARLY_FLUSH_SPACE_PRESSURE_PERMILLE)
+    }
+
+    /// Whether dirty data fills at least `permille` thousandths of a core that isn't in RAM.
+    pub(crate) fn has_device_filled_to(&self, permille: u16) -> bool {
         let table = self.table();
-        if table.has_space_pressure {
-            return true;
-        }
         let lately = table
             .heartbeats
             .values()
             .filter(|h| h.processed_at.elapsed() <= SPACE_PRESSURE_REPORT_AGE_MAX);
         let mut stats = lately.filter(|h| !h.is_memory_node).flat_map(|h| &h.stats);
-        stats.any(|c| c.pressure_permille >= EARLY_FLUSH_SPACE_PRESSURE_PERMILLE)
+        stats.any(|c| c.pressure_permille >= permille)
     }
 
     /// Returns the cores whose dirty data fills at least `permille` thousandths of their capacity.

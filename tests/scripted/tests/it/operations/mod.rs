@@ -13,6 +13,7 @@ mod costs;
 mod evictions;
 mod flushes;
 mod guest;
+mod half_full;
 mod half_working;
 mod hostile_stores;
 mod local_cache;
