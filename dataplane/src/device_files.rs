@@ -259,6 +259,10 @@ fn zero_fill_unwritten_regions(filler: &ZeroFiller, unwritten: &Arc<ZeroFillProg
     let (began, left) = (Instant::now(), unwritten.remaining_bytes_to_zero());
     let mut last = began;
     while Arc::strong_count(unwritten) > 1 {
+        if unwritten.is_far_enough_ahead() && unwritten.remaining_bytes_to_zero() > 0 {
+            std::thread::sleep(ZERO_FILL_LEAD_POLL_INTERVAL);
+            continue;
+        }
         let Some(range) = unwritten.claim_next_range_to_zero() else {
             tracing::info!(
                 bytes = left,
@@ -304,6 +308,9 @@ const ZERO_FILL_PAUSE_FACTOR: u32 = 3;
 const ZERO_FILL_PAUSE_FACTOR_WHEN_BUSY: u32 = 30;
 /// The longest pause between two writes of zeros, however slow the last write was.
 const ZERO_FILL_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// While the zeros are far enough ahead of the store, the thread looks this often whether they
+/// still are.
+const ZERO_FILL_LEAD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The store counts as busy if the average time between its journal batches is shorter than this.
 /// The background zero-filling of the device file then slows down. An idle store writes a few
 /// batches per second.

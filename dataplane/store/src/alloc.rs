@@ -114,7 +114,7 @@ impl Allocator {
     /// for the thread, or if the thread is writing the only remaining region right now.
     fn unreserve_zero_fill_regions(&mut self) -> bool {
         let Some((regions, shared)) = &mut self.regions_awaiting_zero_fill else { return false };
-        let written = shared.first_region_not_yet_zeroed().min(regions.end);
+        let written = shared.take_zeroed_regions().min(regions.end);
         if written > regions.start {
             regions.start = written;
         } else if let Some(last) = shared.claim_highest_unzeroed_region() {
@@ -404,5 +404,22 @@ mod tests {
         for _ in 0..7 {
             assert_eq!(a.alloc(1024).expect("space").len(), 1);
         }
+    }
+
+    #[test]
+    fn zeros_stay_two_gib_ahead_of_the_store() {
+        let blocks = 4_096 * REGION_BLOCKS;
+        let mut a = Allocator::new(0, blocks);
+        let new = |regions| ZeroFillProgress::new(0..u64::from(blocks) * 4096, regions);
+        let shared = a.reserve_for_zero_fill(0, new).expect("free regions");
+        let zero_until_ahead = || {
+            while !shared.is_far_enough_ahead() && shared.claim_next_range_to_zero().is_some() {
+                shared.finish_zeroing_range();
+            }
+            shared.remaining_bytes_to_zero() >> 30
+        };
+        assert_eq!([zero_until_ahead(), zero_until_ahead()], [14, 14]);
+        assert!(a.unreserve_zero_fill_regions());
+        assert_eq!(zero_until_ahead(), 12);
     }
 }

@@ -7,12 +7,17 @@
 //! The store doesn't wait for that thread. The store first uses the regions that are already
 //! zeroed. If it needs more, it takes unwritten regions from the back of the file. The thread and
 //! the store never take the same unwritten region.
+//!
+//! The thread stays at most 2 GiB ahead of the store, so a large device that is hardly used isn't
+//! worn by zeros.
 
 use crate::types::{BLOCK_SIZE, CHUNK_BLOCKS};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 const ZERO_FILL_REGION_BYTES: u64 = CHUNK_BLOCKS as u64 * BLOCK_SIZE as u64;
+/// Maximum number of zeroed bytes that the store has not asked for yet.
+const ZERO_FILL_LEAD_BYTES_MAX: u64 = 2 << 30;
 
 /// The never-written 4 MiB regions of a new device file. The zero-filling thread takes regions from
 /// the front, and the store's allocator from the back.
@@ -28,6 +33,8 @@ pub struct ZeroFillProgress {
     /// The number of the first 4 MiB region of the device file that the zero-filling thread has not
     /// finished yet.
     first_region_not_yet_zeroed: AtomicU32,
+    /// The number of the first region that the block allocator has not taken over from the thread.
+    first_region_not_yet_taken: AtomicU32,
     /// Number of journal batches that the store wrote since
     /// [`Self::take_journal_batches_since_poll`] was last called.
     journal_batches_since_last_poll: AtomicU32,
@@ -40,6 +47,7 @@ impl ZeroFillProgress {
             device_byte_range: bytes,
             packed_unclaimed_region_range: AtomicU64::new(u64::from(to) << 32 | u64::from(from)),
             first_region_not_yet_zeroed: AtomicU32::new(from),
+            first_region_not_yet_taken: AtomicU32::new(from),
             journal_batches_since_last_poll: AtomicU32::new(0),
         }
     }
@@ -73,6 +81,12 @@ impl ZeroFillProgress {
     pub fn finish_zeroing_range(&self) {
         self.first_region_not_yet_zeroed.fetch_add(1, Ordering::Release);
     }
+    /// Whether so many zeroed regions wait for the store that the thread should pause.
+    pub fn is_far_enough_ahead(&self) -> bool {
+        let taken = self.first_region_not_yet_taken.load(Ordering::Acquire);
+        let waiting = self.first_region_not_yet_zeroed.load(Ordering::Acquire) - taken;
+        u64::from(waiting) * ZERO_FILL_REGION_BYTES >= ZERO_FILL_LEAD_BYTES_MAX
+    }
     /// Returns the number of journal batches that the store wrote since the last call. The
     /// zero-filling thread slows down if there are many.
     pub fn take_journal_batches_since_poll(&self) -> u32 {
@@ -89,8 +103,11 @@ impl ZeroFillProgress {
         u64::from((both >> 32) as u32 - both as u32) * ZERO_FILL_REGION_BYTES
     }
 
-    pub(crate) fn first_region_not_yet_zeroed(&self) -> usize {
-        self.first_region_not_yet_zeroed.load(Ordering::Acquire) as usize
+    /// Hands the zeroed regions to the block allocator. Returns the next region's number.
+    pub(crate) fn take_zeroed_regions(&self) -> usize {
+        let end = self.first_region_not_yet_zeroed.load(Ordering::Acquire);
+        self.first_region_not_yet_taken.store(end, Ordering::Release);
+        end as usize
     }
     pub(crate) fn claim_highest_unzeroed_region(&self) -> Option<usize> {
         self.claim_lowest_or_highest_region(false).map(|region| region as usize)
