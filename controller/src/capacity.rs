@@ -1,17 +1,42 @@
 //! How many data nodes fit on this machine's disk and in its memory. Both limits are hard: a full
-//! disk stops the metadata server, and without free memory the kernel may kill any process.
+//! disk stops the metadata server, and without free memory the kernel may kill any process. Also
+//! chooses the size of a node, if the user doesn't.
 
 use crate::layout::{ClusterConfig, ClusterDir, medium_of_node_name};
 use crate::process;
 use crate::size::NodeLimitCause;
 use ebb_dataplane_protocol::StorageMedium;
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
+use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, fallocate};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Bytes of this machine's memory that data nodes must leave free for the metadata server, the
 /// mounts, and the programs that use the mounts.
 const MEMORY_RESERVE_BYTES: u64 = 256 << 20;
+/// The smallest size that a data node gets by default, in bytes.
+pub const DEFAULT_NODE_BYTES_MIN: u64 = 2 << 30;
+/// The largest size that a data node gets by default, in bytes.
+const DEFAULT_NODE_BYTES_MAX: u64 = 64 << 30;
+
+/// Returns the size in bytes for each of the `nodes` data nodes of a new cluster: a tenth of the
+/// free disk, in whole GiB from 2 to 64. Above that minimum, all nodes together take at most half.
+pub fn default_node_bytes(cluster_dir: &ClusterDir, nodes: u32) -> u64 {
+    match cluster_dir.dir().ancestors().find(|dir| dir.is_dir()) {
+        // Such a node would fill its whole device with zeros before it serves.
+        Some(dir) if lacks_fallocate(dir) => DEFAULT_NODE_BYTES_MIN,
+        _ => MachineCapacity::measure(cluster_dir).share_of_disk(nodes),
+    }
+}
+
+/// Whether the file system of `dir` is known to be unable to reserve space.
+fn lacks_fallocate(dir: &Path) -> bool {
+    let path = dir.join(format!(".ebb-probe-{}", std::process::id()));
+    let Ok(file) = std::fs::File::create_new(&path) else { return false };
+    let _ = std::fs::remove_file(&path);
+    fallocate(&file, FallocateFlags::empty(), 0, 1) == Err(Errno::EOPNOTSUPP)
+}
 
 /// The disk space and memory that are available to data nodes on this machine.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,6 +86,11 @@ impl MachineCapacity {
             config.node_capacity_bytes,
             config.tuning.node_memory_bytes_max(config.node_capacity_bytes),
         )
+    }
+
+    fn share_of_disk(&self, nodes: u32) -> u64 {
+        let share = self.disk_usable_bytes / (2 * u64::from(nodes)).max(10);
+        (share - share % (1 << 30)).clamp(DEFAULT_NODE_BYTES_MIN, DEFAULT_NODE_BYTES_MAX)
     }
 
     fn max_nodes_for_node_size(
@@ -169,6 +199,16 @@ mod tests {
         assert_eq!([max_nodes(1, 1_000, 9_000).0, max_nodes(0, 1_000, 9_000).0], [1, 0]);
         assert_eq!(max_nodes(1, 9_000, 1_155), (2, NodeLimitCause::Memory));
         assert_eq!([max_nodes(3, 9_000, 0).0, max_nodes(0, 9_000, 0).0], [3, 1]);
+    }
+
+    #[test]
+    fn a_node_gets_a_tenth_of_the_free_disk_and_all_nodes_at_most_half() {
+        let gib = |free_gib: u64, nodes| {
+            let disk_usable_bytes = free_gib << 30;
+            MachineCapacity { disk_usable_bytes, ..Default::default() }.share_of_disk(nodes) >> 30
+        };
+        assert_eq!([gib(0, 1), gib(29, 1), gib(259, 1), gib(8_000, 1)], [2, 2, 25, 64]);
+        assert_eq!([gib(400, 5), gib(400, 20), gib(400, 150)], [40, 10, 2]);
     }
 
     #[test]

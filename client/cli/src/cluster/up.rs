@@ -8,6 +8,7 @@ use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{GlobalOptions, maybe_empty_path_parser, parse_bytes};
 use ebb_cli::{find, output};
+use ebb_controller::capacity::{DEFAULT_NODE_BYTES_MIN, default_node_bytes};
 use ebb_controller::layout::{ClusterConfig, ClusterDir, ClusterIdHex, medium_of_node_name};
 use ebb_controller::run::{fetch_cluster_status, send_admin_call};
 use ebb_controller::tuning::ClusterTuning;
@@ -35,8 +36,6 @@ pub(super) const CLUSTER_START_POLL_INTERVAL: Duration = Duration::from_millis(1
 /// Minimum size in bytes of a data node's device: enough for the node's journal and checkpoints,
 /// and for some data.
 const NODE_CAPACITY_BYTES_MIN: u64 = 256 << 20;
-/// Default of `--size`: the device space of each data node, in bytes.
-const NODE_CAPACITY_BYTES_DEFAULT: u64 = 2 << 30;
 
 /// The command-line arguments of `ebb up`.
 #[derive(Args, Debug)]
@@ -56,7 +55,7 @@ pub(crate) struct UpArgs {
     /// Nodes that hold each unflushed write; default: 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     pub replicas: Option<u8>,
-    /// Disk space of each data node; default: 2GiB
+    /// Disk space of each data node; default: a tenth of the free disk
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub size: Option<u64>,
     /// Listen address (PORT: metadata server's); default: 127.0.0.1
@@ -320,6 +319,11 @@ fn create_cluster_dir(
     // the server's data, and protect nothing that the directory's mode doesn't. So a new cluster
     // can reuse the `s3/` folder of an earlier cluster with new credentials.
     let id: [u8; 16] = random(16)?.try_into().unwrap_or_default();
+    let nodes = args.nodes.unwrap_or(replicas.max(tuning.min_in_sync).max(1).into());
+    let node_capacity_bytes = args.size.unwrap_or_else(|| match tuning.nodes_elsewhere {
+        true => DEFAULT_NODE_BYTES_MIN,
+        false => default_node_bytes(cluster_dir, nodes),
+    });
     let mut config = ClusterConfig {
         cluster: ClusterIdHex(ClusterId(u128::from_le_bytes(id))),
         bucket,
@@ -327,12 +331,12 @@ fn create_cluster_dir(
         embedded_s3: args.bucket.is_none(),
         embedded_access_key: format!("EBB{}", hex::encode_upper(random(8)?)),
         embedded_secret_key: hex::encode(random(20)?),
-        nodes: args.nodes.unwrap_or(replicas.max(tuning.min_in_sync).max(1).into()),
+        nodes,
         // Autoscaling is on unless `--nodes` is given. If the data nodes run on other machines,
         // autoscaling also needs the setting `exec`: the operator's program that starts them.
         automatic: args.nodes.is_none()
             && (!tuning.nodes_elsewhere || tuning.exec != Path::new("")),
-        node_capacity_bytes: args.size.unwrap_or(NODE_CAPACITY_BYTES_DEFAULT),
+        node_capacity_bytes,
         host,
         meta_port: ports.first().copied().unwrap_or(meta_port),
         s3_port,
@@ -619,6 +623,10 @@ fn print_startup_summary(
         if status.read_only { " (read-only)" } else { "" },
         cluster_dir.load_endpoints()?.meta.join(","),
     ))?;
+    if started && args.size.is_none() && !config.tuning.nodes_elsewhere {
+        let size = output::format_bytes(config.node_capacity_bytes);
+        output::print_line(&format!("each data node takes {size} of this machine's disk"))?;
+    }
     if let Some(at) = config.at_unix_ms.map(ebb_bucket::format_unix_ms) {
         output::print_line(&format!("it shows the bucket as it was at {at}"))?;
     }
