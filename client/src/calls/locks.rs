@@ -2,7 +2,8 @@
 //! R57).
 //!
 //! Locks also order data. What was written under a lock is made visible to all clients before the
-//! lock is released, and a new owner reads the file's attributes and data again.
+//! lock is released, and a new owner reads the file's attributes and data again. The local cache
+//! answers these reads only if the leader has said since that the file is clean (R248).
 //!
 //! Locks end with the session. If a client loses locks like that, all later calls on the file fail
 //! with ESTALE, until the file is closed and opened again.
@@ -80,7 +81,10 @@ impl FileSystem {
             return committed.map(|()| None);
         }
         inode.drop_readahead_blocks();
-        self.state.getattr(inode.id).await.map(Some)
+        match inode.check_version_after_lock().await {
+            Some(attr) => Ok(Some(self.state.merge_attr_with_open_inode(attr))),
+            None => self.state.getattr(inode.id).await.map(Some),
+        }
     }
 
     async fn send_lock_request_once(
@@ -152,7 +156,7 @@ impl FileSystem {
             _ => _ = self.record_possible_lock_holder(file, locker),
         }
         if answer.is_ok() {
-            inode.state().session_epoch_of_file_locks = Some(remote.session_epoch);
+            inode.state().record_granted_lock(remote.session_epoch);
         }
         // The file may have been closed while this request was in flight, for example because the
         // program was killed. No later close would release the new lock then, so release it here.

@@ -153,7 +153,7 @@ impl OpenInode {
     }
 
     /// The key of the file's bytes as this client last knew them, and the grant that names them.
-    /// `None` if the file is dirty, or if this client has changed or locked it.
+    /// `None` if the file is dirty, or if this client has changed it.
     fn cache_key_and_grant(&self) -> Option<(CacheKey, Arc<CachedAccessGrant>)> {
         let state = self.state();
         let grant = state.access_grant.as_ref().filter(|_| state.may_use_cached_content())?;
@@ -177,7 +177,16 @@ impl OpenInode {
 
     fn has_leased_content_of(&self, grant: &CachedAccessGrant) -> bool {
         let is_same = |attr: &Attr| CacheKey::is_clean_content(attr, &grant.decoded_grant);
-        self.fs_state.cluster.metadata_cache.is_leased_attr(self.id, is_same)
+        let is_allowed = self.state().locks_allow_leased_hit(grant);
+        is_allowed && self.fs_state.cluster.metadata_cache.is_leased_attr(self.id, is_same)
+    }
+
+    /// Asks the leader for the file's attributes after a lock was granted, if the local cache may
+    /// have the file. Then the reads under that lock need no request.
+    pub(crate) async fn check_version_after_lock(&self) -> Option<Attr> {
+        self.fs_state.cluster.local_cache.as_ref()?;
+        self.cache_key_and_grant()?;
+        self.ask_leader_for_version().await
     }
 
     /// A new session may be one of a new cluster, whose content ids mean other bytes.
@@ -195,6 +204,7 @@ impl OpenInode {
         {
             return reply.clone();
         }
+        let lock_count = self.state().version_since_lock.lock_count;
         let (sent_at, query) =
             (Instant::now(), self.fs_state.cluster.query(Query::Version(self.id)));
         let reply = match timeout_excluding_stalls(VERSION_CHECK_TIMEOUT, query).await {
@@ -202,7 +212,9 @@ impl OpenInode {
             _ => None,
         };
         if let Some(attr) = &reply {
-            self.state().update_attr(attr);
+            let mut state = self.state();
+            state.update_attr(attr);
+            state.version_since_lock.record_reply(lock_count, attr);
         }
         last.insert(Box::new(VersionCheck { sent_at, reply })).reply.clone()
     }

@@ -15,6 +15,7 @@ use crate::metadata_cache::contents::CachedFileContent;
 use crate::open::append::AppendLock;
 use crate::open::buffer::WriteBuffer;
 use crate::open::cached_read::VersionCheck;
+use crate::open::owners::VersionSinceLock;
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::readahead::ReadaheadBlockCache;
 use crate::open::refresh::OpenFileRefreshState;
@@ -93,6 +94,7 @@ pub(crate) struct InodeState {
     /// inode. If the current session has another number, the old session has expired, and the locks
     /// are lost.
     pub(crate) session_epoch_of_file_locks: Option<u64>,
+    pub(crate) version_since_lock: VersionSinceLock,
     /// How the metadata leader knows of each open of this inode: by a handle in its log, a lease or
     /// a delegation. The key is the number of the client's own `FileHandle`.
     pub(crate) registrations_by_file_handle: BTreeMap<u64, OpenFileStateAtLeader>,
@@ -265,6 +267,7 @@ impl InodeState {
             object_lineage,
             cached_content: None,
             session_epoch_of_file_locks: None,
+            version_since_lock: VersionSinceLock::default(),
             attr_fetched_at: Instant::now(),
             refresh_state: OpenFileRefreshState::default(),
             registrations_by_file_handle: BTreeMap::new(),
@@ -433,10 +436,10 @@ impl InodeState {
         a.mtime = mtime.map_or(a.mtime, at);
     }
 
-    /// Whether this client has neither changed nor locked the file since it opened it. Only then
-    /// may a read use bytes that were cached for the file's version (R170, R248).
+    /// Whether this client has not changed the file since it opened it. Only then may a read use
+    /// bytes that were cached for the file's version (R170, R248).
     pub(crate) fn may_use_cached_content(&self) -> bool {
-        !self.is_stale && self.local_change_count == 0 && self.session_epoch_of_file_locks.is_none()
+        !self.is_stale && self.local_change_count == 0
     }
 
     /// Permission bits, with uncommitted changes.

@@ -1,11 +1,13 @@
 //! Tracks which lock owners of this client may hold file locks (fcntl, flock) on which files
-//! (docs/change/PROTOCOL.md, R57 and R74).
+//! (docs/change/PROTOCOL.md, R57 and R74), and which bytes of the local cache they may read (R248).
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::connection::grant::CachedAccessGrant;
 use crate::journal::file::JournalRecordGuard;
-use crate::open::inode::OpenInode;
-use ebb_dataplane_protocol::InodeId;
+use crate::open::inode::{InodeState, OpenInode};
+use ebb_dataplane_protocol::{ContentId, InodeId};
+use ebb_metaplane_protocol::attr::Attr;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -138,6 +140,46 @@ impl FileLockTracker {
             // locked, so no new file lock can be recorded in between.
             inode.state().session_epoch_of_file_locks = None;
         }
+    }
+}
+
+/// What the leader has said about a file since this client's latest lock on it was granted.
+///
+/// A write grant recalls no lease. So leased attributes may show a clean file, although a holder
+/// of the lock has written to it, and has died before its commit. The mount's journal doesn't have
+/// this state: after a takeover, the leader is asked again.
+#[derive(Default)]
+pub(crate) struct VersionSinceLock {
+    /// Counts the granted locks, to tell whether a request was sent after the latest one.
+    pub(crate) lock_count: u64,
+    /// `None`: the file was dirty, or the leader has not answered yet.
+    clean_content: Option<ContentId>,
+}
+
+impl VersionSinceLock {
+    /// Records the reply to a request that was sent when `lock_count` locks had been granted.
+    pub(crate) fn record_reply(&mut self, lock_count: u64, attr: &Attr) {
+        if lock_count == self.lock_count {
+            self.clean_content = (!attr.is_dirty).then_some(attr.content_id);
+        }
+    }
+}
+
+impl InodeState {
+    pub(crate) fn record_granted_lock(&mut self, session_epoch: u64) {
+        self.session_epoch_of_file_locks = Some(session_epoch);
+        let lock_count = self.version_since_lock.lock_count + 1;
+        self.version_since_lock = VersionSinceLock { lock_count, clean_content: None };
+    }
+
+    /// Whether this client's locks on the file, if it has any, allow a hit of `grant`'s content
+    /// under a lease. Locks of another session are lost, and their reads must fail.
+    pub(crate) fn locks_allow_leased_hit(&self, grant: &CachedAccessGrant) -> bool {
+        let Some(session_epoch) = self.session_epoch_of_file_locks else { return true };
+        let content = grant.decoded_grant.layout.content_id;
+        let is_checked = self.version_since_lock.clean_content == Some(content);
+        let is_held = session_epoch == grant.session_epoch;
+        is_checked && is_held
     }
 }
 

@@ -227,7 +227,8 @@ impl OpenInode {
     pub(crate) fn current_cached_content(&self) -> Option<CachedFileContent> {
         let content = {
             let state = self.state();
-            let is_plain = state.may_use_cached_content();
+            let is_plain =
+                state.may_use_cached_content() && state.session_epoch_of_file_locks.is_none();
             state
                 .cached_content
                 .as_ref()
