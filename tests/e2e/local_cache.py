@@ -2,7 +2,6 @@
 interleavings."""
 
 import collections
-import fcntl
 import mmap
 import os
 import re
@@ -184,19 +183,6 @@ def test_a_bad_cache_directory_costs_no_read_and_one_line_says_why():
         }.items():
             said = c.ebb("mount", "-o", options, m, ok=False)
             check(said.returncode and why in said.stderr, f"{options}: {said.stderr}")
-
-
-@slow
-def test_a_reader_with_a_lock_fetches_nothing_for_the_local_cache():
-    with cluster(nodes=1) as c:
-        store(c, {"f": os.urandom(8 * MIB)})
-        m = mount(c, "cached")
-        with open(os.open(m / "f", os.O_DIRECT), "rb", 0) as file, mmap.mmap(-1, 4096) as buffer:
-            fcntl.flock(file, fcntl.LOCK_SH)
-            for n in range(1, 51):
-                os.preadv(file.fileno(), [buffer], n * 997 % 2048 * 4096)
-        stats(m)
-        check(mount_stats(m)["node_reads"]["bytes"] < 2 * MIB, mount_stats(m)["node_reads"])
 
 
 @slow

@@ -97,6 +97,7 @@ MODULES = [
     "idle_clients",
     "links",
     "locks",
+    "locked_reads",
     "local_cache",
     "xattrs",
     "suites",

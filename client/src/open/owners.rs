@@ -196,3 +196,21 @@ impl OpenInode {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ebb_metaplane_protocol::attr::FileKind;
+
+    #[test]
+    fn a_reply_counts_only_if_its_request_was_sent_after_the_latest_lock() {
+        let clean = Attr::blank(InodeId(7), FileKind::File);
+        let mut version = VersionSinceLock { lock_count: 2, clean_content: None };
+        version.record_reply(1, &clean);
+        assert_eq!(version.clean_content, None);
+        version.record_reply(2, &clean);
+        assert_eq!(version.clean_content, Some(clean.content_id));
+        version.record_reply(2, &Attr { is_dirty: true, ..clean });
+        assert_eq!(version.clean_content, None);
+    }
+}

@@ -1,11 +1,13 @@
-//! A client that is cut off or revoked stops using its local cache (R248).
+//! A client that is cut off, revoked or has lost its locks stops using its local cache (R248).
 //! `operations/local_cache.rs` has the other tests of that cache.
 
 use super::cluster::{TestCluster, random_bytes, until};
 use super::relay::{Cut, Relay};
 use super::team::Team;
 use crate::common::{SECOND, with_local_cache};
-use ebb_client::{Cluster, FileHandle, FileOwner, FileSystem, OpenFlags};
+use ebb_client::{
+    Cluster, FileHandle, FileOwner, FileSystem, LockMode, OpenFlags, RangeLockRequest,
+};
 use ebb_metaplane_protocol::user_table::UserTableChange;
 
 fn hits(fs: &FileSystem) -> u64 {
@@ -62,5 +64,37 @@ fn a_revoked_user_has_no_local_hit_after_a_second() {
             until("a refusal", || async { bob.read(file, 0, 3).await.err() }).await;
             assert_eq!(hits(&bob), before);
         }
+    });
+}
+
+/// A second open brings a grant of the new session, with which the first one must get no hit.
+#[test]
+fn a_client_that_has_lost_its_lock_has_no_local_hit() {
+    ebb_sim::test(|| async {
+        let (cluster, dir) =
+            (TestCluster::start_hidden().await, tempfile::tempdir().expect("made"));
+        let (_relay, reader) = Relay::client(&cluster, with_local_cache(&dir)).await;
+        let file = open_cached(&cluster.fs("writer").await, &reader, b"f").await;
+        let mode = LockMode::Shared;
+        let lock = RangeLockRequest { owner: 1, first_byte: 0, last_byte: 9, mode, pid: 1 };
+        reader.lock(file, lock, false).await.expect("a lock");
+        let session = reader.cluster().session_id();
+        cluster.end_session(session).await;
+        until("another session", || async {
+            let _ = reader.write_file(b"g", b"", 0o644, FileOwner::default()).await;
+            (reader.cluster().session_id() != session).then_some(())
+        })
+        .await;
+        reader.open_path(b"f").await.expect("an open");
+        // These hits keep the cache's file open, and the attributes leased.
+        let other = FileSystem::new(&reader.cluster());
+        let unlocked = other.open_path(b"f").await.expect("an open").handle;
+        until("a hit under a lease", || async {
+            other.read(unlocked, 0, 3).await.expect("a read");
+            other.try_read_local_cache(unlocked, 0, 3)
+        })
+        .await;
+        assert_eq!(reader.try_read_local_cache(file, 0, 3), None);
+        assert_eq!(reader.read(file, 0, 3).await.expect_err("lost").errno(), libc::ESTALE);
     });
 }

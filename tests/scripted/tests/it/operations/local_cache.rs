@@ -191,27 +191,72 @@ fn a_replaced_object_is_stale_in_spite_of_the_local_cache() {
 }
 
 #[test]
-fn a_client_that_has_locked_or_written_a_file_does_not_use_the_local_cache() {
+fn a_client_that_has_written_a_file_does_not_use_the_local_cache() {
     run(async |rig| {
         let dir = tempdir().expect("a directory");
-        let (locker, locked, bytes) = start_with_cached_file(rig, &dir).await;
-        let lock = RangeLockRequest {
-            owner: 1,
-            first_byte: 0,
-            last_byte: 9,
-            mode: LockMode::Shared,
-            pid: 1,
-        };
-        locker.fs.lock(locked, lock, false).await.expect("a lock");
-        let writer = connect(rig, &dir).await;
-        let read = writer.open("f").await;
-        expect_hit(&writer, read, &bytes).await;
+        let (writer, read, _) = start_with_cached_file(rig, &dir).await;
         let written = writer.open_to_write("f").await;
         writer.write_at(written, 0, b"new").await;
         writer.fs.sync_data(written).await.expect("acknowledged");
         assert_eq!(writer.read_at(read, 0, 3).await, "new");
-        assert_eq!(locker.read_at(locked, 0, 3).await, "new");
     });
+}
+
+/// Sets the lock on the ten bytes from `first_byte` on, and waits if necessary.
+async fn lock(client: &Client, file: FileHandle, first_byte: u64, mode: LockMode) {
+    let lock = RangeLockRequest { owner: 1, first_byte, last_byte: first_byte + 9, mode, pid: 1 };
+    Box::pin(client.fs.lock(file, lock, true)).await.expect("a lock");
+}
+
+#[test]
+fn a_lock_on_a_clean_file_keeps_the_local_cache() {
+    run(async |rig| {
+        let dir = tempdir().expect("a directory");
+        let (reader, file, bytes) = start_with_cached_file(rig, &dir).await;
+        let requests =
+            || (reader.fs.stats().node_reads.count, reader.fs.stats().leader_queries.count);
+        for mode in [LockMode::Shared, LockMode::Exclusive, LockMode::Shared, LockMode::Unlock] {
+            let (node_reads, queries) = requests();
+            lock(&reader, file, 0, mode).await;
+            for _ in 0..10 {
+                assert!(reader.read_at(file, 0, SIZE).await == bytes, "wrong bytes");
+            }
+            let checks = u64::from(mode != LockMode::Unlock);
+            assert_eq!(requests(), (node_reads, queries + checks), "{mode:?}");
+        }
+    });
+}
+
+/// The reader has a lock on another range all the time, and waits for the writer's range. A writer
+/// that dies never commits, so the reader's lease still shows a clean file.
+#[test]
+fn the_local_cache_hides_no_unsynced_write_under_the_previous_lock() {
+    for writer_dies in [false, true] {
+        run(async move |rig| {
+            let dir = tempdir().expect("a directory");
+            let (reader, file, bytes) = start_with_cached_file(rig, &dir).await;
+            lock(&reader, file, 100, LockMode::Shared).await;
+            let writer = rig.mount().await;
+            let written = writer.open_to_write("f").await;
+            lock(&writer, written, 0, LockMode::Exclusive).await;
+            let write = async {
+                // The reader's request waits at the leader by then.
+                sleep(SECOND / 10).await;
+                writer.write_at(written, 0, b"new").await;
+                if writer_dies {
+                    writer.fs.sync_data(written).await.expect("acknowledged");
+                    writer.fs.cluster().close().await.expect("the session ends without a commit");
+                } else {
+                    lock(&writer, written, 0, LockMode::Unlock).await;
+                }
+            };
+            tokio::join!(lock(&reader, file, 0, LockMode::Shared), write);
+            assert_eq!(reader.read_at(file, 0, 3).await, "new");
+            // The flush makes the file clean with other content, while the reader has its locks.
+            rig.flush().await;
+            expect_hit(&reader, file, &[b"new", &bytes[3..]].concat()).await;
+        });
+    }
 }
 
 /// Such a file is never flushed, so its attributes never say that it is dirty.
