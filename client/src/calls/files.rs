@@ -12,6 +12,7 @@ use crate::open::file::{FileHandle, FileOwner, OpenFile, OpenFlags, OpenResult};
 use crate::open::inode::{OpenInode, ServerSideFileHandle};
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::queued_content::ContentQueuedAt;
+use crate::open::unsent::Resize;
 use crate::open::writer::UnsentWriteSegments;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
@@ -169,6 +170,14 @@ impl FileSystem {
         flags: OpenFlags,
         append: bool,
     ) -> Result<OpenResult> {
+        if let Some(file) = self.try_reopen_new_file(inode, flags) {
+            return Ok(file);
+        }
+        let needs_append_lock = |open: &Arc<OpenInode>| open.state().needs_append_lock;
+        if let Some(open) = self.state.find_open_inode(inode).filter(needs_append_lock) {
+            // A takeover relies on it that an unsent file's first handle has that lock (R271).
+            Box::pin(open.acquire_leader_handles(self.state.cluster.new_call_deadline())).await?;
+        }
         let reads = !flags.write && !flags.truncate;
         let OpenFlags { write, truncate, exclusive: _ } = flags;
         // An open for appending also acquires the file's append lock, the cluster-wide exclusive
@@ -188,9 +197,6 @@ impl FileSystem {
             Some(_) => Op::Append { inode, handle: None },
             None => Op::Open { inode, open: OpenMode { write, truncate } },
         };
-        if reads && let Some(file) = self.try_reopen_new_file(inode) {
-            return Ok(file);
-        }
         if reads && let Some(file) = self.open_read_only_under_lease(inode).await? {
             return Ok(file);
         }
@@ -492,9 +498,10 @@ impl FileSystem {
         let file =
             self.state.open_files_by_handle().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
-        if !inode.try_queue_content(ContentQueuedAt::LastClose).await.unwrap_or(false)
-            && inode.state().can_queue_content()
-        {
+        if self.try_release_locally(&file).await {
+            return Ok(());
+        }
+        if inode.state().can_queue_content() {
             // The metadata plane delays the S3 flush of a small new file, because it expects the
             // content to arrive as inline data. That won't happen for this file. So open the file
             // at the metadata leader, which ends the delay.
@@ -533,7 +540,9 @@ impl FileSystem {
         record_loss_if(result.is_err());
         self.state.unregister_open_file(&file);
         self.release_open_inode_ref(inode);
-        self.untrack_closed_file(inode);
+        if inode.state().delegated_dir_of_local_create.is_some() {
+            self.untrack_closed_file(&mut self.state.cluster.queue().lock().delegations, inode);
+        }
         file.take_write_failure()?;
         result.and(flushed)
     }
@@ -582,6 +591,9 @@ impl FileSystem {
         let file = self.file(handle)?;
         if !file.is_open_for_write {
             return Err(ClientError::BadHandle);
+        }
+        if file.inode.try_resize_unsent(Resize::AtLeast(end)) {
+            return Ok(());
         }
         // The cached size may be out of date, so the metadata plane decides whether the file must
         // grow. First send this client's earlier writes and the size that they result in, so that

@@ -9,6 +9,7 @@ use crate::connection::cluster::Cluster;
 use crate::open::file::{FileHandle, FileOwner};
 use crate::open::inode::OpenInode;
 use crate::open::shared::{FileSystemState, missing_attr_error};
+use crate::open::unsent::Resize;
 use crate::queue::delegations::{NewInodeSpec, QueuedContentKind};
 use ebb_dataplane_protocol::{InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, format_device_number};
@@ -216,7 +217,10 @@ impl FileSystem {
         let open = self.state.find_open_inode(inode).filter(|i| !i.state().is_stale);
         if let Some(open) = &open {
             if let Some(size) = set.size {
-                open.truncate(size, set).await?;
+                let sets_only_size = set == SetAttr { size: Some(size), ..SetAttr::default() };
+                if !(sets_only_size && open.try_resize_unsent(Resize::To(size))) {
+                    open.truncate(size, set).await?;
+                }
                 return Ok(open.state().effective_attr());
             }
             if open.try_defer_setattr(set) {

@@ -8,9 +8,11 @@
 use crate::Result;
 use crate::calls::fs::FileSystem;
 use crate::journal::call::{check_interrupt_before_modifying_fs, run_cancel_safe_interruptible};
-use crate::open::file::{FileOwner, OpenFlags, OpenResult};
-use crate::open::inode::OpenInode;
+use crate::open::file::{FileHandle, FileOwner, OpenFile, OpenFlags, OpenResult};
+use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::OpenFileStateAtLeader;
+use crate::open::queued_content::ContentQueuedAt;
+use crate::open::unsent::Resize;
 use crate::queue::delegations::{MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome};
 use crate::queue::{ChangeTarget, ClientDelegationTable, Enqueued};
 use ebb_dataplane_protocol::InodeId;
@@ -18,6 +20,7 @@ use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use ebb_metaplane_protocol::touches::NameInDir;
 use futures::FutureExt;
+use std::sync::Arc;
 use std::time::Instant;
 
 impl FileSystem {
@@ -77,7 +80,9 @@ impl FileSystem {
             // know of this open yet. The client must tell the leader of all such opens before it
             // returns the delegation.
             if let QueueChangeOutcome::Queued(attr) = &decided {
-                file = Some(self.open_queued_file(parent, attr));
+                let inode = self.acquire_new_inode_ref(parent, attr, true);
+                inode.state().is_create_uncommitted = true;
+                file = Some(OpenResult { created: true, ..self.add_queued_open(inode, true) });
             }
             decided
         };
@@ -95,36 +100,109 @@ impl FileSystem {
         }
     }
 
-    /// Opens a file for writing whose create in `parent` has just been queued.
-    fn open_queued_file(&self, parent: InodeId, attr: &Attr) -> OpenResult {
+    /// Counts one more open of a file that this client has created in the delegated directory
+    /// `dir`. The queue must be locked. `awaits_content` says whether the queue lacks its content.
+    fn acquire_new_inode_ref(
+        &self,
+        dir: InodeId,
+        attr: &Attr,
+        awaits_content: bool,
+    ) -> Arc<OpenInode> {
         let inode = self.acquire_open_inode_ref(attr, attr.object_lineage);
-        {
-            let mut state = inode.state();
-            state.delegated_dir_of_local_create = Some(parent);
-            state.is_create_uncommitted = true;
-            state.buffer.disable_early_send_of_first_write();
-        }
-        let phase = OpenFileStateAtLeader::Queued { awaits_content: true };
-        let (handle, attr) =
-            self.add_to_open_file_table(self.state.allocate_file_handle(true), inode, phase);
-        OpenResult { handle, attr, created: true }
+        let mut state = inode.state();
+        state.delegated_dir_of_local_create = Some(dir);
+        // If the file is open already, its bytes may be on their way to a node.
+        state.is_unsent |= awaits_content && state.open_file_count == 1;
+        state.buffer.disable_early_send_of_first_write();
+        drop(state);
+        inode
     }
 
-    /// Opens a file for reading without a request, if this client has just created it in a
-    /// delegated directory. rsync opens each new file again, only to change its mode.
-    pub(crate) fn try_reopen_new_file(&self, file: InodeId) -> Option<OpenResult> {
+    fn add_queued_open(&self, inode: Arc<OpenInode>, write: bool) -> OpenResult {
+        let handle = self.state.allocate_file_handle(write);
+        let (handle, attr) =
+            self.add_to_open_file_table(handle, inode, OpenFileStateAtLeader::Queued);
+        OpenResult { handle, attr, created: false }
+    }
+
+    /// Opens a file without a request, if this client has just created it in a delegated directory.
+    /// uv writes each new file through a second open, and rsync opens it again to change its mode.
+    ///
+    /// Once the file's bytes are in the queue, a writer must wait for them at its open. If it did
+    /// at its first write, its open would keep the queue from going round a silent node (R254).
+    pub(crate) fn try_reopen_new_file(
+        &self,
+        file: InodeId,
+        flags: OpenFlags,
+    ) -> Option<OpenResult> {
         self.can_queue_metadata_changes().then_some(())?;
         self.state.cluster.queue().with_delegation_of(file, |delegations| {
             let (dir, attr) = delegations.try_reopen_new_file(file, Instant::now())?;
-            let inode = self.acquire_open_inode_ref(&attr, attr.object_lineage);
-            inode.state().delegated_dir_of_local_create = Some(dir);
-            let (handle, attr) = self.add_to_open_file_table(
-                self.state.allocate_file_handle(false),
-                inode,
-                OpenFileStateAtLeader::Queued { awaits_content: false },
-            );
-            Some(OpenResult { handle, attr, created: false })
+            let inode = self.acquire_new_inode_ref(dir, &attr, delegations.awaits_content(file));
+            let opened = self.add_queued_open(Arc::clone(&inode), flags.write);
+            let is_answered = match flags.truncate {
+                true => inode.try_resize_buffer(Resize::To(0)),
+                false => !flags.write || inode.state().can_queue_content(),
+            };
+            if !is_answered {
+                self.state.open_files_by_handle().remove(&opened.handle.0);
+                self.remove_queued_open(delegations, &inode, opened.handle);
+                return None;
+            }
+            let attr = inode.state().effective_attr();
+            Some(OpenResult { attr, ..opened })
         })
+    }
+
+    /// Ends an open of which the leader knows nothing.
+    fn remove_queued_open(
+        &self,
+        delegations: &mut ClientDelegationTable,
+        inode: &Arc<OpenInode>,
+        handle: FileHandle,
+    ) {
+        let registration = inode.state().registrations_by_file_handle.remove(&handle.0);
+        registration.inspect(|open| self.state.release_handle_or_lease(inode.id, *open));
+        self.release_open_inode_ref(inode);
+        self.untrack_closed_file(delegations, inode);
+    }
+
+    /// Ends an open of a new file without a request. Returns `false` if the leader knows of an open
+    /// of the file, or if the file has changes that neither the queue nor another writer takes.
+    pub(crate) async fn try_release_locally(&self, file: &OpenFile) -> bool {
+        let (inode, queue) = (&file.inode, self.state.cluster.queue());
+        if inode.state().delegated_dir_of_local_create.is_none() {
+            return false;
+        }
+        let has_other_writer = |state: &InodeState| {
+            let mut handles = state.registrations_by_file_handle.keys();
+            handles.any(|id| *id != file.id && FileHandle(*id).is_for_writing())
+        };
+        // A reader's close leaves the bytes to the writer, which may not have written them all.
+        let is_left_to_writer = !file.is_open_for_write && has_other_writer(&inode.state());
+        let is_done = is_left_to_writer
+            || inode.try_queue_content(ContentQueuedAt::Close).await.unwrap_or(false);
+        let is_unsent = {
+            let delegations = &mut queue.lock().delegations;
+            let state = inode.state();
+            let is_unsent = state.is_unsent;
+            let is_local = state.is_open_only_locally()
+                && state.write_failure_count == 0
+                && (state.is_all_queued() || is_done && has_other_writer(&state))
+                && (!is_unsent || delegations.awaits_content(inode.id));
+            drop(state);
+            if !is_local {
+                return false;
+            }
+            self.remove_queued_open(delegations, inode, FileHandle(file.id));
+            is_unsent
+        };
+        if is_unsent {
+            let close =
+                |all: &mut ClientDelegationTable, now| all.try_close_empty_file(inode.id, now);
+            let _ = queue.try_enqueue(ChangeTarget::Inode(inode.id), true, close).await;
+        }
+        true
     }
 
     /// Gets the grant and the inline data for the first read of a file that
@@ -142,18 +220,18 @@ impl FileSystem {
 
     /// Lets the delegation of a closed file's directory end, unless the file is still open without
     /// the leader's knowledge, or is so again.
-    pub(crate) fn untrack_closed_file(&self, inode: &OpenInode) {
-        if inode.state().delegated_dir_of_local_create.is_none() {
-            return;
-        }
-        let mut queue = self.state.cluster.queue().lock();
+    pub(crate) fn untrack_closed_file(
+        &self,
+        delegations: &mut ClientDelegationTable,
+        inode: &OpenInode,
+    ) {
         let is_open = self.state.find_open_inode(inode.id).is_some_and(|open| {
             let state = open.state();
             let mut all = state.registrations_by_file_handle.values();
             all.any(OpenFileStateAtLeader::is_unknown_to_leader)
         });
         if let Some(dir) = inode.state().delegated_dir_of_local_create.take_if(|_| !is_open) {
-            queue.delegations.untrack_open_unknown_to_leader(dir, inode.id);
+            delegations.untrack_open_unknown_to_leader(dir, inode.id);
         }
     }
 

@@ -4,7 +4,8 @@
 //! this lock, no other client appends, truncates, or opens the file for writing, so the client
 //! knows the file's end offset. The client keeps the lock while it appends, for up to about
 //! `write_back_delay`, so only the first write in that time needs a request. If other clients have
-//! the file open for writing, too, the lock is released after each write.
+//! the file open for writing, too, the lock is released after each write. An unsent file needs no
+//! lock ([`crate::open::unsent`]).
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -94,19 +95,22 @@ impl OpenInode {
             }));
         }
         let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
+        let is_delegated = self.is_unsent_and_delegated();
         let mut state = self.state();
         if state.is_stale {
             return Err(ClientError::Stale);
         }
+        let is_unsent = is_delegated && state.can_queue_content();
         let offset = state.size();
         check_end_offset(offset, data.len())?;
         if state.is_truncating
-            || !state.has_current_append_lock(epoch)
+            || !(is_unsent || state.has_current_append_lock(epoch))
             || !self.try_reserve_buffer(data.len())
         {
             return Ok(None);
         }
         let ready = self.buffer_write(&mut state, offset, data)?;
+        state.needs_append_lock |= is_unsent;
         let mut is_shared = false;
         if let Some(append_lock) = &mut state.append_lock {
             append_lock.last_used_at = Instant::now();

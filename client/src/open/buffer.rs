@@ -446,6 +446,22 @@ impl WriteBuffer {
         std::mem::take(&mut self.dirty_by_offset).values().map(|segment| segment.data.len()).sum()
     }
 
+    /// Drops the unsent bytes from the file offset `end` on. Returns their number.
+    pub(crate) fn truncate(&mut self, end: u64) -> usize {
+        let beyond = self.dirty_by_offset.split_off(&end);
+        let mut freed: usize = beyond.into_values().map(|segment| segment.data.len()).sum();
+        if let Some((start, last)) = self.dirty_by_offset.iter_mut().next_back() {
+            let len = last.data.len().min((end - start) as usize);
+            freed += last.data.len() - len;
+            last.data.truncate(len);
+            last.data.shrink_to_fit();
+            if let Some(copy) = &mut last.journal_copy {
+                copy.update_record(|saved| saved.len = len as u32);
+            }
+        }
+        freed
+    }
+
     /// Whether nothing is buffered.
     pub(crate) fn is_empty(&self) -> bool {
         self.dirty_by_offset.is_empty() && self.in_flight_by_offset.is_empty()

@@ -5,6 +5,7 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::grant::{CachedAccessGrant, TransferredFile};
+use crate::open::append::AppendLock;
 use crate::open::inode::{OpenInode, ServerSideFileHandle};
 use crate::open::phase::OpenFileStateAtLeader;
 use async_recursion::async_recursion as boxed;
@@ -238,8 +239,13 @@ impl OpenInode {
         is_open_for_write: bool,
         deadline: Instant,
     ) -> Result<Option<ServerSideFileHandle>> {
+        let takes_append_lock = self.state().end_unsent();
+        let is_open_for_write = is_open_for_write || takes_append_lock;
         let open = OpenMode { write: is_open_for_write, truncate: false };
-        let op = Op::Open { inode: self.id, open };
+        let op = match takes_append_lock {
+            true => Op::Append { inode: self.id, handle: None },
+            false => Op::Open { inode: self.id, open },
+        };
         let (opened, epoch) =
             match self.fs_state.cluster.mutate_metadata_with_deadline(op, None, deadline).await {
                 Ok((OpReply::Opened(opened), epoch)) => (opened, epoch),
@@ -253,7 +259,16 @@ impl OpenInode {
         let remote =
             ServerSideFileHandle { handle: opened.handle, session_epoch: epoch, is_open_for_write };
         match self.apply_open_reply(&opened, epoch) {
-            Ok(_) => Ok(Some(remote)),
+            Ok(_) => {
+                if takes_append_lock {
+                    // This open doesn't wait for a release of the lock that may be under way. So
+                    // the lock covers only the buffered bytes, and the next append asks again.
+                    let mut state = self.state();
+                    state.append_lock = Some(AppendLock::from_open_reply(epoch, true));
+                    state.needs_append_lock = false;
+                }
+                Ok(Some(remote))
+            }
             Err(ClientError::Stale) => {
                 self.fs_state.queue_handle_release(remote);
                 Ok(None)

@@ -110,6 +110,11 @@ pub(crate) struct InodeState {
     /// field to remove the file from that list. So the field stays set even after the file was
     /// opened at the leader.
     pub(crate) delegated_dir_of_local_create: Option<InodeId>,
+    /// Whether the write buffer has all bytes of this new file ([`crate::open::unsent`]).
+    pub(crate) is_unsent: bool,
+    /// Whether the buffer has an append or a resize of an unsent file, which only the delegation
+    /// protects from other writers.
+    pub(crate) needs_append_lock: bool,
     /// Set if this small new file's bytes were queued for the metadata plane: the number of the
     /// batch of queued changes that has them. An fsync uses the number to check whether that batch
     /// was lost. Every fsync must check that, so the field stays set even after the file was opened
@@ -275,6 +280,8 @@ impl InodeState {
             access_grant: None,
             is_stale: false,
             delegated_dir_of_local_create: None,
+            is_unsent: false,
+            needs_append_lock: false,
             batch_number_carrying_content: None,
             buffer: WriteBuffer::new(segment_bytes, journal_and_inode_key.clone()),
             uncommitted_end_offsets: BTreeMap::new(),

@@ -11,6 +11,7 @@
 //! 4. At close or fsync, `commit.rs` reports the new size and times to the metadata plane.
 //!
 //! A small new file skips steps 2 to 4: `queued_content.rs` queues its bytes with its metadata.
+//! Until then, `unsent.rs` answers each call on the file from its buffer.
 //!
 //! A read goes through `reader.rs`, which asks `readahead.rs` how much more to fetch.
 //! `cached_read.rs` takes each range from the local cache, or else from a data node.
@@ -33,4 +34,5 @@ pub(crate) mod readahead;
 pub(crate) mod reader;
 pub(crate) mod refresh;
 pub(crate) mod shared;
+pub(crate) mod unsent;
 pub(crate) mod writer;

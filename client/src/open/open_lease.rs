@@ -37,7 +37,7 @@ impl FileSystemState {
         registration: OpenFileStateAtLeader,
     ) {
         match registration {
-            OpenFileStateAtLeader::Queued { .. } | OpenFileStateAtLeader::Restored => {}
+            OpenFileStateAtLeader::Queued | OpenFileStateAtLeader::Restored => {}
             OpenFileStateAtLeader::Handle(remote) => self.queue_handle_release(remote),
             OpenFileStateAtLeader::Leased(_) => {
                 self.cluster.metadata_cache.release_open_lease(inode)

@@ -32,10 +32,7 @@ pub(crate) enum OpenFileStateAtLeader {
     /// The client has created the file by itself, in a directory that is delegated to it. The
     /// leader doesn't know of the open, but no other client can delete the file while the
     /// delegation lasts.
-    Queued {
-        /// Whether the close may still queue the file's bytes ([`crate::open::queued_content`]).
-        awaits_content: bool,
-    },
+    Queued,
     /// The file is open for reading under an open lease, which is recorded only in the leader's
     /// memory, not in its log.
     Leased(OpenFileLease),
@@ -56,7 +53,7 @@ impl OpenFileStateAtLeader {
     pub(crate) fn server_side_handle(&self) -> Option<ServerSideFileHandle> {
         match self {
             Self::Handle(handle) => Some(*handle),
-            Self::Queued { .. } | Self::Leased(_) | Self::Restored => None,
+            Self::Queued | Self::Leased(_) | Self::Restored => None,
         }
     }
 
@@ -72,12 +69,8 @@ impl OpenFileStateAtLeader {
     /// client has a record of the open.
     pub(crate) fn is_unknown_to_leader(&self) -> bool {
         match self {
-            Self::Queued { .. } | Self::Restored => true,
+            Self::Queued | Self::Restored => true,
             Self::Leased(_) | Self::Handle(_) => false,
         }
-    }
-
-    pub(crate) fn awaits_content(&self) -> bool {
-        matches!(self, Self::Queued { awaits_content: true })
     }
 }

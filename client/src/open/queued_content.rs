@@ -18,12 +18,9 @@ use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 /// The call at which a new file's content may be queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ContentQueuedAt {
-    /// The close of a descriptor. An empty file's content is not queued yet, so that a later close
-    /// can still queue it. A shell, for example, closes one descriptor before it writes through
-    /// another.
+    /// The close of a descriptor. An empty file stays unsent, so that a later close can still queue
+    /// its content. A shell, for example, closes one descriptor before it writes through another.
     Close,
-    /// The close of the file's last descriptor.
-    LastClose,
     /// Like `Close`, but stages nothing: the caller waits anyway, and must learn of a full node.
     Fsync,
 }
@@ -54,16 +51,21 @@ impl InodeState {
         self.is_open_only_locally() && !self.can_defer_setattr_to_commit()
     }
 
-    /// Returns whether the file was opened under a delegation, and no request has brought a grant.
+    /// Returns whether the file was opened under a delegation, its bytes have left the buffer, and
+    /// no request has brought a grant.
     pub(crate) fn is_new_and_has_no_grant(&self) -> bool {
-        self.delegated_dir_of_local_create.is_some() && self.access_grant.is_none()
+        self.delegated_dir_of_local_create.is_some()
+            && self.access_grant.is_none()
+            && !self.is_unsent
     }
 
     /// Returns whether the file's bytes can join the queue. The file must be small, and none of its
     /// bytes may have been sent yet. Also, the client must have created it in a delegated
     /// directory, without asking the leader.
     pub(crate) fn can_queue_content(&self) -> bool {
-        self.registrations_by_file_handle.values().any(OpenFileStateAtLeader::awaits_content)
+        // If the session has expired, another client may have written the file.
+        self.is_unsent
+            && self.last_known_attr().size == 0
             && self.is_open_only_locally()
             && self.write_failure_count == 0
             && self.buffer.has_nothing_in_flight()
@@ -91,12 +93,11 @@ impl OpenInode {
     /// Returns `false` if that is not possible. The caller must then write the bytes to the data
     /// nodes, and commit the size.
     pub(crate) async fn try_queue_content(&self, call: ContentQueuedAt) -> Result<bool> {
-        let is_last_close = call == ContentQueuedAt::LastClose;
         {
             let mut state = self.state();
             if !state.can_queue_content() {
                 return Ok(false);
-            } else if !is_last_close && !state.has_uncommitted_changes() {
+            } else if !state.has_uncommitted_changes() {
                 state.is_create_uncommitted = false;
                 return Ok(state.buffer.is_empty());
             }
@@ -113,7 +114,7 @@ impl OpenInode {
             if !state.can_queue_content() || state.size() > kind.bytes_max() as u64 {
                 return QueueChangeOutcome::SendToLeader;
             }
-            let has_data = is_last_close || !state.buffer.is_empty();
+            let has_data = !state.buffer.is_empty();
             let data = || has_data.then(|| (kind, state.buffer.unsent_data_from_offset_zero()));
             let decided = core.try_queue_content(
                 self.id,
@@ -125,14 +126,8 @@ impl OpenInode {
                 // The file's bytes are now journaled as part of a queued change batch. So the write
                 // buffer can drop its own copies, in memory and in the journal.
                 self.release_buffer(state.buffer.discard_dirty_segments());
-                // Record whether the file's content is still to come. If only the attributes were
-                // queued, a later close may queue the content. The loop changes at most one entry,
-                // because a file is reopened locally only after its content is queued.
-                for registration in state.registrations_by_file_handle.values_mut() {
-                    if let OpenFileStateAtLeader::Queued { awaits_content } = registration {
-                        *awaits_content = !has_data;
-                    }
-                }
+                // If only the attributes were queued, a later close may queue the content.
+                (state.is_unsent, state.needs_append_lock) = (!has_data, false);
                 state.batch_number_carrying_content =
                     Some(core.batch_queue.last_created_batch_number());
                 state.set_attr_and_clear_pending_changes(attr);

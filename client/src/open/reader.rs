@@ -154,6 +154,10 @@ impl OpenInode {
             {
                 return Ok(bytes.clone());
             }
+            if state.can_queue_content() {
+                let zeros = vec![0; (end - offset) as usize];
+                return Ok(apply_buffered_writes(zeros.into(), offset, &overlay));
+            }
             let config = &self.fs_state.cluster.config;
             let (block, window) = (config.readahead_request_bytes, config.readahead_window_bytes);
             let mut detector = detector.lock().unwrap_or_else(PoisonError::into_inner);

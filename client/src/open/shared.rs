@@ -340,7 +340,9 @@ impl OpenFileTable for FileSystemState {
     fn acquire_leader_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
             let Some(open) = self.find_open_inode(file) else { return Ok(()) };
-            open.acquire_leader_handles(self.cluster.new_call_deadline()).await
+            open.acquire_leader_handles(self.cluster.new_call_deadline()).await?;
+            open.commit_end_of_file().await;
+            Ok(())
         })
     }
 

@@ -1,9 +1,10 @@
 //! The queue of batches of changes that the metadata plane has not confirmed yet. Batches are sent
 //! in order, one at a time.
 
-use ebb_dataplane_protocol::SessionId;
+use ebb_dataplane_protocol::{InlineData, InodeId, SessionId};
+use ebb_metaplane_protocol::attr::UnixNanos;
 use ebb_metaplane_protocol::batch::{
-    CHANGES_PER_BATCH_MAX, ChangeBatch, DelegatedChange, DelegationRequest,
+    CHANGES_PER_BATCH_MAX, ChangeBatch, DelegatedChange, DelegatedChangeKind, DelegationRequest,
 };
 use ebb_metaplane_protocol::staging::STAGED_FILES_PER_BATCH_MAX;
 use std::collections::VecDeque;
@@ -109,6 +110,20 @@ impl ChangeBatchQueue {
         on_change(self.batch_with_room_for(session, shard, &[&change]), &change);
         self.last_batch_load = self.last_batch_load.with(&change);
         self.unsent_batches.back_mut().expect("a batch waits").push(change);
+    }
+
+    /// Finds the first change of `file` that could carry its content, in a batch that hasn't left.
+    /// Returns the change's ctime and inline data.
+    pub(super) fn content_slot(
+        &mut self,
+        file: InodeId,
+    ) -> Option<(UnixNanos, &mut Option<InlineData>)> {
+        let changes = self.unsent_batches.iter_mut().flat_map(|batch| &mut batch.changes);
+        changes.filter(|change| change.inode == file).find_map(|change| match &mut change.kind {
+            DelegatedChangeKind::Make { stat, inline_data, .. }
+            | DelegatedChangeKind::Set { stat, inline_data, .. } => Some((stat.ctime, inline_data)),
+            _ => None,
+        })
     }
 
     /// Asks the metadata leader for the directory delegations in `wanted`. The request travels with

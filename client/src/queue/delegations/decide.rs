@@ -314,6 +314,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             valid_attr_fields,
             cached_at,
             awaits_content,
+            is_closed_empty: false,
             name_if_new: (kind == FileKind::File).then(|| name.to_vec()),
         });
         let make = |inline_data| {
@@ -394,6 +395,45 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         } else {
             QueueChangeOutcome::SendToLeader
         }
+    }
+
+    /// Tells the leader that a new file has stayed empty, after its last close, so that the file is
+    /// flushed while the delegation lasts. Does nothing if the file is open again.
+    ///
+    /// A queued change of the file gets the empty content. Until its batch leaves, an open can take
+    /// that back ([`Self::try_reopen_new_file`]). So the journal has the change without content.
+    /// The result is `Queued` only if a change has joined the queue. No result needs a request.
+    pub fn try_close_empty_file(
+        &mut self,
+        file: InodeId,
+        now: MonotonicAndWallTime,
+    ) -> QueueChangeOutcome {
+        let is_closed = |cached: &&CachedInode| {
+            let held = self.delegated_dirs.get(&cached.parent_dir);
+            held.is_some_and(|held| !held.local_only_open_files.contains_key(&file))
+        };
+        let mut outcome = QueueChangeOutcome::SendToLeader;
+        let cached = self.cached_inodes.get(&file).filter(|cached| cached.awaits_content);
+        let Some(cached) = cached.filter(is_closed) else { return outcome };
+        if self.batch_queue.content_slot(file).is_none() {
+            let (dir, attr) = (cached.parent_dir, cached.attr.clone());
+            if let Some(fallback) = self.fallback_if_cannot_queue_change(dir) {
+                return fallback;
+            }
+            let (lineage, stat) = (attr.object_lineage, DelegatedInodeAttrs::from(&attr));
+            let kind = DelegatedChangeKind::Set { lineage, stat, inline_data: None };
+            self.queue_change(DelegatedChange { dir, inode: file, kind }, None, now.monotonic);
+            outcome = QueueChangeOutcome::Queued(attr);
+        }
+        if let Some(cached) = self.cached_inodes.get_mut(&file)
+            && let Some((ctime, content)) = self.batch_queue.content_slot(file)
+        {
+            *content = Some(InlineData::default());
+            cached.attr.etag = Etag::default().derive_after_write(file, ctime);
+            (cached.awaits_content, cached.is_closed_empty) = (false, true);
+            cached.cached_at = now.monotonic;
+        }
+        outcome
     }
 
     fn try_queue_attr_change(

@@ -103,6 +103,9 @@ struct CachedInode {
     /// Whether the inode is a new file that is still open, and whose content has not been sent yet.
     /// If the file stays small, its content will be queued, too.
     awaits_content: bool,
+    /// Whether the file was closed empty. While the change that says so is still in the queue, an
+    /// open makes the file await its content again.
+    is_closed_empty: bool,
     /// The name of a file that this client has created under this delegation.
     name_if_new: Option<EntryName>,
 }
@@ -612,17 +615,23 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// Opens a file for reading without the leader's knowledge, if this client has just created and
-    /// closed it. Returns the file's directory and attributes. The caller must call
-    /// [`Self::untrack_open_unknown_to_leader`] at the close.
+    /// Opens a file without the leader's knowledge, if this client has just created it. Returns the
+    /// file's directory and attributes. The caller must call
+    /// [`Self::untrack_open_unknown_to_leader`] at the last close.
     pub fn try_reopen_new_file(&mut self, file: InodeId, now: Instant) -> Option<(InodeId, Attr)> {
         let attr = self.attr(file, now)?.clone();
-        let cached = self.cached_inodes.get(&file).filter(|cached| !cached.awaits_content)?;
+        let cached = self.cached_inodes.get_mut(&file)?;
         let held = self.delegated_dirs.get_mut(&cached.parent_dir).filter(|held| {
             !held.is_returning_delegation
                 && held.local_only_open_files.len() < decide::LOCAL_ONLY_OPEN_FILES_PER_DIR_MAX
         })?;
         held.local_only_open_files.insert(file, cached.name_if_new.clone()?);
+        if std::mem::take(&mut cached.is_closed_empty)
+            && let Some((_, content)) = self.batch_queue.content_slot(file)
+            && content.is_some()
+        {
+            (*content, cached.awaits_content) = (None, true);
+        }
         Some((cached.parent_dir, attr))
     }
 

@@ -352,6 +352,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                     valid_attr_fields,
                     cached_at: now,
                     awaits_content: false,
+                    is_closed_empty: false,
                     name_if_new: None,
                 });
             }
