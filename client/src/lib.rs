@@ -50,6 +50,7 @@ pub use base::begin::{poll_inline_then_spawn, run_in_background};
 pub use base::budget::BufferReservation;
 pub use base::config::{ClientConfig, LocalCacheConfig};
 pub use base::error::ClientError;
+pub use base::scale::{BufferScaleLimit, ScaledPermit, ScaledSemaphore};
 pub use base::stats::{ClientRequestStats, ClientStats, LocalCacheStats};
 pub use calls::advise::{Advice, NoReadaheadReader};
 pub use calls::fs::FileSystem;

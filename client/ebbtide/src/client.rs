@@ -114,6 +114,7 @@ impl Client {
             registers_for_shutdown_cleanup: false,
             call_timeout: config.call_timeout,
             local_cache: config.local_cache,
+            buffer_scale_limit: config.buffer_scale_limit,
             ..ebb_client::ClientConfig::default()
         };
         let Config { meta_addresses, credential, session_label, .. } = config;

@@ -1,7 +1,7 @@
 //! The client's configuration: the addresses of the metadata servers, and the key or token.
 
 use crate::{Error, ErrorKind, Result};
-use ebb_client::{Credential, LocalCacheConfig};
+use ebb_client::{BufferScaleLimit, Credential, LocalCacheConfig};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::Token;
 use std::path::{Path, PathBuf};
@@ -18,6 +18,7 @@ pub struct Config {
     pub(crate) session_label: String,
     pub(crate) call_timeout: Duration,
     pub(crate) local_cache: Option<LocalCacheConfig>,
+    pub(crate) buffer_scale_limit: BufferScaleLimit,
 }
 
 /// The arguments of [`Config::find`]. Each field that is set overrides an environment variable.
@@ -95,6 +96,7 @@ impl Config {
             session_label,
             call_timeout: Duration::from_secs(60),
             local_cache: None,
+            buffer_scale_limit: BufferScaleLimit::default(),
         })
     }
 
@@ -191,6 +193,17 @@ impl Config {
         cache_size: Option<u64>,
     ) -> Result<Self> {
         self.local_cache = LocalCacheConfig::from_options(Some(cache_dir.into()), cache_size)
+            .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+        Ok(self)
+    }
+
+    /// Lets the client take up to `bytes` of memory, so that it has more data in flight to a large
+    /// cluster. The default is 256 MiB, and more than 4 GiB changes nothing. The bytes that a call
+    /// takes or returns come on top.
+    ///
+    /// Fails below 256 MiB.
+    pub fn memory(mut self, bytes: u64) -> Result<Self> {
+        self.buffer_scale_limit = BufferScaleLimit::of_memory_option(bytes)
             .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
         Ok(self)
     }

@@ -14,23 +14,26 @@
 
 use crate::connection::Connection;
 use crate::shim::MountState;
+use crate::threads::PRELOAD_THREAD_PERMITS;
 use bytes::Bytes;
 use ebb_client::{
-    Attr, BufferReservation, FileHandle, InodeId, NoReadaheadReader, OpenFlags, Result,
+    Attr, BufferReservation, FileHandle, FileSystem, InodeId, NoReadaheadReader, OpenFlags, Result,
+    ScaledPermit, ScaledSemaphore,
 };
 use futures::future::{BoxFuture, FutureExt, Shared as SharedFuture, try_join_all};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, Semaphore};
+use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
 /// Minimum size in bytes of a file that the mount may preload whole into the kernel's page cache.
 /// The preload is meant for large machine-learning model files.
 const PRELOADED_FILE_BYTES_MIN: u64 = 16 << 20;
 const PRELOAD_BLOCK_BYTES: u64 = 1 << 20;
 /// Maximum number of 1 MiB blocks that a mount fetches at the same time to preload large files into
-/// the kernel's page cache, summed over all files. Each block may take a connection to S3.
+/// the kernel's page cache, summed over all files. Each block may take a connection to S3. The
+/// client's buffer scale multiplies this.
 const PRELOAD_BLOCKS_IN_FLIGHT_MAX: usize = 48;
 /// Number of large out-of-order reads after which the mount preloads a whole memory-mapped file
 /// into the kernel's page cache. A file in a known machine-learning model format is preloaded as
@@ -71,7 +74,7 @@ pub(crate) struct PageCachePreloader {
     /// For each file of a model that is split into several files: the directory and the name of the
     /// next file.
     next_model_file_name_by_inode: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
-    block_fetch_permits: Arc<Semaphore>,
+    block_fetch_permits: Arc<ScaledSemaphore>,
     /// The total size of the files that are being preloaded now, in bytes.
     active_preload_bytes: AtomicU64,
     in_flight_stores: Arc<InFlightPageCacheWrites>,
@@ -145,11 +148,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Default for PageCachePreloader {
-    fn default() -> Self {
+impl PageCachePreloader {
+    pub(crate) fn new(fs: &FileSystem) -> Self {
         let (candidates, next_model_file_name_by_inode, active_preload_bytes, in_flight_stores) =
             Default::default();
-        let block_fetch_permits = Arc::new(Semaphore::new(PRELOAD_BLOCKS_IN_FLIGHT_MAX));
+        let block_fetch_permits = fs.new_scaled_semaphore(PRELOAD_BLOCKS_IN_FLIGHT_MAX);
         Self {
             candidates,
             next_model_file_name_by_inode,
@@ -158,9 +161,7 @@ impl Default for PageCachePreloader {
             in_flight_stores,
         }
     }
-}
 
-impl PageCachePreloader {
     /// If `name` looks like one file of a split model (`model-00001-of-00004…`), remembers the name
     /// of the next file, for prefetching it later.
     pub(crate) fn remember_next_model_file_to_prefetch(&self, a: &Attr, dir: InodeId, name: &[u8]) {
@@ -370,7 +371,7 @@ impl FilePageCachePreload {
     async fn fetch_blocks_in_order(self: &Arc<Self>, s: &MountState) {
         let block_permits = &s.preloader.block_fetch_permits;
         for number in 0..self.file_size.div_ceil(PRELOAD_BLOCK_BYTES) {
-            let Ok(permit) = Arc::clone(block_permits).acquire_owned().await else { return };
+            let permit = block_permits.acquire().await;
             let memory = s.fs.reserve_buffer_memory(PRELOAD_BLOCK_BYTES as usize).await;
             if self.is_stopped.load(SeqCst) {
                 return;
@@ -394,7 +395,7 @@ impl FilePageCachePreload {
         self: &Arc<Self>,
         progress: &mut PageCachePreloadProgress,
         number: u64,
-        permit: Option<(OwnedSemaphorePermit, BufferReservation)>,
+        permit: Option<(ScaledPermit, BufferReservation)>,
     ) {
         let (reader, range, preload) =
             (self.reader.clone(), self.block_byte_range(number), Arc::clone(self));
@@ -409,6 +410,10 @@ impl FilePageCachePreload {
         tokio::spawn(async move {
             let bytes =
                 fetch.await.ok().filter(|bytes| bytes.len() as u64 == range.end - range.start);
+            let thread_permit = match permit {
+                Some(_) => PRELOAD_THREAD_PERMITS.acquire().await.ok(),
+                None => None,
+            };
             let storing = preload
                 .in_flight_stores
                 .begin_page_cache_write(InodeId::from_st_ino(preload.fuse_node_id))
@@ -438,7 +443,7 @@ impl FilePageCachePreload {
                     preload.is_stopped.store(true, SeqCst);
                 }
                 lock(&preload.progress).in_flight_by_block.remove(&number);
-                drop((storing, permit));
+                drop((storing, thread_permit, permit));
             });
         });
     }

@@ -34,6 +34,9 @@ const FUSERMOUNT_FLAG_NAMES: [(MsFlags, &str); 6] = [
     (MS_NOSYMFOLLOW, "nosymfollow"),
 ];
 
+/// Maximum number of threads that read requests from the kernel.
+pub(crate) const REQUEST_THREADS_MAX: usize = 16;
+
 /// Settings of a mount.
 #[derive(Clone, Debug)]
 pub struct MountConfig {
@@ -52,7 +55,8 @@ pub struct MountConfig {
     pub allow_other: bool,
     /// File locks hold on this machine only: programs on other mounts don't see them.
     pub local_locks: bool,
-    /// Number of threads that read requests from the kernel.
+    /// Number of threads that read requests from the kernel. Default: a quarter of the processors,
+    /// from 4 to 16.
     pub request_thread_count: usize,
     /// Counts and times the kernel's FUSE requests to this mount.
     pub request_meter: Arc<FuseRequestMeter>,
@@ -61,6 +65,7 @@ pub struct MountConfig {
 impl MountConfig {
     /// The default settings for a mount point.
     pub fn new(mount_point: impl Into<PathBuf>) -> Self {
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
             mount_point: mount_point.into(),
             source: "ebb".to_owned(),
@@ -69,7 +74,7 @@ impl MountConfig {
             security_options: Vec::new(),
             allow_other: nix::unistd::geteuid().is_root(),
             local_locks: false,
-            request_thread_count: 4,
+            request_thread_count: (processors / 4).clamp(4, REQUEST_THREADS_MAX),
             request_meter: Arc::default(),
         }
     }

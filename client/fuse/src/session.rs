@@ -8,7 +8,7 @@
 
 use crate::connection::{Connection, Reply};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
-use crate::mount::MountConfig;
+use crate::mount::{MountConfig, REQUEST_THREADS_MAX};
 use crate::notes::{MountJournalRecord, MountJournalWriter};
 use crate::readers::DeviceReaders;
 use crate::shim::MountState;
@@ -109,7 +109,7 @@ impl FuseSession {
             Err(e) if e.kind() != io::ErrorKind::WouldBlock => return Err(e),
             _ => {}
         }
-        let threads = config.request_thread_count.clamp(1, 16);
+        let threads = config.request_thread_count.clamp(1, REQUEST_THREADS_MAX);
         let readers = Arc::new(DeviceReaders::new(device, threads)?);
         let (end, thread_results) = mpsc::channel(threads);
         for _ in 0..threads {

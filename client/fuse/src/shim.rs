@@ -63,7 +63,7 @@ impl MountState {
         Self {
             fs: fs.clone(),
             kernel_file_versions: KernelFileVersionTable::default(),
-            preloader: PageCachePreloader::default(),
+            preloader: PageCachePreloader::new(fs),
             truncates: RecentTruncates::default(),
             last_estale_inode_by_thread: Mutex::default(),
             dir_streams: Mutex::default(),

@@ -1,7 +1,7 @@
 //! Limits the threads in which a mount blocks (docs/change/PROTOCOL.md, R256).
 //!
 //! A thread that drops or stores a page may wait for a read, and that read may need a thread for a
-//! wait of its own. So the two kinds have separate limits, whose sum is below tokio's 512.
+//! wait of its own. So the kinds have separate limits, whose sum is below tokio's 512.
 
 use tokio::sync::Semaphore;
 
@@ -9,11 +9,16 @@ use tokio::sync::Semaphore;
 const PAGE_THREADS_MAX: usize = 256;
 /// Maximum number of threads that poll the state of another thread for a read.
 const POLLING_THREADS_MAX: usize = 64;
+/// Maximum number of threads that store the blocks which preloads fetch in advance. A large mount
+/// has more such blocks in flight than tokio has threads (R279).
+const PRELOAD_THREADS_MAX: usize = 48;
 
 /// For work that may wait until this process has answered a read or a writeback.
 pub(crate) static PAGE_THREADS: BlockingThreads = BlockingThreads::new(PAGE_THREADS_MAX);
 /// For work that has a deadline, and waits for no request.
 pub(crate) static POLLING_THREADS: BlockingThreads = BlockingThreads::new(POLLING_THREADS_MAX);
+/// A preload takes one of these for each block that it has fetched in advance, and now stores.
+pub(crate) static PRELOAD_THREAD_PERMITS: Semaphore = Semaphore::const_new(PRELOAD_THREADS_MAX);
 
 /// A share of tokio's blocking threads.
 pub(crate) struct BlockingThreads(Semaphore);

@@ -405,6 +405,7 @@ class AsyncClient(ClientBase, AsyncFiles):
         timeout: float = 60,
         cache_dir: Path | None = None,
         cache_size: float | None = None,
+        memory: float | None = None,
     ) -> None:
         settings = Settings.find(
             cluster,
@@ -415,6 +416,7 @@ class AsyncClient(ClientBase, AsyncFiles):
             timeout=timeout,
             cache_dir=cache_dir,
             cache_size=cache_size,
+            memory=memory,
         )
         self._session = Session(settings, is_shared=False)
 

@@ -379,6 +379,8 @@ class Client(ClientBase, Files):
         cache_dir: the absolute path of a directory on this machine, in which clean file data is
             cached. All clients and mounts of one user may share it.
         cache_size: the bytes that this cache may take. The default is 10 GiB.
+        memory: the bytes that the client's buffers may take in each process, from 256 MiB (the
+            default) to 4 GiB. With more, more data is in flight to a large cluster.
 
     Raises:
         ConnectionError: no cluster was found, or none has replied in 10 s.
@@ -396,6 +398,7 @@ class Client(ClientBase, Files):
         timeout: float = 60,
         cache_dir: Path | None = None,
         cache_size: float | None = None,
+        memory: float | None = None,
     ) -> None:
         settings = Settings.find(
             cluster,
@@ -406,6 +409,7 @@ class Client(ClientBase, Files):
             timeout=timeout,
             cache_dir=cache_dir,
             cache_size=cache_size,
+            memory=memory,
         )
         self._session = Session(settings, is_shared=False)
         self._session.connection().connect().wait()

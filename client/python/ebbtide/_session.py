@@ -31,6 +31,7 @@ class Settings:
     timeout: datetime.timedelta
     cache_dir: str | None = None
     cache_size: int | None = None
+    memory: int | None = None
 
     @classmethod
     def find(
@@ -44,6 +45,7 @@ class Settings:
         timeout: float = 60,
         cache_dir: Path | None = None,
         cache_size: float | None = None,
+        memory: float | None = None,
     ) -> Self:
         if sum(secret is not None for secret in (token, token_file, key_file)) > 1:
             raise ValueError("give only one of token, token_file and key_file")
@@ -56,6 +58,8 @@ class Settings:
             raise ValueError("the timeout must be more than 0 seconds")
         if cache_size is not None and (cache_dir is None or not 0 <= cache_size < 2**63):
             raise ValueError("cache_size is a number of bytes, and needs cache_dir")
+        if memory is not None and (isinstance(memory, str) or not 0 <= memory < 2**63):
+            raise ValueError("memory is a number of bytes, such as 4 * 2**30")
         paths = [
             p if p is None else os.path.expanduser(p) for p in (directory, token_file, key_file)
         ]
@@ -65,6 +69,7 @@ class Settings:
             duration(timeout),
             None if cache_dir is None else os.path.expanduser(cache_dir),
             None if cache_size is None else int(cache_size),
+            None if memory is None else int(memory),
         )
 
     def __repr__(self) -> str:
@@ -93,7 +98,11 @@ class Session:
         self.settings, self.is_shared, self.is_closed = settings, is_shared, False
         connection = _shared.get(settings) if is_shared else None
         self._connection = connection or _native.Connection(
-            settings.access, settings.timeout, settings.cache_dir, settings.cache_size
+            settings.access,
+            settings.timeout,
+            settings.cache_dir,
+            settings.cache_size,
+            settings.memory,
         )
         if is_shared:
             self._connection = _shared.setdefault(settings, self._connection)

@@ -239,6 +239,7 @@ impl Connection {
         call_timeout: Duration,
         cache_dir: Option<PathBuf>,
         cache_size: Option<u64>,
+        memory: Option<u64>,
     ) -> PyResult<Self> {
         let ClusterAddressesAndSecret { servers, is_token, secret, token_file } = access;
         let config = if is_token {
@@ -253,6 +254,9 @@ impl Connection {
         let mut config = config.map_err(CallError::from)?.timeout(call_timeout);
         if let Some(dir) = cache_dir {
             config = config.local_cache(dir, cache_size).map_err(CallError::from)?;
+        }
+        if let Some(bytes) = memory {
+            config = config.memory(bytes).map_err(CallError::from)?;
         }
         Ok(Self { config, call_timeout, session: Mutex::default() })
     }

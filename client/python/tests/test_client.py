@@ -345,3 +345,13 @@ def test_a_wrong_name_with_the_number_of_a_job_does_not_end_it(client):
         job.put("part", b"1")
         client.job_at(job.dir.replace("theirs", "mine")).end()
         assert job.get("part") == b"1"
+
+
+def test_memory_is_checked_and_goes_with_a_pickle(top):
+    for wrong in 100, -1, float("nan"), "4GiB":
+        with pytest.raises((ValueError, OSError), match="memory"):
+            ebbtide.Client(memory=wrong)
+    with ebbtide.Client(memory=4e9) as client:
+        client.put(f"{top}/large", LARGE)
+        copy = pickle.loads(pickle.dumps(client))
+        assert copy._session.settings.memory == 4e9 and copy.get(f"{top}/large") == LARGE

@@ -7,6 +7,7 @@
 //! - Writers wait, unless the write buffer has less than its guaranteed size.
 //! - Bytes that are in memory already are counted even beyond the limit.
 
+use crate::base::scale::BufferScale;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,6 +16,8 @@ use tokio::sync::Notify;
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     limit_bytes: usize,
+    /// Multiplies the limit, and the guaranteed bytes of `share`.
+    scale: BufferScale,
     used_bytes: AtomicUsize,
     space_freed_notify: Notify,
     share: Option<Share>,
@@ -43,8 +46,8 @@ pub struct BufferReservation {
 }
 
 impl BufferMemory {
-    pub(crate) fn new(limit_bytes: Option<usize>) -> Self {
-        Self(limit_bytes.map(|bytes| Arc::new(MemoryBudget::new(bytes))))
+    pub(crate) fn new(limit_bytes: Option<usize>, scale: &BufferScale) -> Self {
+        Self(limit_bytes.map(|bytes| Arc::new(MemoryBudget::new(bytes).scaled_by(scale))))
     }
 
     pub(crate) fn has_limit(&self) -> bool {
@@ -115,20 +118,29 @@ impl Drop for BufferReservation {
 
 impl MemoryBudget {
     pub(crate) fn new(limit_bytes: usize) -> Self {
-        let (used_bytes, space_freed_notify) = Default::default();
-        Self { limit_bytes, used_bytes, space_freed_notify, share: None }
+        let (scale, used_bytes, space_freed_notify) = Default::default();
+        Self { limit_bytes, scale, used_bytes, space_freed_notify, share: None }
+    }
+
+    /// Makes the limit follow `scale`. A task that waits notices a rise at the next release.
+    pub(crate) fn scaled_by(self, scale: &BufferScale) -> Self {
+        Self { scale: scale.clone(), ..self }
+    }
+
+    /// Whether `bytes` more are within the limit now.
+    pub(crate) fn has_room(&self, bytes: usize) -> bool {
+        self.has_room_for(self.used_bytes(), bytes)
     }
 
     /// Whether `bytes` more are within the limit. A request larger than the whole budget fits while
     /// the budget is unused, so that no setting can block a caller for ever.
     fn has_room_for(&self, used_bytes: usize, bytes: usize) -> bool {
-        let wanted_bytes = used_bytes.saturating_add(bytes);
+        let unscaled_bytes = used_bytes.saturating_add(bytes).div_ceil(self.scale.get());
         let fits_in_whole = |Share { whole, copy_count, guaranteed_bytes }: &Share| {
-            wanted_bytes <= *guaranteed_bytes
-                || whole.has_room_for(whole.used_bytes(), bytes * copy_count)
+            unscaled_bytes <= *guaranteed_bytes || whole.has_room(bytes * copy_count)
         };
         used_bytes == 0
-            || wanted_bytes <= self.limit_bytes && self.share.as_ref().is_none_or(fits_in_whole)
+            || unscaled_bytes <= self.limit_bytes && self.share.as_ref().is_none_or(fits_in_whole)
     }
 
     /// Reserves `bytes` of the memory budget. Returns `false`, and reserves nothing, if they don't
@@ -171,7 +183,7 @@ impl MemoryBudget {
             let bytes_returned = self.space_freed_notify.notified();
             tokio::pin!(bytes_returned);
             bytes_returned.as_mut().enable();
-            if self.has_room_for(self.used_bytes(), bytes) {
+            if self.has_room(bytes) {
                 return;
             }
             free_some();
@@ -210,7 +222,7 @@ mod tests {
 
     #[test]
     fn all_buffers_share_one_limit_and_writers_keep_a_part_of_it() {
-        let memory = BufferMemory::new(Some(100));
+        let memory = BufferMemory::new(Some(100), &BufferScale::default());
         let writes = memory.share(40, 10, 2);
         let block = memory.try_reserve(90).expect("room").attach_to(Bytes::from_static(b"data"));
         let slice = block.slice(1..2);

@@ -1,6 +1,7 @@
 //! The limits and timeouts of a client. Every buffer and cache has a limit, so that memory use
 //! stays bounded (invariant I9).
 
+use crate::base::scale::BufferScaleLimit;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -60,6 +61,9 @@ impl LocalCacheConfig {
 /// Limits of one [`crate::FileSystem`].
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
+    /// How far a large cluster may multiply `all_buffers_bytes`, `write_buffer_bytes`,
+    /// `writes_in_flight_max`, `read_cache_bytes` and `readahead_window_bytes` (R279).
+    pub buffer_scale_limit: BufferScaleLimit,
     /// Maximum memory of all buffers together, beside the limit of each (R265). By default there is
     /// none. Only for a caller that soon drops the bytes that it reads, because they count too.
     pub all_buffers_bytes: Option<usize>,
@@ -109,6 +113,7 @@ pub struct ClientConfig {
 impl Default for ClientConfig {
     fn default() -> Self {
         Self {
+            buffer_scale_limit: BufferScaleLimit::default(),
             all_buffers_bytes: None,
             write_buffer_bytes: WRITE_BUFFER_BYTES_DEFAULT,
             write_segment_bytes: 1 << 20,

@@ -4,6 +4,7 @@
 //! - `begin.rs`: polls a future once on the calling FUSE thread, before the future becomes a tokio
 //!   task.
 //! - `budget.rs`: the limits on the memory of buffers.
+//! - `scale.rs`: the factor by which these limits grow on a large machine.
 //! - `turns.rs`: the order of concurrent reads of many files.
 //! - `deadline.rs`: locks a mutex with a deadline.
 //! - `backoff.rs`: the pause after the metadata plane has refused inline data.
@@ -16,6 +17,7 @@ pub(crate) mod budget;
 pub(crate) mod config;
 pub(crate) mod deadline;
 pub(crate) mod error;
+pub(crate) mod scale;
 pub(crate) mod stats;
 pub(crate) mod turns;
 

@@ -73,6 +73,12 @@ pub struct ClientStats {
     /// Bytes of all buffers of a mount together, with their copies in its journal.
     #[serde(default)]
     pub all_buffers_bytes: u64,
+    /// The factor by which the limits of buffers and windows are multiplied now.
+    #[serde(default)]
+    pub buffer_scale: u64,
+    /// The highest such factor that the machine, or the option `memory`, allows.
+    #[serde(default)]
+    pub buffer_scale_limit: u64,
     /// Number of files that are open for writing, or whose last close is not finished.
     #[serde(default)]
     pub files_open_for_writing: u64,

@@ -131,7 +131,7 @@ impl NoReadaheadReader {
 
 fn spawn_prefetch(inode: &Arc<OpenInode>, range: Range<u64>) {
     let end = range.end.min(inode.state().size());
-    let Ok(one) = Arc::clone(&inode.fs_state.prefetch_permits).try_acquire_owned() else { return };
+    let Some(one) = inode.fs_state.prefetch_permits.try_acquire() else { return };
     let weak = Arc::downgrade(inode);
     inode.fs_state.runtime.spawn(async move {
         if let Err(e) = prefetch_range_on_data_nodes(weak, range.start..end).await {

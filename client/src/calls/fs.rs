@@ -4,6 +4,7 @@
 use crate::Result;
 use crate::base::budget::BufferReservation;
 use crate::base::error::ClientError;
+use crate::base::scale::ScaledSemaphore;
 use crate::base::stats::ClientStats;
 use crate::connection::cluster::Cluster;
 use crate::open::file::{FileHandle, FileOwner};
@@ -441,6 +442,11 @@ impl FileSystem {
         self.state.cluster.buffer_memory.force_reserve(bytes)
     }
 
+    /// Returns a semaphore of `permit_count` permits, times the client's buffer scale (R279).
+    pub fn new_scaled_semaphore(&self, permit_count: usize) -> Arc<ScaledSemaphore> {
+        ScaledSemaphore::new(permit_count, &self.state.cluster.buffer_scale)
+    }
+
     /// The client's stats. Sends no request.
     pub fn stats(&self) -> ClientStats {
         let cluster = &self.state.cluster;
@@ -473,6 +479,8 @@ impl FileSystem {
             queues_changes: cluster.config.queues_metadata_changes,
             read_buffer_bytes: self.state.read_budget.used_bytes() as u64,
             all_buffers_bytes: cluster.buffer_memory.used_bytes() as u64,
+            buffer_scale: cluster.buffer_scale.get() as u64,
+            buffer_scale_limit: cluster.config.buffer_scale_limit.get() as u64,
             files_open_for_writing,
             has_ever_lost_data,
         }

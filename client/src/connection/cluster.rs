@@ -7,6 +7,7 @@ use crate::base::budget::BufferMemory;
 use crate::base::config::ClientConfig;
 use crate::base::deadline::lock_with_moving_deadline;
 use crate::base::error::{ClientError, unexpected_reply_error};
+use crate::base::scale::BufferScale;
 use crate::base::stats::{ClientStatsCounters, LocalCacheStats};
 use crate::connection::map::ClusterMapCache;
 use crate::connection::pool::DataNodeConnectionPool;
@@ -44,6 +45,7 @@ pub struct Cluster {
 pub(crate) struct ClusterClientState {
     pub(crate) config: ClientConfig,
     pub(crate) buffer_memory: BufferMemory,
+    pub(crate) buffer_scale: BufferScale,
     credential: Credential,
     /// The directories above the token's volumes, which exist only in this client. `None` for a
     /// client that has the cluster key instead of a token.
@@ -148,7 +150,8 @@ impl Cluster {
                 };
         }
         let session = Session::open(&meta, earlier, label, config.call_timeout).await?;
-        let cluster_map_cache = ClusterMapCache::default();
+        let buffer_scale = BufferScale::new(config.buffer_scale_limit);
+        let cluster_map_cache = ClusterMapCache::new(buffer_scale.clone());
         cluster_map_cache
             .refresh(&meta, MapVersion(0), false, Instant::now() + config.call_timeout)
             .await?;
@@ -157,7 +160,7 @@ impl Cluster {
         let metadata_cache = Arc::new(MetadataCache::new(id_floor.zip(until)));
         let journal = setup.map(|setup| setup.mount_journal);
         journal.iter().for_each(|journal| journal.follow_cluster_version(meta.cluster_version()));
-        let buffer_memory = BufferMemory::new(config.all_buffers_bytes);
+        let buffer_memory = BufferMemory::new(config.all_buffers_bytes, &buffer_scale);
         let new_local_cache = |config| LocalCache::new(config, buffer_memory.clone());
         let local_cache = config.local_cache.clone().map(new_local_cache);
         let shared = Arc::new_cyclic(|me: &Weak<ClusterClientState>| ClusterClientState {
@@ -172,6 +175,7 @@ impl Cluster {
                 buffer_memory.clone(),
             ),
             buffer_memory,
+            buffer_scale,
             credential,
             synthetic_dir_table,
             session_label: label.to_owned(),

@@ -5,6 +5,7 @@
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::{ClientError, unexpected_reply_error};
+use crate::base::scale::BufferScale;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{ClusterMap, ClusterMapUpdate, MapVersion};
 use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
@@ -14,13 +15,18 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 /// The newest cluster map that this client has seen. The map says which data nodes serve each
 /// placement group.
-#[derive(Default)]
 pub(crate) struct ClusterMapCache {
     map: RwLock<Arc<ClusterMap>>,
     fetch_lock: tokio::sync::Mutex<()>,
+    /// Follows each new map.
+    buffer_scale: BufferScale,
 }
 
 impl ClusterMapCache {
+    pub(crate) fn new(buffer_scale: BufferScale) -> Self {
+        Self { map: RwLock::default(), fetch_lock: tokio::sync::Mutex::default(), buffer_scale }
+    }
+
     pub(crate) fn get(&self) -> Arc<ClusterMap> {
         Arc::clone(&self.map.read().unwrap_or_else(PoisonError::into_inner))
     }
@@ -59,6 +65,7 @@ impl ClusterMapCache {
         };
         let new = Arc::new(new.ok_or_else(|| ClientError::Metadata("a malformed map".into()))?);
         *self.map.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&new);
+        self.buffer_scale.follow_map(&new);
         Ok(new)
     }
 }

@@ -8,6 +8,7 @@
 //! *payload slot*, a 1 MiB area that is written before the record that refers to it. Dropping a
 //! [`JournalRecordGuard`] erases its record.
 
+use crate::base::scale::BUFFER_SCALE_MAX;
 use crate::journal::saved::ClientJournalRecord;
 use crate::journal::slots::{
     FIRST_RECORD_SLOT, MappedSlots, RECORD_SLOT_BYTES, finish_interrupted_write,
@@ -33,10 +34,15 @@ pub(crate) const PAYLOAD_SLOT_BYTES: usize = 1 << 20;
 /// The offset that divides the journal file. Below it are the 1 KiB slots for records. From it on
 /// are the 1 MiB payload slots, for data that doesn't fit into a record.
 const PAYLOAD_AREA_FILE_OFFSET: u64 = 1 << 30;
-/// The journal stores large data in 1 MiB slots. The first this many slots keep their memory pages
-/// between uses, until the client is idle. They are used for sequential writes and for queued
-/// metadata changes, which would otherwise allocate pages again and again.
-const RESIDENT_PAYLOAD_SLOT_COUNT: u32 = 32;
+/// The journal stores large data in 1 MiB slots. This many of them, times the client's buffer
+/// scale, keep their memory pages between uses, until the client is idle. They are used for
+/// sequential writes and for queued metadata changes, which would otherwise allocate pages again
+/// and again.
+const RESIDENT_PAYLOAD_SLOTS_PER_STEP: usize = 32;
+/// The slots below this number are the resident ones. The number is the same at each scale, so a
+/// server frees the pages that a server with a higher scale has left.
+const RESIDENT_PAYLOAD_SLOT_COUNT: u32 =
+    (RESIDENT_PAYLOAD_SLOTS_PER_STEP * BUFFER_SCALE_MAX) as u32;
 /// Maximum size in bytes of a takeover note that is stored directly in a journal record. A takeover
 /// note is state that the FUSE layer saves in order to survive a crash. A longer note goes into a
 /// separate 1 MiB payload slot.
@@ -72,9 +78,11 @@ struct FreeSpace {
     /// The numbers of the free resident slots, with the most recently used slot last. A resident
     /// slot is a 1 MiB area of the journal that keeps its memory pages between uses.
     free_resident_payload_slots: Vec<u32>,
-    /// How long no resident slot has been allocated, counted in calls of `free_idle_pages`.
-    /// Resident slots are the journal's reusable 1 MiB buffers. `None` if their memory has already
-    /// been freed.
+    /// How many resident slots may be in use at a time. No more than these get pages, because the
+    /// most recently used slot is used again first.
+    used_resident_slots_max: usize,
+    /// How long no resident slot has been allocated or freed, counted in calls of
+    /// `free_idle_pages`. `None` if the memory of the free ones has already been freed.
     ticks_since_resident_slot_use: Option<u32>,
 }
 
@@ -147,8 +155,10 @@ impl Journal {
                 &payload_slots,
             ),
             free_resident_payload_slots: (0..RESIDENT_PAYLOAD_SLOT_COUNT)
+                .rev()
                 .filter(|n| !payload_slots.contains(n))
                 .collect(),
+            used_resident_slots_max: RESIDENT_PAYLOAD_SLOTS_PER_STEP,
             ticks_since_resident_slot_use: Some(0),
         };
         let record_slots = MappedSlots::new(&file, PAYLOAD_AREA_FILE_OFFSET as usize)?;
@@ -200,6 +210,14 @@ impl Journal {
         if version > self.version() {
             self.write(JOURNAL_MAGIC.len() as u64, &[version.0]);
             self.version.raise_to(version);
+        }
+    }
+
+    /// Sets the number of resident slots by the client's buffer scale. It stays as it is while
+    /// release 0.1.0 may take the mount over, which wouldn't free the pages of further slots.
+    pub(crate) fn follow_buffer_scale(&self, scale: usize) {
+        if self.version() >= ProtocolVersion(2) {
+            self.space().used_resident_slots_max = RESIDENT_PAYLOAD_SLOTS_PER_STEP * scale;
         }
     }
 
@@ -289,21 +307,19 @@ impl Journal {
         }
     }
 
-    /// Frees the memory of the journal's reusable 1 MiB buffers (the resident slots) if the client
-    /// is idle. Idle means that none of them is in use, and none was allocated during the last
-    /// eight calls of this function. The client's periodic maintenance calls this.
+    /// Frees the memory of the free resident slots if the client is idle. Idle means that none was
+    /// allocated or freed during the last eight calls of this function. The client's periodic
+    /// maintenance calls this.
     pub(crate) fn free_idle_pages(&self) {
         let mut space = self.space();
         space.ticks_since_resident_slot_use = match space.ticks_since_resident_slot_use {
-            Some(ticks)
-                if ticks < 8
-                    || space.free_resident_payload_slots.len()
-                        < RESIDENT_PAYLOAD_SLOT_COUNT as usize =>
-            {
-                Some(ticks.saturating_add(1))
-            }
+            Some(ticks @ ..8) => Some(ticks + 1),
             Some(_) => {
-                self.free_payload_slot_pages(0..RESIDENT_PAYLOAD_SLOT_COUNT);
+                let free = &mut space.free_resident_payload_slots;
+                free.sort_unstable_by(|a, b| b.cmp(a));
+                for run in free.chunk_by(|higher, lower| *higher == lower + 1) {
+                    self.free_payload_slot_pages(run[run.len() - 1]..run[0] + 1);
+                }
                 None
             }
             None => None,
@@ -331,8 +347,10 @@ impl Journal {
         prefers_resident: bool,
     ) -> JournalPayloadSlot {
         let mut space = self.space();
+        let used = RESIDENT_PAYLOAD_SLOT_COUNT as usize - space.free_resident_payload_slots.len();
+        let is_resident = prefers_resident && used < space.used_resident_slots_max;
         let resident_slot =
-            if prefers_resident { space.free_resident_payload_slots.pop() } else { None };
+            if is_resident { space.free_resident_payload_slots.pop() } else { None };
         if resident_slot.is_some() {
             space.ticks_since_resident_slot_use = Some(0);
         }
@@ -513,7 +531,9 @@ impl JournalPayloadSlot {
 impl Drop for JournalPayloadSlot {
     fn drop(&mut self) {
         if self.slot_index < RESIDENT_PAYLOAD_SLOT_COUNT {
-            return self.journal.space().free_resident_payload_slots.push(self.slot_index);
+            let mut space = self.journal.space();
+            space.ticks_since_resident_slot_use = Some(0);
+            return space.free_resident_payload_slots.push(self.slot_index);
         }
         self.journal.free_payload_slot_pages(self.slot_index..self.slot_index + 1);
         self.journal.space().payload_slot_allocator.free_slots.insert(self.slot_index);
@@ -545,6 +565,7 @@ impl TakeoverNote {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use std::os::unix::fs::MetadataExt;
 
     pub(crate) fn empty() -> Arc<Journal> {
         Journal::open(Journal::create_empty_memfd().expect("a file")).expect("a journal").journal
@@ -610,7 +631,6 @@ pub(crate) mod tests {
 
     #[test]
     fn an_idle_journal_has_no_pages_of_data() {
-        use std::os::unix::fs::MetadataExt;
         let journal = empty();
         let bytes = || journal.file.metadata().expect("its size").blocks() * 512;
         for prefers_resident in [true, false] {
@@ -621,5 +641,26 @@ pub(crate) mod tests {
         assert!(bytes() >= PAYLOAD_SLOT_BYTES as u64, "a stream's next segment finds its pages");
         (0..10).for_each(|_| journal.free_idle_pages());
         assert!(bytes() < PAYLOAD_SLOT_BYTES as u64);
+    }
+
+    #[test]
+    fn resident_slots_follow_the_scale_and_the_next_server_frees_them() {
+        let (journal, data) = (empty(), vec![1; PAYLOAD_SLOT_BYTES]);
+        let resident_mib = || (journal.file.metadata().expect("its size").blocks() * 512) >> 20;
+        let mib_after_writes = |version, scale| {
+            journal.follow_cluster_version(ProtocolVersion(version));
+            journal.follow_buffer_scale(scale);
+            let slots = Vec::from_iter((0..70).map(|_| journal.allocate_payload_slot(true)));
+            slots.iter().for_each(|slot| slot.write_at(0, &data));
+            drop(slots);
+            resident_mib()
+        };
+        assert_eq!(mib_after_writes(1, 2), 32, "release 0.1.0 may take over");
+        assert_eq!([mib_after_writes(2, 1), mib_after_writes(2, 2)], [32, 64]);
+        let next = again(&journal).journal;
+        let used = next.allocate_payload_slot(true);
+        used.write_at(0, b"in use");
+        (0..9).for_each(|_| next.free_idle_pages());
+        assert_eq!((resident_mib(), used.read(6).expect("a read")), (1, b"in use".to_vec()));
     }
 }

@@ -8,6 +8,8 @@
 //! The detector also tells the data nodes what to fetch from S3 next, further ahead than the window
 //! (PROTOCOL R215). That takes no memory in the client.
 //!
+//! Both distances grow with the client's buffer scale, but only for a fast reader (R279).
+//!
 //! [`crate::open::reader`] fetches the window in aligned blocks, and puts them into the inode's
 //! [`ReadaheadBlockCache`]. A block leaves when it was read completely, when a write overlaps it,
 //! when it is too old, or when its memory is needed for another read.
@@ -18,7 +20,7 @@ use ebb_dataplane_protocol::header::{
 };
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Maximum distance from the expected offset at which a read still counts as sequential, once
 /// readahead has started. The kernel sends several reads of a sequential reader at once, and they
@@ -32,6 +34,35 @@ const HINT_DISTANCE_BYTES_MAX: u64 = 64 << 20;
 /// Below that limit, the distance is this many times the bytes that were read in a row. So a reader
 /// that stops early wastes little.
 const HINT_DISTANCE_TO_READ_BYTES_RATIO: u64 = 8;
+/// [`RecentReads`] counts in two periods of this length, so it covers at most a second.
+const RECENT_READS_PERIOD: Duration = Duration::from_millis(500);
+
+/// Counts the bytes that a reader has taken in the last second, and since its last seek.
+#[derive(Debug, Default)]
+pub(crate) struct RecentReads {
+    last_end_offset: u64,
+    period_began_at: Option<Instant>,
+    period_bytes: u64,
+    previous_period_bytes: u64,
+}
+
+impl RecentReads {
+    /// Records a read, and returns the count. It may lack the older half of the second.
+    pub(crate) fn record(&mut self, read: Range<u64>, now: Instant) -> u64 {
+        let is_near = read.start.abs_diff(self.last_end_offset) <= READ_REORDER_TOLERANCE_BYTES;
+        match self.period_began_at.filter(|_| is_near) {
+            Some(began) if now < began + RECENT_READS_PERIOD => {}
+            Some(began) if now < began + 2 * RECENT_READS_PERIOD => {
+                self.period_began_at = Some(began + RECENT_READS_PERIOD);
+                self.previous_period_bytes = std::mem::take(&mut self.period_bytes);
+            }
+            _ => *self = Self { period_began_at: Some(now), ..Self::default() },
+        }
+        self.last_end_offset = read.end;
+        self.period_bytes += read.end - read.start;
+        self.previous_period_bytes + self.period_bytes
+    }
+}
 
 /// The access pattern that a reader has announced with [`crate::Advice`], if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,6 +95,7 @@ pub(crate) struct ReadPatternDetector {
     read_in_a_row: Range<u64>,
     /// The offset up to which readahead hints were sent.
     hinted_until: u64,
+    pub(crate) recent_reads: RecentReads,
 }
 
 impl ReadPatternDetector {
@@ -86,11 +118,12 @@ impl ReadPatternDetector {
     }
 
     /// Records a read of a file of `size` bytes. Returns the offsets for which the data nodes
-    /// should now get a readahead hint.
+    /// should now get a readahead hint. `scale` multiplies their maximum distance.
     pub(crate) fn next_hint_offsets(
         &mut self,
         read: Range<u64>,
         size: u64,
+        scale: u64,
     ) -> impl Iterator<Item = u64> + use<> {
         let limit = match self.pattern {
             ReadPattern::CallerReadsAhead { sequential_until: Some(end) } => end.min(size),
@@ -105,7 +138,7 @@ impl ReadPatternDetector {
         let Range { start, end } = self.read_in_a_row;
         let distance = (end - start).saturating_mul(HINT_DISTANCE_TO_READ_BYTES_RATIO);
         let from = self.hinted_until.max(end).next_multiple_of(SEQUENTIAL_GET_BYTES);
-        let to = (end + distance.min(HINT_DISTANCE_BYTES_MAX)).min(limit);
+        let to = (end + distance.min(HINT_DISTANCE_BYTES_MAX * scale)).min(limit);
         self.hinted_until = self.hinted_until.max(to);
         (from..to).step_by(SEQUENTIAL_GET_BYTES as usize)
     }
@@ -329,7 +362,7 @@ mod tests {
     fn each_range_ahead_is_hinted_once_and_a_short_reader_gets_few_hints() {
         let hints = |pattern, reads: Range<u64>| -> Vec<u64> {
             let mut d = ReadPatternDetector::with_advised_pattern(pattern);
-            let read = |mib: u64| d.next_hint_offsets(mib * MIB..(mib + 1) * MIB, 200 * MIB);
+            let read = |mib: u64| d.next_hint_offsets(mib * MIB..(mib + 1) * MIB, 200 * MIB, 1);
             reads.flat_map(read).map(|offset| offset / MIB).collect()
         };
         assert_eq!(hints(ReadPattern::Sequential, 0..200), Vec::from_iter((8..200).step_by(8)));
@@ -338,6 +371,18 @@ mod tests {
         let until = |mib| ReadPattern::CallerReadsAhead { sequential_until: Some(mib * MIB) };
         assert_eq!(hints(until(24), 0..24), [8, 16]);
         assert!(hints(ReadPattern::Random, 0..200).is_empty());
+    }
+
+    #[test]
+    fn only_reads_of_the_last_second_and_since_the_last_seek_are_recent() {
+        let (mut reads, began) = (RecentReads::default(), Instant::now());
+        let mut read = |mib: u64, ms: u64| {
+            reads.record(mib * MIB..(mib + 1) * MIB, began + Duration::from_millis(ms)) / MIB
+        };
+        let counts = Vec::from_iter((0..100).map(|n| read(n, n * 50)));
+        assert!(counts[10..].iter().all(|count| (10..=20).contains(count)), "{counts:?}");
+        assert_eq!([read(500, 4_960), read(501, 4_970)], [1, 2], "after a seek");
+        assert_eq!(read(502, 5_970), 1, "after a pause");
     }
 
     #[test]

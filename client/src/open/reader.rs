@@ -161,9 +161,15 @@ impl OpenInode {
             let config = &self.fs_state.cluster.config;
             let (block, window) = (config.readahead_request_bytes, config.readahead_window_bytes);
             let mut detector = detector.lock().unwrap_or_else(PoisonError::into_inner);
-            let ahead = detector.update_readahead_window(offset, end - offset, block, window);
+            // Beyond its configured size, the window is at most what the reader has just taken. A
+            // larger one would expire before it is read (R279).
+            let recent_bytes = detector.recent_reads.record(offset..end, Instant::now());
+            let scale_max = self.fs_state.cluster.buffer_scale.get() as u64;
+            let scale = (recent_bytes / window.max(1)).clamp(1, scale_max);
+            let ahead =
+                detector.update_readahead_window(offset, end - offset, block, window * scale);
             let hint_flags = detector.read_hint_flags();
-            let hint_offsets = detector.next_hint_offsets(offset..end, state.size());
+            let hint_offsets = detector.next_hint_offsets(offset..end, state.size(), scale);
             drop(detector);
             hint_offsets.for_each(|at| self.spawn_readahead_hint(at));
             let parts = match ahead {
@@ -211,7 +217,7 @@ impl OpenInode {
     /// Tells a data node, in the background, that the bytes from `offset` on will be read soon. The
     /// hint is left out if too many are under way.
     fn spawn_readahead_hint(self: &Arc<Self>, offset: u64) {
-        let Ok(permit) = Arc::clone(&self.fs_state.prefetch_permits).try_acquire_owned() else {
+        let Some(permit) = self.fs_state.prefetch_permits.try_acquire() else {
             return;
         };
         let weak = Arc::downgrade(self);

@@ -5,6 +5,7 @@ use crate::Result;
 use crate::base::budget::MemoryBudget;
 use crate::base::config::READAHEAD_DATA_AGE_MAX;
 use crate::base::error::ClientError;
+use crate::base::scale::ScaledSemaphore;
 use crate::base::turns::ReadTurns;
 use crate::connection::cluster::{self};
 use crate::metadata_cache::shared::OpenFileTable;
@@ -47,14 +48,17 @@ pub(crate) struct FileSystemState {
     pub(crate) cluster: Arc<cluster::ClusterClientState>,
     pub(crate) runtime: Handle,
     pub(crate) write_budget: MemoryBudget,
+    /// The part of the write buffer that is in short segments on their way to the nodes. Its limit
+    /// isn't scaled, because each segment also takes a task, a journal record and a page (R279).
+    pub(crate) short_segment_budget: MemoryBudget,
     pub(crate) read_budget: MemoryBudget,
     pub(crate) joined_read_permits: Semaphore,
     pub(crate) read_turns: ReadTurns,
     /// Limits the number of byte ranges that are prefetched at the same time because of
     /// [`crate::Advice::WillNeed`], or for a sequential reader.
-    pub(crate) prefetch_permits: Arc<Semaphore>,
+    pub(crate) prefetch_permits: Arc<ScaledSemaphore>,
     /// Limits the number of write requests in flight to data nodes.
-    pub(crate) write_request_permits: Semaphore,
+    pub(crate) write_request_permits: Arc<ScaledSemaphore>,
     open_inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
     open_files_by_handle: Mutex<HashMap<u64, Arc<OpenFile>>>,
     /// The counter that numbers `FileHandle`s and open inodes. An open inode's number identifies it
@@ -91,7 +95,7 @@ impl FileSystemState {
     /// Creates the shared state of a file system, and starts its maintenance task on the current
     /// runtime.
     pub(crate) fn new(cluster: &Arc<cluster::ClusterClientState>) -> Arc<Self> {
-        let config = &cluster.config;
+        let (config, scale) = (&cluster.config, &cluster.buffer_scale);
         let first_number = crate::journal::sequence::first_unused_id_since_boot() << 1;
         // Writers always get what they can have in flight, so other buffers don't slow them down.
         let write_budget = cluster.buffer_memory.share(
@@ -101,12 +105,13 @@ impl FileSystemState {
         );
         let shared = Arc::new(Self {
             runtime: Handle::current(),
-            write_budget,
-            read_budget: MemoryBudget::new(config.read_cache_bytes),
+            write_budget: write_budget.scaled_by(scale),
+            short_segment_budget: MemoryBudget::new(config.write_buffer_bytes),
+            read_budget: MemoryBudget::new(config.read_cache_bytes).scaled_by(scale),
             joined_read_permits: Semaphore::new(JOINED_READS_BEYOND_BUDGET_MAX),
             read_turns: ReadTurns::new(),
-            prefetch_permits: Arc::new(Semaphore::new(CONCURRENT_PREFETCH_RANGES_MAX)),
-            write_request_permits: Semaphore::new(config.writes_in_flight_max.max(1)),
+            prefetch_permits: ScaledSemaphore::new(CONCURRENT_PREFETCH_RANGES_MAX, scale),
+            write_request_permits: ScaledSemaphore::new(config.writes_in_flight_max.max(1), scale),
             open_inodes: Mutex::default(),
             open_files_by_handle: Mutex::default(),
             next_handle_or_journal_id: AtomicU64::new(first_number),
@@ -274,7 +279,10 @@ async fn run_maintenance(shared: Weak<FileSystemState>) {
         let Some(shared) = shared.upgrade() else { return };
         shared.send_handle_releases();
         shared.refresh_open_files();
-        shared.cluster.journal.as_ref().inspect(|journal| journal.free_idle_pages());
+        if let Some(journal) = &shared.cluster.journal {
+            journal.follow_buffer_scale(shared.cluster.buffer_scale.get());
+            journal.free_idle_pages();
+        }
         shared.cluster.local_cache.as_ref().inspect(|cache| cache.close_files());
         let open: Vec<_> = shared.open_inodes().values().cloned().collect();
         let cache = &shared.cluster.metadata_cache;

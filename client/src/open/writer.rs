@@ -22,6 +22,8 @@ use tokio::sync::Semaphore;
 /// A buffered write of up to this many bytes starts its transfer on the calling thread. For a
 /// larger write, a task is spawned at once.
 const SEND_WITHOUT_SPAWN_BYTES_MAX: usize = 64 << 10;
+/// A segment below this size counts in the budget of short segments, too.
+const LONG_SEGMENT_BYTES_MIN: usize = 64 << 10;
 
 /// Segments of the write buffer that are ready to be sent, as pairs of file offset and data.
 pub(crate) type SendableWriteSegments = Vec<(u64, Bytes)>;
@@ -80,7 +82,9 @@ impl OpenInode {
     /// Returns `false`, and reserves nothing, if either is full.
     pub(crate) fn try_reserve_buffer(&self, bytes: usize) -> bool {
         let own = self.user_write_budget.get().map(|share| &share.buffer_budget);
-        if !own.is_none_or(|own| own.try_reserve(bytes)) {
+        if !self.fs_state.short_segment_budget.has_room(bytes)
+            || !own.is_none_or(|own| own.try_reserve(bytes))
+        {
             return false;
         }
         let is_taken = self.fs_state.write_budget.try_reserve(bytes);
@@ -97,7 +101,8 @@ impl OpenInode {
         // Nothing is reserved while waiting, so a caller that a signal interrupts leaks no
         // reservation.
         while !self.try_reserve_buffer(bytes) {
-            for budget in own.into_iter().chain([&self.fs_state.write_budget]) {
+            let shared = [&self.fs_state.write_budget, &self.fs_state.short_segment_budget];
+            for budget in own.into_iter().chain(shared) {
                 run_cancel_safe_interruptible(
                     budget
                         .wait_for_space(bytes, || self.fs_state.send_all_buffered_writes())
@@ -204,6 +209,7 @@ impl OpenInode {
     pub(crate) fn send_segments(self: &Arc<Self>, ready: SendableWriteSegments) {
         for (start, data) in ready {
             let len = data.len();
+            self.fs_state.short_segment_budget.force_reserve(bytes_if_short_segment(len));
             let sending = Arc::clone(self).send_segment_to_node(start, data);
             if len <= SEND_WITHOUT_SPAWN_BYTES_MAX {
                 poll_inline_then_spawn(&self.fs_state.runtime, sending);
@@ -214,10 +220,9 @@ impl OpenInode {
     }
 
     async fn send_segment_to_node(self: Arc<Self>, start: u64, data: Bytes) {
-        let end = start + data.len() as u64;
+        let (end, short_bytes) = (start + data.len() as u64, bytes_if_short_segment(data.len()));
         let (result, sequence_guard) = {
-            // The results of `acquire` can be ignored: it fails only on a closed semaphore, and
-            // neither of the two semaphores is ever closed.
+            // The result of `acquire` can be ignored: it fails only on a closed semaphore.
             let _own = match self.user_write_budget.get() {
                 Some(share) => Some(share.write_request_permits.acquire().await),
                 None => None,
@@ -267,6 +272,7 @@ impl OpenInode {
         };
         drop(sequence_guard);
         self.send_segments(ready);
+        self.fs_state.short_segment_budget.release(short_bytes);
         self.release_buffer(completed);
         self.fs_state.read_budget.release(freed as usize);
         self.write_or_truncate_finished.notify_waiters();
@@ -289,6 +295,10 @@ impl OpenInode {
             changed.await;
         }
     }
+}
+
+fn bytes_if_short_segment(len: usize) -> usize {
+    if len < LONG_SEGMENT_BYTES_MIN { len } else { 0 }
 }
 
 /// Refuses a write beyond the largest possible file.

@@ -3,6 +3,8 @@
 
 use super::exit::CliError;
 
+const WORKER_THREADS_MAX: usize = 16;
+
 /// Runs `command` to completion on a new tokio runtime. Returns the command's result, or an error
 /// if the runtime can't be started.
 pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
@@ -19,11 +21,11 @@ pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(
         })
 }
 
-/// Returns the number of the runtime's worker threads: one for every two CPU cores, eight at most.
+/// Returns the number of the runtime's worker threads: one for every two CPU cores, 16 at most.
 ///
 /// `ebb` mostly forwards small messages. Moving a message to another thread costs more than the
 /// extra thread gains, and the kernel, the FUSE threads and other processes need cores, too.
 fn worker_thread_count() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    (cores / 2).clamp(1, 8)
+    (cores / 2).clamp(1, WORKER_THREADS_MAX)
 }

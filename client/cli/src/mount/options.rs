@@ -2,7 +2,7 @@
 
 use ebb_cli::exit::CliError;
 use ebb_cli::target::parse_bytes;
-use ebb_client::LocalCacheConfig;
+use ebb_client::{BufferScaleLimit, LocalCacheConfig};
 use ebb_fuse::{GenericMountOptions, join_quoted_values};
 use std::net::SocketAddr;
 
@@ -23,13 +23,15 @@ pub(crate) struct MountOptions {
     pub metrics_address: Option<SocketAddr>,
     /// The cache of clean file data on this machine.
     pub local_cache: Option<LocalCacheConfig>,
+    /// How far the option `memory` lets the buffers grow. `None`: the machine decides.
+    pub memory: Option<BufferScaleLimit>,
 }
 
 /// A mount option's name, and the function that applies the option.
 type OptionNameAndSetter = (&'static str, fn(&mut MountOptions));
 
 /// The options that `ebb mount -o` accepts beside the generic ones of mount(8).
-const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 10] = [
+const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 11] = [
     ("ro", |o| o.read_only = true),
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
@@ -43,6 +45,7 @@ const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 10] = [
     ("cache_dir=DIR", |_| {}),
     ("cache_size=SIZE", |_| {}),
     ("metrics=IP:PORT", |_| {}),
+    ("memory=SIZE", |_| {}),
 ];
 
 /// Returns `options` without those that `ebb mount` doesn't know.
@@ -77,6 +80,12 @@ impl MountOptions {
                 let address = address.parse().ok().filter(|a: &SocketAddr| a.port() != 0);
                 let wrong = || format!("{option}: give IP:PORT, such as metrics=127.0.0.1:9567");
                 all.metrics_address = Some(address.ok_or_else(|| CliError::usage(wrong()))?);
+                continue;
+            }
+            if let Some(size) = option.strip_prefix("memory=") {
+                let wrong = |why: &str| CliError::usage(format!("{option}: {why}"));
+                let bytes = parse_bytes(size).map_err(|why| wrong(&why))?;
+                all.memory = Some(BufferScaleLimit::of_memory_option(bytes).map_err(wrong)?);
                 continue;
             }
             let Some((_, set)) = MOUNT_OPTION_SETTERS.iter().find(|(name, _)| name == option)

@@ -6,11 +6,11 @@ use super::options::MountOptions;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, log};
-use ebb_client::{ClientConfig, Cluster, Credential, FileSystem};
+use ebb_client::{BufferScaleLimit, ClientConfig, Cluster, Credential, FileSystem};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::Token;
 use ebb_fuse::{MountConfig, MountError, MountProcessRole, SupervisorLink};
-use ebb_http::metrics::MetricsServer;
+use ebb_http::metrics::{MetricsServer, usable_memory_bytes};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::path::Path;
@@ -25,7 +25,7 @@ const UPGRADE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of bytes that a mount reads ahead in one file.
 const READAHEAD_BYTES_PER_FILE: u64 = 16 << 20;
 /// Maximum memory of all buffers of a mount. With the allocator's overhead and the caches of
-/// metadata, a mount then stays within the 256 MiB that the chart plans (R265).
+/// metadata, a mount then stays within 256 MiB (R265), times its buffer scale (R279).
 const MOUNT_BUFFER_BYTES_MAX: usize = 144 << 20;
 
 /// The settings that a FUSE server stores with the mount's supervisor, for the server that replaces
@@ -135,6 +135,7 @@ pub(crate) async fn run_fuse_server(
         wsync,
         metrics_address,
         local_cache,
+        memory,
         generic,
     } = options;
     if local_cache.as_ref().is_some_and(|cache| cache.dir.starts_with(&dir)) {
@@ -170,7 +171,13 @@ pub(crate) async fn run_fuse_server(
         format!("mount on {}, pid {} of {}", dir.display(), std::process::id(), host.trim());
     let request_meter = Arc::clone(&config.request_meter);
     let connect = async move |takeover| {
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let config = ClientConfig {
+            buffer_scale_limit: BufferScaleLimit::of_machine(
+                processors,
+                usable_memory_bytes(),
+                memory,
+            ),
             all_buffers_bytes: Some(MOUNT_BUFFER_BYTES_MAX),
             queues_metadata_changes: !wsync,
             caches_closed_small_files: false,
