@@ -54,7 +54,8 @@ impl HeapBound {
     pub fn of_client(config: &ClientConfig) -> Self {
         // The bytes of small files, and the inline data of cached open leases.
         let caches = (32 + 32) * MIB;
-        let buffers = config.write_buffer_bytes + config.read_cache_bytes;
+        let buffers =
+            (config.write_buffer_bytes + config.read_cache_bytes) * config.buffer_scale_limit.get();
         Self { fixed_bytes: PROCESS_BYTES, data_bytes: caches + buffers as u64 }
     }
 

@@ -120,7 +120,8 @@ impl Client {
             Some(error) => tracing::info!("{what}: after {took:.1?}: {error}"),
         }
         let (config, (written, read)) = (self.plan.config(), self.fs.write_and_read_buffer_bytes());
-        if written > config.write_buffer_bytes || read > config.read_cache_bytes {
+        let scale = config.buffer_scale_limit.get();
+        if written > config.write_buffer_bytes * scale || read > config.read_cache_bytes * scale {
             os::fail(format!("a bound is exceeded: {written} bytes to write, {read} read ahead"));
         }
     }

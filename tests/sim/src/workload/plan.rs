@@ -2,8 +2,8 @@
 
 use super::surge::Surge;
 use crate::cluster::ClusterPlan;
-use crate::os::{pick, rng};
-use ebb_client::ClientConfig;
+use crate::os::{pick, rng, with_separate_rng};
+use ebb_client::{BufferScaleLimit, ClientConfig};
 use ebb_dataplane_protocol::{CHUNK_BYTES, STRIPE_BYTES};
 use rand::Rng;
 use std::time::Duration;
@@ -86,13 +86,21 @@ pub struct ClientPlan {
     pub user: Option<&'static str>,
     /// Whether its buffers are so small that the workload fills them.
     pub has_tiny_buffers: bool,
+    /// How far a cluster with enough cores multiplies its buffers.
+    pub buffer_scale_limit: BufferScaleLimit,
     pub activities: Vec<Activity>,
 }
 
 impl ClientPlan {
     /// A client like the library, with the cluster's key.
     pub fn library(activities: &[Activity]) -> Self {
-        Self { is_mount: false, user: None, has_tiny_buffers: false, activities: activities.into() }
+        Self {
+            is_mount: false,
+            user: None,
+            has_tiny_buffers: false,
+            buffer_scale_limit: BufferScaleLimit::default(),
+            activities: activities.into(),
+        }
     }
 
     pub fn mount(activities: &[Activity]) -> Self {
@@ -101,6 +109,7 @@ impl ClientPlan {
 
     pub(super) fn config(&self) -> ClientConfig {
         let usual = ClientConfig {
+            buffer_scale_limit: self.buffer_scale_limit,
             queues_metadata_changes: self.is_mount,
             caches_closed_small_files: !self.is_mount,
             registers_for_shutdown_cleanup: false,
@@ -155,6 +164,10 @@ impl WorkloadPlan {
             is_mount: rng().random_ratio(3, 5),
             user: (has_tokens && rng().random()).then_some("ada"),
             has_tiny_buffers: rng().random_ratio(1, 4),
+            buffer_scale_limit: with_separate_rng(|| {
+                BufferScaleLimit::of_memory_option(pick(&[1, 2, 4, 16]) * (256 << 20))
+                    .expect("enough memory")
+            }),
             activities: Vec::new(),
         };
         let mut clients = Vec::from_iter((0..rng().random_range(2..=4)).map(client));
