@@ -122,6 +122,7 @@ MODULES = [
     "operators",
     "first_steps",
     "mount_options",
+    "large_mounts",
     "pages",
     "access",
     "clocks",

@@ -8,6 +8,7 @@
 //! 4. At the end the rig does what `ebb fsck` does.
 
 mod buckets;
+mod buffer_scale;
 mod client;
 mod costs;
 mod evictions;
