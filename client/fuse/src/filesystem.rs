@@ -150,6 +150,9 @@ impl MountState {
             Operation::Create { flags, mode, clears_setid_bits, name: Some(name) } => {
                 let name = name.to_vec();
                 self.start_request(RequestKind::Create, reply, async move |s, reply| {
+                    if is_append_mode(flags) {
+                        s.fs.expect_log_in(inode);
+                    }
                     let made =
                         s.fs.create(inode, &name, mode, owner, parse_open_flags(flags)).await;
                     let made = s

@@ -57,7 +57,7 @@ pub struct ClientStats {
     /// Written bytes that no node has acknowledged yet.
     pub write_buffer_bytes: u64,
     /// Number of batches of queued changes that the metadata leader has not confirmed yet. The
-    /// system calls that made these changes have already returned.
+    /// system calls that made these changes have already returned. Queued appends count as one.
     #[serde(default)]
     pub queued_batches: u64,
     /// Whether the client has lost metadata changes, such as creates, that it had queued locally

@@ -100,6 +100,11 @@ impl FileSystem {
     /// Records an open file in the mount's journal, so that the next server process can restore it
     /// after a crash. Returns `opened` unchanged.
     pub(crate) fn record_open_file_in_journal(&self, opened: OpenResult) -> OpenResult {
+        self.record_open_in_journal(&opened, Syscall::current().map(|call| call.id()));
+        opened
+    }
+
+    pub(crate) fn record_open_in_journal(&self, opened: &OpenResult, open_syscall_id: Option<u64>) {
         if let Some(journal) = &self.state.cluster.journal
             && let Ok(file) = self.file(opened.handle)
         {
@@ -108,7 +113,7 @@ impl FileSystem {
                 inode_journal_key: file.inode.journal_key,
                 inode: file.inode.id,
                 object_lineage: opened.attr.object_lineage,
-                open_syscall_id: Syscall::current().map(|call| call.id()),
+                open_syscall_id,
                 is_created_by_open: opened.created,
                 is_under_delegation: file.inode.state().delegated_dir_of_local_create.is_some(),
                 write_failure_count_at_open: file
@@ -118,7 +123,6 @@ impl FileSystem {
             file.journal_record
                 .get_or_init(|| journal.add_record(&ClientJournalRecord::File(saved)));
         }
-        opened
     }
 
     /// Returns the file that is already open for the current system call, if there is one. That
@@ -171,6 +175,9 @@ impl FileSystem {
         append: bool,
     ) -> Result<OpenResult> {
         if let Some(file) = self.try_reopen_new_file(inode, flags) {
+            return Ok(file);
+        }
+        if append && let Some(file) = self.try_open_beside_kept_open(inode) {
             return Ok(file);
         }
         let needs_append_lock = |open: &Arc<OpenInode>| open.state().needs_append_lock;
@@ -415,10 +422,12 @@ impl FileSystem {
     /// Waits until the data nodes have acknowledged all writes, and the metadata plane has the
     /// file's new size and times. In a write-through directory, also waits for the flush to S3. For
     /// a small new file, the bytes may instead just be queued (see the head of `queue/mod.rs`).
+    /// So may appends to a new file (`queued_appends.rs`).
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         if !file.is_open_for_write
             || file.inode.try_queue_content(ContentQueuedAt::Close).await.unwrap_or(false)
+            || self.try_queue_appends(&file)
         {
             return Ok(());
         }
@@ -498,7 +507,7 @@ impl FileSystem {
         let file =
             self.state.open_files_by_handle().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
-        if self.try_release_locally(&file).await {
+        if self.try_release_beside_kept_open(&file) || self.try_release_locally(&file).await {
             return Ok(());
         }
         if inode.state().can_queue_content() {
@@ -567,7 +576,7 @@ impl FileSystem {
             // Repeat until none is left, because nothing is sent after the last close.
             let mut state = inode.state();
             if state.is_stale || state.deferred_setattr == SetAttr::default() {
-                break state.registrations_by_file_handle.remove(&file.id);
+                break state.remove_registration(file.id);
             }
         };
         registration

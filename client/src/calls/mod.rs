@@ -8,7 +8,8 @@
 //! - `fs.rs`: look-ups, attributes and directories. `xattr.rs`: extended attributes.
 //! - `leased_open.rs`: opens for reading that need no Raft log entry. `advise.rs`: hints about
 //!   reads.
-//! - `append.rs` and `locks.rs`: O_APPEND and file locks.
+//! - `append.rs` and `locks.rs`: O_APPEND and file locks. `queued_appends.rs`: a file that is
+//!   opened and closed for each append.
 //! - `tmpfile.rs`, `put.rs` and `object.rs`: files that get their name atomically, with all their
 //!   content.
 //! - `takeover.rs`: restores the open files after a crash of a mount's server process.
@@ -22,6 +23,7 @@ pub(crate) mod locks;
 pub(crate) mod object;
 pub(crate) mod put;
 pub(crate) mod queued;
+pub(crate) mod queued_appends;
 pub(crate) mod takeover;
 pub(crate) mod tmpfile;
 pub(crate) mod xattr;

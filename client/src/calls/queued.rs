@@ -7,6 +7,7 @@
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
+use crate::calls::queued_appends::is_tensorboard_log;
 use crate::journal::call::{check_interrupt_before_modifying_fs, run_cancel_safe_interruptible};
 use crate::open::file::{FileHandle, FileOwner, OpenFile, OpenFlags, OpenResult};
 use crate::open::inode::{InodeState, OpenInode};
@@ -24,7 +25,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 impl FileSystem {
-    fn can_queue_metadata_changes(&self) -> bool {
+    pub(crate) fn can_queue_metadata_changes(&self) -> bool {
         self.state.cluster.config.queues_metadata_changes
     }
 
@@ -72,9 +73,16 @@ impl FileSystem {
     ) -> Result<Option<OpenResult>> {
         let FileOwner { uid, gid } = owner;
         let new = NewInodeSpec { kind: FileKind::File, mode, uid, gid, content: None };
+        let is_log = is_tensorboard_log(name);
+        if is_log {
+            self.expect_log_in(parent);
+        }
         let mut file = None;
-        let create = |delegations: &mut ClientDelegationTable, now| {
+        let create = |delegations: &mut ClientDelegationTable, now: MonotonicAndWallTime| {
             let decided = delegations.try_queue_create(parent, name, new, now);
+            if is_log {
+                delegations.record_use_of_log_in(parent, now.monotonic);
+            }
             // Register the open file while the change queue is still locked, so that a concurrent
             // return of the directory's delegation can't miss the file. The metadata leader doesn't
             // know of this open yet. The client must tell the leader of all such opens before it
@@ -154,14 +162,14 @@ impl FileSystem {
         })
     }
 
-    /// Ends an open of which the leader knows nothing.
-    fn remove_queued_open(
+    /// Ends an open that has nothing to send.
+    pub(crate) fn remove_queued_open(
         &self,
         delegations: &mut ClientDelegationTable,
         inode: &Arc<OpenInode>,
         handle: FileHandle,
     ) {
-        let registration = inode.state().registrations_by_file_handle.remove(&handle.0);
+        let registration = inode.state().remove_registration(handle.0);
         registration.inspect(|open| self.state.release_handle_or_lease(inode.id, *open));
         self.release_open_inode_ref(inode);
         self.untrack_closed_file(delegations, inode);

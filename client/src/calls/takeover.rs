@@ -166,6 +166,12 @@ impl JournalRecordsByKind {
         all
     }
 
+    /// The opens that keep queued appends.
+    fn kept_opens(&self) -> Vec<OpenFileRecord> {
+        let opens = self.records_by_open_inode.values().flat_map(|all| &all.open_file_records);
+        opens.map(|(saved, _)| *saved).filter(OpenFileRecord::is_kept_open).collect()
+    }
+
     fn records_of_open_inode(&mut self, inode_journal_key: u64) -> &mut InodeJournalRecords {
         self.records_by_open_inode.entry(inode_journal_key).or_default()
     }
@@ -245,7 +251,20 @@ impl FileSystem {
         if journal_records.data_loss_note.is_some() {
             cluster.state.queue().lock().losses.record_data_loss();
         }
+        let kept_opens = journal_records.kept_opens();
         fs.restore_state_from_journal(journal_records, leader, &repeated);
+        // No delegation is returned, and no change is made, before the queued appends (R272).
+        for OpenFileRecord { file_handle, inode, .. } in kept_opens {
+            let report = |sent: &Result<()>| {
+                if let Err(error) = sent {
+                    cluster.state.queue().lock().record_loss_in([inode], error);
+                }
+            };
+            fs.release_kept_open(FileHandle(file_handle), report).await;
+            // The grant may belong to the released handle, which other opens don't share here.
+            fs.state.find_open_inode(inode).inspect(|open| open.state().access_grant = None);
+        }
+        cluster.state.metadata_cache.mark_open_files_restored_after_crash();
         if session.is_some() {
             tokio::spawn(async move {
                 tokio::time::sleep_until(cached_until.into()).await;
@@ -367,7 +386,6 @@ impl FileSystem {
             // mount in a crash loop would otherwise never release the lock.
             inode.spawn_append_lock_release();
         }
-        cluster.metadata_cache.mark_open_files_restored_after_crash();
     }
 
     /// Restores one open inode, with its file handles and buffered writes, from the mount's
@@ -448,8 +466,11 @@ impl FileSystem {
         // this client release it. Otherwise it could block other writers.
         if handles.range(of_inode.clone()).any(|(_, handle)| handle.has_had_write_grant) {
             inode.state().append_lock = Some(AppendLock::from_open_reply(session_epoch, true));
+        } else if files.iter().any(|(saved, _)| saved.is_kept_open()) {
+            // The handle of the queued appends has ended with their session.
+            inode.state().session_epoch_of_queued_appends = Some(session_epoch - 1);
         }
-        let mut files = files;
+        let (mut files, mut writers_handle) = (files, None);
         files.sort_by_key(|(saved, _)| !FileHandle(saved.file_handle).is_for_writing());
         for (saved, entry) in files {
             let file = FileHandle(saved.file_handle);
@@ -458,7 +479,12 @@ impl FileSystem {
             let best = fitting
                 .min_by_key(|(_, h)| h.has_had_write_grant != file.is_for_writing())
                 .map(|(key, _)| *key);
-            let handle = best.and_then(|key| handles.remove(&key));
+            let mut handle = best.and_then(|key| handles.remove(&key));
+            if file.is_for_writing() {
+                // Writers may have shared a handle (R272).
+                handle = handle.or(writers_handle);
+                writers_handle = writers_handle.or(handle);
+            }
             let may_be_leased = handle.is_none()
                 && leader.replies_to_pre_crash_requests.is_some()
                 && !file.is_for_writing();

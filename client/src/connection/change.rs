@@ -344,7 +344,7 @@ impl ClusterClientState {
                     )
                     .await?
             }
-            false => self.queue().sync(deadline).await?,
+            false => self.queue().sync_before(op, deadline).await?,
         }
         loop {
             let (session, epoch) = self.session.id_and_epoch();

@@ -83,6 +83,10 @@ pub(crate) enum ModifiedMetadataKind {
     Attributes,
 }
 
+/// The [`OpenFileRecord::open_syscall_id`] of an open that only keeps a file's queued appends. No
+/// FUSE request has this id. The kernel never releases that open, so the next server process must.
+pub(crate) const KEPT_OPEN_SYSCALL_ID: u64 = u64::MAX;
+
 /// The journal record of an open file.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct OpenFileRecord {
@@ -101,6 +105,12 @@ pub(crate) struct OpenFileRecord {
     /// next server process reports each failure since the open, even if it was reported before. The
     /// earlier report may never have reached the kernel.
     pub(crate) write_failure_count_at_open: u64,
+}
+
+impl OpenFileRecord {
+    pub(crate) fn is_kept_open(&self) -> bool {
+        self.open_syscall_id == Some(KEPT_OPEN_SYSCALL_ID)
+    }
 }
 
 /// The journal record of an open inode: the parts of its state that the metadata plane doesn't have

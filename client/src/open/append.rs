@@ -14,8 +14,12 @@ use crate::open::shared::FileSystemState;
 use crate::open::writer::{UnsentWriteSegments, check_end_offset};
 use ebb_metaplane_protocol::lock::{APPEND_LOCK_OPEN_FILE_ID, LockMode, new_append_lock_request};
 use ebb_metaplane_protocol::{FsError, Op};
+use ebb_rpc::awake;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+/// Maximum number of bytes in a file's queued appends. A close with more waits for the data nodes.
+const QUEUED_APPEND_BYTES_MAX: u64 = 1 << 20;
 
 /// The exclusive right to append to a file, which the leader has given to this client.
 pub(crate) struct AppendLock {
@@ -69,6 +73,28 @@ impl InodeState {
         self.append_lock
             .as_ref()
             .is_some_and(|c| c.session_epoch == session_epoch && !c.is_end_offset_outdated)
+    }
+
+    /// Whether a close may leave the file's unsent changes to the queue (R272). They must be a few
+    /// appends that the cached grant allows, and nothing else may depend on the close.
+    pub(crate) fn may_queue_appends(&self, session_epoch: u64) -> bool {
+        let (known, end) = (self.last_known_attr(), self.size());
+        let is_granted = self.access_grant.as_ref().is_some_and(|grant| {
+            grant.session_epoch == session_epoch && grant.allows_read_or_write_up_to(Some(end))
+        });
+        self.has_current_append_lock(session_epoch)
+            && is_granted
+            && self.has_uncommitted_changes()
+            && self.buffer.start_offset().is_none_or(|start| start >= known.size)
+            && end - known.size <= QUEUED_APPEND_BYTES_MAX
+            && self.session_epoch_of_file_locks.is_none()
+            && self.write_failure_count == 0
+            && !(self.is_stale || self.is_write_through || known.is_in_job_dir)
+    }
+
+    /// Whether the file has queued appends that were placed in an earlier session than this one.
+    pub(crate) fn has_late_appends(&self, session_epoch: u64) -> bool {
+        self.session_epoch_of_queued_appends.is_some_and(|epoch| epoch < session_epoch)
     }
 
     /// Returns whether the append lock should be released: the lock has been held for `age_max`, or
@@ -147,6 +173,28 @@ impl OpenInode {
             .await?;
         self.apply_open_reply(&opened, epoch)?;
         self.state().append_lock = Some(AppendLock::new(epoch, opened.has_other_writers));
+        Ok(())
+    }
+
+    /// Takes the append lock again, before queued appends are written in a new session. Other
+    /// clients may have used the file since the old one ended. Unless the file still ends where
+    /// the buffered bytes begin, the inode becomes stale, so that they are never written (R272).
+    pub(crate) async fn check_late_appends(&self, deadline: awake::Instant) -> Result<()> {
+        let cluster = &self.fs_state.cluster;
+        let _guard = cluster.lock_in_call(&self.access_grant_renewal_lock, deadline).await?;
+        if !self.state().has_late_appends(cluster.session.id_and_epoch().1) {
+            return Ok(());
+        }
+        let take_lock = |handle| Op::Append { inode: self.id, handle: Some(handle) };
+        let (opened, epoch) =
+            self.send_op_on_open_file_to_leader(true, deadline, take_lock).await?;
+        let mut state = self.state();
+        state.append_lock = Some(AppendLock::from_open_reply(epoch, true));
+        state.is_stale |= state.buffer.start_offset() != Some(opened.attr.size);
+        if state.is_stale {
+            return Err(ClientError::Stale);
+        }
+        state.session_epoch_of_queued_appends.iter_mut().for_each(|placed| *placed = epoch);
         Ok(())
     }
 

@@ -467,6 +467,12 @@ impl WriteBuffer {
         self.dirty_by_offset.is_empty() && self.in_flight_by_offset.is_empty()
     }
 
+    /// The file offset of the first buffered byte.
+    pub(crate) fn start_offset(&self) -> Option<u64> {
+        let (dirty, in_flight) = (self.dirty_by_offset.keys(), self.in_flight_by_offset.keys());
+        dirty.take(1).chain(in_flight.take(1)).copied().min()
+    }
+
     /// The end offset (exclusive) of the buffered data in the file. 0 if the buffer is empty.
     pub(crate) fn end_offset(&self) -> u64 {
         let dirty =

@@ -63,10 +63,14 @@ impl OpenInode {
         refused: Option<&Arc<CachedAccessGrant>>,
         deadline: Instant,
     ) -> Result<Arc<CachedAccessGrant>> {
-        match self.usable_cached_grant(write_end, refused)? {
-            Some(grant) => Ok(grant),
-            None => self.renew_grant(write_end, refused, deadline).await,
+        let grant = match self.usable_cached_grant(write_end, refused)? {
+            Some(grant) => grant,
+            None => self.renew_grant(write_end, refused, deadline).await?,
+        };
+        if write_end.is_some() && self.state().has_late_appends(grant.session_epoch) {
+            Box::pin(self.check_late_appends(deadline)).await?;
         }
+        Ok(grant)
     }
 
     #[boxed]

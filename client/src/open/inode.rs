@@ -34,7 +34,7 @@ use tokio::sync::Notify;
 
 /// The handle under which the metadata plane knows an open file. It is valid only in the session
 /// that opened it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ServerSideFileHandle {
     pub(crate) handle: HandleId,
     /// The epoch of the client's session in which the handle was opened.
@@ -150,6 +150,9 @@ pub(crate) struct InodeState {
     pub(crate) committed_change_count: u64,
     /// This client's exclusive right to append to the file, if it has it ([`crate::open::append`]).
     pub(crate) append_lock: Option<AppendLock>,
+    /// Set while the file has queued appends (R272): the epoch of the session in which their
+    /// offsets are known to be the file's end.
+    pub(crate) session_epoch_of_queued_appends: Option<u64>,
     /// Whether this client has created the file, and has not yet reported its size and times to the
     /// metadata plane. Until that first report, attribute changes are held back, and are then sent
     /// with it.
@@ -295,6 +298,7 @@ impl InodeState {
             change_count_at_last_setattr: 0,
             committed_change_count: 0,
             append_lock: None,
+            session_epoch_of_queued_appends: None,
             is_create_uncommitted: false,
             last_write_error: None,
             last_no_space_at: None,
@@ -503,6 +507,18 @@ impl InodeState {
             && (self.is_create_uncommitted
                 || self.has_uncommitted_changes()
                 || !self.buffer.is_empty())
+    }
+
+    /// Ends the registration of the open `file_handle`, and returns it for its release. `None` if
+    /// another open shares its handle at the leader (R272).
+    pub(crate) fn remove_registration(
+        &mut self,
+        file_handle: u64,
+    ) -> Option<OpenFileStateAtLeader> {
+        let ended = self.registrations_by_file_handle.remove(&file_handle)?;
+        let Some(own) = ended.server_side_handle() else { return Some(ended) };
+        let mut others = self.registrations_by_file_handle.values();
+        (!others.any(|other| other.server_side_handle() == Some(own))).then_some(ended)
     }
 
     /// Records a failed background write.

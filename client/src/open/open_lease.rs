@@ -23,7 +23,7 @@ impl FileSystemState {
     /// Ends the registration of `file` at the metadata leader, by releasing the handle or the lease
     /// under which the file was open.
     pub(crate) fn unregister_open_file(self: &Arc<Self>, file: &OpenFile) {
-        let registration = file.inode.state().registrations_by_file_handle.remove(&file.id);
+        let registration = file.inode.state().remove_registration(file.id);
         if let Some(registration) = registration {
             self.release_handle_or_lease(file.inode.id, registration);
         }

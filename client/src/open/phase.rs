@@ -19,7 +19,8 @@
 //!
 //! Each open has its own registration: one program may write a newly created file while another
 //! reads it under a lease. The signed access grant, the write buffer and the cached bytes are
-//! shared by all opens of an inode, and so are kept elsewhere.
+//! shared by all opens of an inode, and so are kept elsewhere. Around queued appends, several opens
+//! have the same handle, and the last one releases it (R272).
 
 use crate::metadata_cache::shared::OpenFileLease;
 use crate::open::inode::ServerSideFileHandle;

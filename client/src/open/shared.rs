@@ -250,7 +250,7 @@ impl FileSystemState {
 
     /// Asks the metadata plane, in the background, to release the queued handles of closed files.
     /// Skips the handles of an expired session, which are already gone.
-    fn send_handle_releases(self: &Arc<Self>) {
+    pub(crate) fn send_handle_releases(self: &Arc<Self>) {
         let closed = std::mem::take(&mut *lock(&self.closed_handles_to_release));
         let (_, epoch) = self.cluster.session.id_and_epoch();
         let handles: Vec<_> =

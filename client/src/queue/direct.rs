@@ -97,6 +97,9 @@ impl<'a> ChangeQueue<'a> {
     ) -> (BegunMutation, InodesOfChangedDirEntries) {
         let touches = op.effects();
         touches.affected_names().for_each(|place| state.report_loss_in_dir(place.dir));
+        if let Op::Commit(commit) = op {
+            state.report_loss_in_dir(commit.inode);
+        }
         let named = InodesOfChangedDirEntries::lookup_changed_entries(&touches, |place| {
             let delegated = state.delegations.last_known_inode(place);
             delegated.or_else(|| self.shared.metadata_cache.last_known_inode(place))

@@ -93,6 +93,9 @@ impl ChangeQueue<'_> {
         if !may_queue {
             return Ok(Enqueued::No);
         }
+        if let Some(appends_sent) = self.expedite_appends(None).map(Box::pin) {
+            run_interruptible(appends_sent).await?;
+        }
         self.prepare_dir_of(target).await?;
         if resent.is_some() {
             return Ok(Enqueued::No);

@@ -43,7 +43,7 @@ pub(crate) struct Losses {
     /// Tells the mount's next server process of that loss.
     loss_note: Option<TakeoverNote>,
     /// Directories in which queued changes were lost, and in which no call has reported that loss
-    /// yet.
+    /// yet. Also has the files whose queued appends were lost.
     dirs_with_write_back_error: BTreeSet<InodeId>,
     /// The numbers of the change batches that were lost, from the first to the last. A batch is
     /// lost if the metadata leader has not applied all its changes, or if it was queued behind such
@@ -117,14 +117,24 @@ impl QueueState {
         error: &ClientError,
     ) {
         let losses = &mut self.losses;
-        if losses.dirs_with_write_back_error.len() > DIRS_WITH_WRITE_BACK_ERROR_MAX {
-            losses.dirs_with_write_back_error.clear();
-        }
-        losses.dirs_with_write_back_error.extend(dirs);
         let earlier = losses.failed_change_batch_numbers.as_ref();
         let first = earlier.map_or(first_batch, |lost| *lost.start());
         let last = self.delegations.batch_queue.last_answered_or_failed_batch();
         losses.failed_change_batch_numbers = Some(first..=last);
+        self.record_loss_in(dirs, error);
+    }
+
+    /// Records the loss of changes in `places`: directories, or a file with queued appends.
+    pub(crate) fn record_loss_in(
+        &mut self,
+        places: impl IntoIterator<Item = InodeId>,
+        error: &ClientError,
+    ) {
+        let unreported = &mut self.losses.dirs_with_write_back_error;
+        if unreported.len() > DIRS_WITH_WRITE_BACK_ERROR_MAX {
+            unreported.clear();
+        }
+        unreported.extend(places);
         self.record_lost_changes(error);
     }
 

@@ -49,8 +49,10 @@
 //!
 //! `reads.rs` answers queries from the delegated directories. `direct.rs` prepares for a change
 //! that is sent to the leader instead of being queued. `link.rs` lists all that the queue needs of
-//! the client's connection.
+//! the client's connection. `appends.rs` orders the closes of a file that a program appends to
+//! again and again (R272).
 
+mod appends;
 pub mod delegations;
 mod direct;
 mod enqueue;

@@ -23,11 +23,11 @@ use std::time::{Duration, Instant};
 
 /// A batch of queued metadata changes is sent to the leader after this time without a new change,
 /// unless it has staged files. The batch is sent earlier if it is full or a caller waits for it.
-const BATCH_SEND_DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
+pub(super) const BATCH_SEND_DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 /// Maximum time from the first change in a batch of queued metadata changes until the batch is
 /// sent, unless an earlier batch is still unanswered. It is long enough for a slow machine to
 /// collect many changes.
-const BATCH_SEND_DELAY_MAX: Duration = Duration::from_millis(200);
+pub(super) const BATCH_SEND_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Pause before a batch of queued metadata changes is resent, and before the next batch after a
 /// batch has failed.
 pub(super) const BATCH_RETRY_DELAY: Duration = Duration::from_millis(200);

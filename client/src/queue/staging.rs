@@ -29,12 +29,16 @@ impl ChangeQueue<'_> {
         if size <= InlineData::BYTES_MAX as u64 {
             return Some(QueuedContentKind::Inline);
         }
+        (size <= STAGED_FILE_BYTES_MAX as u64 && self.are_nodes_ready_for(inode))
+            .then_some(QueuedContentKind::Staged)
+    }
+
+    /// Whether a write to `inode` is not known to wait for a data node (R254).
+    pub(crate) fn are_nodes_ready_for(self, inode: InodeId) -> bool {
         let map = self.connection.cluster_map();
         let has_primary =
             map.pg_of(inode, ChunkIndex(0)).is_some_and(|(_, group)| group.primary().is_some());
-        let are_nodes_ready = !self.lock().may_writes_wait;
-        (size <= STAGED_FILE_BYTES_MAX as u64 && has_primary && are_nodes_ready)
-            .then_some(QueuedContentKind::Staged)
+        has_primary && !self.lock().may_writes_wait
     }
 
     async fn write_staged_file(

@@ -67,9 +67,11 @@ impl QueueState {
         &mut self.delegations.change_observer.pending_batches
     }
 
-    /// The number of unanswered batches, without those that only give back delegations.
+    /// The number of unanswered batches, without those that only give back delegations. Queued
+    /// appends count as one.
     pub(crate) fn unanswered_batch_count(&self) -> usize {
-        self.pending_batches().values().filter(|batch| !batch.changed_items.is_empty()).count()
+        let batches = self.pending_batches().values().filter(|b| !b.changed_items.is_empty());
+        batches.count() + usize::from(self.delegations.queued_appends.is_some())
     }
 
     /// Whether a change batch is in flight, and has had no reply for longer than `time`.
@@ -94,6 +96,8 @@ pub(crate) struct SharedQueue {
     /// Wakes waiting callers when the metadata leader has answered a change batch, or the client
     /// has given up sending the batch.
     pub(super) batch_ended_notify: Notify,
+    /// Notified when the queued appends become due, and when they have ended.
+    pub(super) appends_changed_notify: Notify,
     pub(super) staging_warnings: LogLimiter,
     /// How many batches have given closed files new inode numbers, on other data nodes.
     pub(super) replacing_batches: AtomicU64,
@@ -135,6 +139,7 @@ impl SharedQueue {
             sender_wakeup: Notify::new(),
             delegation_returner_wakeup: Notify::new(),
             batch_ended_notify: Notify::new(),
+            appends_changed_notify: Notify::new(),
             staging_warnings: LogLimiter::default(),
             replacing_batches: AtomicU64::new(0),
         }

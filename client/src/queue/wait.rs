@@ -7,6 +7,7 @@
 //! | an fsync, and a change that is sent directly | all queued changes. It fails if one was lost ([`ChangeQueue::sync`]) |
 //! | an open, a request for a grant, a query | all queued changes ([`ChangeQueue::wait_for_queued_batches`]). A query that they don't affect passes them (R255) |
 //! | the close of a file whose bytes can't be queued | the queue, as the open and the commit that it sends do, and the data nodes (`FileSystem::flush`) |
+//! | each change, queued or not, and each fsync | also the queued appends (`appends.rs`) |
 //!
 //! When a batch has had no reply for a second, the queue is *stalled*. Requests to other shards
 //! then pass it. So do grants of files that it doesn't change, if it waits for nodes (R143, R254).
@@ -16,6 +17,7 @@ use crate::base::error::ClientError;
 use crate::queue::sender::is_sender_task;
 use crate::queue::state::{ChangeQueue, QueueState};
 use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::Op;
 use ebb_rpc::awake;
 use std::time::Duration;
 
@@ -73,6 +75,28 @@ impl ChangeQueue<'_> {
     /// Fails if an earlier queued change was refused or could not be delivered, because later
     /// changes must not be applied without it.
     pub(crate) async fn sync(self, deadline: awake::Instant) -> Result<()> {
+        self.sync_except_appends_to(None, deadline).await
+    }
+
+    /// Like [`Self::sync`], before `op` is sent. A commit or a truncate passes the queued appends
+    /// to its own file: they need the lock that it holds, and that lock orders them.
+    pub(crate) async fn sync_before(self, op: &Op, deadline: awake::Instant) -> Result<()> {
+        let own_file = match op {
+            Op::Commit(commit) => Some(commit.inode),
+            Op::SetAttr { inode, .. } | Op::Open { inode, .. } => Some(*inode),
+            _ => None,
+        };
+        self.sync_except_appends_to(own_file, deadline).await
+    }
+
+    async fn sync_except_appends_to(
+        self,
+        file: Option<InodeId>,
+        deadline: awake::Instant,
+    ) -> Result<()> {
+        if let Some(appends_sent) = self.expedite_appends(file).map(Box::pin) {
+            appends_sent.await?;
+        }
         self.wait_for_queued_batches(None, None, deadline).await?;
         self.lock().losses.report_to_caller()
     }

@@ -4,7 +4,8 @@
 //! A *delegation* lets one client change a directory without asking the metadata leader. That
 //! client knows all names in the directory. The client creates, changes and removes names locally
 //! (`decide`, `rename`), and sends the changes to the leader later, in change batches (`batches`).
-//! `policy` says when the client asks for a delegation, and when it gives one back.
+//! `policy` says when the client asks for a delegation, and when it gives one back. `logs`
+//! says which files may have queued appends.
 //!
 //! The user of [`DelegationTable`] must:
 //!
@@ -20,6 +21,7 @@
 mod batches;
 mod changed;
 mod decide;
+mod logs;
 mod policy;
 mod rename;
 #[cfg(test)]
@@ -28,6 +30,7 @@ mod tests;
 pub use batches::ChangeBatchQueue;
 pub(crate) use changed::{ChangedItems, QueueSnapshot};
 pub use decide::{NewInodeSpec, QueueChangeOutcome, QueuedContentKind};
+pub(crate) use logs::QueuedAppends;
 pub use policy::{DELEGATION_IDLE_TIMEOUT, DELEGATION_IDLE_TIMER_PAUSE_MAX};
 
 use crate::metadata_cache::lease::NeighbourFiles;
@@ -144,6 +147,8 @@ struct DelegatedDir {
     /// may renew `revalidated_at`.
     last_negative_lookup_at: Instant,
     last_used_at: Instant,
+    /// When a log in this directory was last used.
+    log_used_at: Option<Instant>,
     /// Until this time the kernel may use names and attributes that this delegation covers. The
     /// delegation isn't given back before (R162).
     kernel_copies_expire_at: Instant,
@@ -244,6 +249,11 @@ pub struct DelegationTable<O = ()> {
     pub batch_queue: ChangeBatchQueue,
     /// The hook that is called for each queued change.
     pub change_observer: O,
+    /// The appends that follow all queued changes. Their directory stays delegated.
+    pub(crate) queued_appends: Option<QueuedAppends>,
+    /// The directory and the name of each file that this client has made under a present
+    /// delegation, and that has left `cached_inodes`, as an open at the leader makes it do.
+    possible_logs: HashMap<InodeId, (InodeId, EntryName)>,
     session: SessionId,
     shard_count: u8,
     delegated_dirs: BTreeMap<InodeId, DelegatedDir>,
@@ -283,6 +293,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         Self {
             batch_queue,
             change_observer,
+            queued_appends: None,
+            possible_logs: HashMap::default(),
             session: SessionId(0),
             shard_count: 1,
             delegated_dirs: BTreeMap::new(),
@@ -309,6 +321,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         if session != self.session {
             (self.session, self.shard_count, self.total_dir_entry_count) = (session, shards, 0);
             (self.delegated_dirs, self.cached_inodes, self.shard_state) = Default::default();
+            self.possible_logs.clear();
         }
     }
 
@@ -523,6 +536,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             is_finished_waiting_for_reply: false,
         };
         self.invalidate_affected_entries(&mutation);
+        if let Some(linked) = affected_inode.filter(|_| touches.added_name.is_some()) {
+            // Other clients can reach the file by its new name, without a recall.
+            self.forget_possible_log(linked);
+        }
         self.last_pending_mutation_id += 1;
         self.pending_mutations_by_id.insert(self.last_pending_mutation_id, mutation);
         BegunMutation { id: self.last_pending_mutation_id, files_to_open: open }
@@ -580,7 +597,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// gives the delegation back. A new inode may inherit its gid from the directory, whose
     /// attributes the client no longer knows.
     pub fn invalidate_cached_inode(&mut self, inode: InodeId) {
-        self.cached_inodes.remove(&inode);
+        if let Some(cached) = self.cached_inodes.remove(&inode) {
+            self.remember_possible_log(cached);
+        }
         if let Some(held) = self.delegated_dirs.get_mut(&inode) {
             (held.is_attr_current, held.is_returning_delegation) = (false, true);
         }

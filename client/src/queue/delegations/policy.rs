@@ -7,13 +7,15 @@
 //! **R160 Delegations are rare.** A client asks for a directory at its fourth change in a row
 //! there. It asks at the first change below a directory that it holds, in a directory that it has
 //! made while it held others, or after it has emptied a directory. While it removes a tree, a
-//! listing asks for the next 32 directories. It asks in one metadata shard at a time.
+//! listing asks for the next 32 directories. It asks at once for the create of a log (R272). It
+//! asks in one metadata shard at a time.
 //!
 //! The log never delegates the root, a directory that another shard has made, a directory with more
 //! than 4,096 names or with a file that another session has open, or a directory in which a request
 //! might be refused. The leader delegates no directory that another session has waited for within
 //! 10 s.
 
+use super::logs::LOG_DELEGATION_IDLE_TIMEOUT;
 use super::{
     CachedInode, ChangeStreak, DelegatedDir, DelegationTable, IdleTimerPause, KERNEL_CACHE_TTL,
     LeaderClockSample, QueuedChangeObserver, S3_REVALIDATION_INTERVAL, ShardDelegationState,
@@ -42,7 +44,7 @@ const DELEGATED_DIRS_WITH_IDLE_SUBDIRS_MAX: usize = 1_000;
 pub const DELEGATION_IDLE_TIMER_PAUSE_MAX: Duration = Duration::from_secs(3);
 /// The client asks for a directory's delegation at this many consecutive changes in the directory.
 /// If the metadata leader refuses, the client asks again at 8, 16, 32, … changes.
-const DELEGATE_AFTER_CHANGE_COUNT: u32 = 4;
+pub(super) const DELEGATE_AFTER_CHANGE_COUNT: u32 = 4;
 /// The client repeats a refused request for a directory's delegation after 8, 16, 32, … consecutive
 /// changes there. The gap between two requests stops growing at this number of changes.
 const CHANGES_BETWEEN_DELEGATION_RETRIES_MAX: u32 = 256;
@@ -73,6 +75,7 @@ impl DelegatedDir {
             revalidated_at: now,
             last_negative_lookup_at: now,
             last_used_at: now,
+            log_used_at: None,
             kernel_copies_expire_at: now,
             rm_r_delegation_prefetch_count: 0,
             is_returning_delegation: false,
@@ -123,7 +126,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         })
     }
 
-    fn recent_dir_change_count(&self, dir: InodeId) -> u32 {
+    pub(super) fn recent_dir_change_count(&self, dir: InodeId) -> u32 {
         // For a subdirectory of a delegated directory, the count of changes starts just below
         // `DELEGATE_AFTER_CHANGE_COUNT`. So the first change in the subdirectory makes the
         // client ask for its delegation.
@@ -132,7 +135,12 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.change_streaks_by_dir.get(&dir).map_or(inherited, |streak| streak.change_count)
     }
 
-    fn set_recent_dir_change_count(&mut self, dir: InodeId, change_count: u32, now: Instant) {
+    pub(super) fn set_recent_dir_change_count(
+        &mut self,
+        dir: InodeId,
+        change_count: u32,
+        now: Instant,
+    ) {
         if self.change_streaks_by_dir.len() >= DIRS_WITH_CHANGE_COUNTERS_MAX {
             self.change_streaks_by_dir.clear();
         }
@@ -367,6 +375,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let held = self.delegated_dirs.remove(&dir)?;
         self.total_dir_entry_count -= held.entries.len();
         held.entries.values().flatten().for_each(|inode| _ = self.cached_inodes.remove(inode));
+        self.possible_logs.retain(|_, (parent, _)| *parent != dir);
         Some(held)
     }
 
@@ -437,6 +446,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             held.entries.values().all(Option::is_none) && held.local_only_open_files.is_empty()
         };
         if self.batch_requesting_delegations.is_none()
+            && self.queued_appends.is_none_or(|appends| appends.dir != dir)
             && self.delegated_dirs.get(&dir).is_some_and(is_empty)
         {
             self.remove_delegated_dir(dir);
@@ -500,7 +510,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
 
     /// Whether a delegation is no longer needed (R161).
     fn is_idle(&self, held: &DelegatedDir, now: Instant) -> bool {
-        let is_used = |dir: &DelegatedDir| now < dir.last_used_at + DELEGATION_IDLE_TIMEOUT;
+        let is_used = |dir: &DelegatedDir| {
+            now < dir.last_used_at + DELEGATION_IDLE_TIMEOUT
+                || dir.log_used_at.is_some_and(|at| now < at + LOG_DELEGATION_IDLE_TIMEOUT)
+        };
         let parent = |dir: &&DelegatedDir| {
             let parent = self.cached_inodes.get(&dir.attr.inode)?.parent_dir;
             self.delegated_dirs.get(&parent).filter(|parent| !parent.is_returning_delegation)
@@ -515,7 +528,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     }
 
     /// Gives the recalled and the idle delegations back to the metadata leader, through the change
-    /// queue, as soon as the kernel's copies have expired.
+    /// queue, as soon as the kernel's copies have expired, and queued appends are committed.
     ///
     /// A delegation can't be given back while its directory has files that are open without the
     /// leader's knowledge. The result lists these files, as pairs of directory and file. The caller
@@ -529,7 +542,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             held.is_returning_delegation |= self.batch_requesting_delegations.is_none() && is_idle;
             if held.is_returning_delegation {
                 open.extend(held.local_only_open_files.keys().map(|file| (*dir, *file)));
-                if held.local_only_open_files.is_empty() && held.kernel_copies_expire_at <= now {
+                if held.local_only_open_files.is_empty()
+                    && held.kernel_copies_expire_at <= now
+                    && self.queued_appends.is_none_or(|appends| appends.dir != *dir)
+                {
                     due.push(*dir);
                 }
             }

@@ -1,0 +1,135 @@
+//! Lets a program open a file, append and close it again and again, with few requests
+//! (docs/change/PROTOCOL.md, R272).
+//!
+//! 1. The first open is an ordinary one. It brings a handle, a grant and the append lock.
+//! 2. The close sends nothing. It adds the *kept open*, which shares that handle, and belongs to no
+//!    program. So the appended bytes stay in the write buffer, and in the mount's journal.
+//! 3. Further opens for appending share the handle, too.
+//! 4. When [the queue](crate::queue) says so, the kept open is released like any other. That sends
+//!    the bytes and the commit. The next open begins at step 1.
+//!
+//! `open/append.rs` has the check that protects other clients' appends after a session's end.
+
+use crate::Result;
+use crate::calls::fs::FileSystem;
+use crate::journal::saved::KEPT_OPEN_SYSCALL_ID;
+use crate::open::file::{FileHandle, OpenFile, OpenResult};
+use crate::open::phase::OpenFileStateAtLeader;
+use crate::queue::delegations::QueuedAppends;
+use ebb_dataplane_protocol::InodeId;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// Whether TensorBoard takes a file of this name for a log. Its writer creates the file without
+/// O_APPEND, and may begin to append much later.
+pub(crate) fn is_tensorboard_log(name: &[u8]) -> bool {
+    str::from_utf8(name).is_ok_and(|name| name.contains(".tfevents."))
+}
+
+impl FileSystem {
+    /// Announces the create of a file in `dir` that a program will append to. That create then asks
+    /// for the directory's delegation, so that the file's closes can be queued.
+    pub fn expect_log_in(&self, dir: InodeId) {
+        if self.can_queue_metadata_changes() {
+            self.state.cluster.queue().lock().delegations.expect_log_in(dir, Instant::now());
+        }
+    }
+
+    /// Queues the appends that the close of `file` would send. Returns `false` if it must do that.
+    pub(crate) fn try_queue_appends(&self, file: &OpenFile) -> bool {
+        let (inode, cluster) = (&file.inode, &self.state.cluster);
+        let (_, epoch) = cluster.session.id_and_epoch();
+        let may_queue = self.can_queue_metadata_changes() && inode.state().may_queue_appends(epoch);
+        if !may_queue || !cluster.queue().are_nodes_ready_for(inode.id) {
+            return false;
+        }
+        let queued = cluster.queue().with_possible_log(inode.id, |delegations, dir| {
+            let now = Instant::now();
+            if delegations.queued_appends.is_some() {
+                inode.state().session_epoch_of_queued_appends?;
+                delegations.appends_to_join(inode.id)?.last_close_at = now;
+                return Some(());
+            }
+            let kept = self.share_handle_of(file, epoch)?;
+            self.record_open_in_journal(&kept, Some(KEPT_OPEN_SYSCALL_ID));
+            inode.state().session_epoch_of_queued_appends = Some(epoch);
+            delegations.record_use_of_log_in(dir, now);
+            delegations.queued_appends = Some(QueuedAppends {
+                dir,
+                file: inode.id,
+                kept_open: kept.handle.0,
+                first_close_at: now,
+                last_close_at: now,
+                is_due: false,
+            });
+            let fs = self.clone();
+            self.state.runtime.spawn(async move {
+                let queue = fs.state.cluster.queue();
+                queue.collect_appends().await;
+                fs.release_kept_open(kept.handle, |sent| queue.end_queued_appends(sent)).await;
+            });
+            Some(())
+        });
+        queued.is_some()
+    }
+
+    /// Opens a file for appending without a request, if more appends may join its queued ones.
+    pub(crate) fn try_open_beside_kept_open(&self, file: InodeId) -> Option<OpenResult> {
+        let (_, epoch) = self.state.cluster.session.id_and_epoch();
+        self.state.cluster.queue().with_possible_log(file, |delegations, _| {
+            let kept = self.file(FileHandle(delegations.appends_to_join(file)?.kept_open)).ok()?;
+            let may_queue = kept.inode.state().may_queue_appends(epoch);
+            may_queue.then(|| self.share_handle_of(&kept, epoch))?
+        })
+    }
+
+    /// Ends the open `file` without a request, if the kept open is going to send all its changes.
+    pub(crate) fn try_release_beside_kept_open(&self, file: &OpenFile) -> bool {
+        let inode = &file.inode;
+        let has_kept_open = inode.state().session_epoch_of_queued_appends.is_some();
+        if !has_kept_open || self.state.locks.handle_may_hold_locks(inode.id, file.id) {
+            return false;
+        }
+        let delegations = &mut self.state.cluster.queue().lock().delegations;
+        let is_covered = delegations.appends_to_join(inode.id).is_some();
+        if is_covered {
+            self.remove_queued_open(delegations, inode, FileHandle(file.id));
+        }
+        is_covered
+    }
+
+    /// Opens `file` once more for writing, under its handle of the session with this `epoch`.
+    fn share_handle_of(&self, file: &OpenFile, epoch: u64) -> Option<OpenResult> {
+        let remote = {
+            let mut state = file.inode.state();
+            let remote = state.registrations_by_file_handle.get(&file.id)?.server_side_handle();
+            let remote =
+                remote.filter(|own| own.is_open_for_write && own.session_epoch == epoch)?;
+            state.open_file_count += 1;
+            remote
+        };
+        let (handle, attr) = self.add_to_open_file_table(
+            self.state.allocate_file_handle(true),
+            Arc::clone(&file.inode),
+            OpenFileStateAtLeader::Handle(remote),
+        );
+        Some(OpenResult { handle, attr, created: false })
+    }
+
+    /// Sends a file's queued appends, by releasing its kept open. `report` gets the result while
+    /// the journal still has that open, so that a crash can't hide a loss.
+    pub(crate) async fn release_kept_open(
+        &self,
+        kept: FileHandle,
+        report: impl FnOnce(&Result<()>),
+    ) {
+        let file = self.file(kept);
+        let sent = self.release(kept).await;
+        if let Ok(file) = &file {
+            file.inode.state().session_epoch_of_queued_appends = None;
+        }
+        // The leader delays the file's flush while it has the handle (R107).
+        self.state.send_handle_releases();
+        report(&sent);
+    }
+}

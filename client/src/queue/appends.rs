@@ -1,0 +1,94 @@
+//! Gives queued appends their place in the queue's order (docs/change/PROTOCOL.md, R272).
+//!
+//! They are in no batch, because they are sent as an open file's writes and commit
+//! (`calls/queued_appends.rs`). That commit waits for the earlier batches. Each later change waits
+//! here, so only one file at a time has queued appends.
+
+use crate::Result;
+use crate::base::error::ClientError;
+use crate::queue::delegations::QueuedAppends;
+use crate::queue::sender::{BATCH_SEND_DEBOUNCE_DELAY, BATCH_SEND_DELAY_MAX};
+use crate::queue::state::{ChangeQueue, ClientDelegationTable};
+use ebb_dataplane_protocol::InodeId;
+use ebb_rpc::awake;
+use std::time::Instant;
+
+impl ChangeQueue<'_> {
+    /// Calls `with` while the queue is locked, if appends to `file` may be queued. `with` also gets
+    /// the file's directory.
+    pub(crate) fn with_possible_log<T>(
+        self,
+        file: InodeId,
+        with: impl FnOnce(&mut ClientDelegationTable, InodeId) -> Option<T>,
+    ) -> Option<T> {
+        let mut state = self.lock();
+        let dir = state.delegations.dir_of_possible_log(file)?;
+        self.delegation_time_left(&mut state, dir)?;
+        if state.losses.has_lost_changes() || state.is_stopping {
+            return None;
+        }
+        with(&mut state.delegations, dir)
+    }
+
+    /// Waits as long as a batch would wait for more changes. Then no further close joins the queued
+    /// appends, and the caller must send them.
+    pub(crate) async fn collect_appends(self) {
+        loop {
+            let changed = self.shared.appends_changed_notify.notified();
+            let due_at = {
+                let mut state = self.lock();
+                let Some(appends) = &mut state.delegations.queued_appends else { return };
+                let latest = appends.first_close_at + BATCH_SEND_DELAY_MAX;
+                let due_at = latest.min(appends.last_close_at + BATCH_SEND_DEBOUNCE_DELAY);
+                appends.is_due |= due_at <= Instant::now();
+                if appends.is_due {
+                    return;
+                }
+                due_at
+            };
+            let _ = tokio::time::timeout_at(due_at.into(), changed).await;
+        }
+    }
+
+    /// Ends the queued appends, and wakes what waits for them. After an error they count as lost.
+    pub(crate) fn end_queued_appends(self, sent: &Result<()>) {
+        let mut state = self.lock();
+        if let (Some(appends), Err(error)) = (state.delegations.queued_appends.take(), sent) {
+            state.delegations.forget_possible_log(appends.file);
+            state.record_loss_in([appends.dir, appends.file], error);
+        }
+        drop(state);
+        self.shared.appends_changed_notify.notify_waiters();
+        self.shared.delegation_returner_wakeup.notify_one();
+    }
+
+    /// Has the queued appends sent at once, unless they belong to the file `except`. Returns a
+    /// future that waits for that. `None`: there is nothing to wait for.
+    pub(super) fn expedite_appends(
+        self,
+        except: Option<InodeId>,
+    ) -> Option<impl Future<Output = Result<()>>> {
+        let awaited = {
+            let mut state = self.lock();
+            let appends = state.delegations.queued_appends.as_mut();
+            let appends = appends.filter(|appends| Some(appends.file) != except)?;
+            appends.is_due = true;
+            appends.kept_open
+        };
+        self.shared.appends_changed_notify.notify_waiters();
+        let is_awaited = move |appends: QueuedAppends| appends.kept_open == awaited;
+        let deadline = self.connection.new_call_deadline();
+        Some(async move {
+            loop {
+                let changed = self.shared.appends_changed_notify.notified();
+                if !self.lock().delegations.queued_appends.is_some_and(is_awaited) {
+                    return Ok(());
+                }
+                if awake::timeout_at_excluding_stalls(deadline, changed).await.is_err() {
+                    let why = "no reply for earlier appends, which may wait for a data node";
+                    return Err(ClientError::Metadata(why.into()));
+                }
+            }
+        })
+    }
+}
