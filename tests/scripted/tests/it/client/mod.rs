@@ -39,4 +39,5 @@ mod takeover;
 mod team;
 mod tokens;
 mod truncates;
+mod unsent;
 mod xattrs;

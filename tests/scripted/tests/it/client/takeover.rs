@@ -2,8 +2,9 @@
 //! play the kernel's part: they repeat the call that had not returned.
 
 use super::cluster::{TestCluster, queueing, until};
-use super::queued::{at_once, filling, names};
+use super::queued::{at_once, filling, make, names};
 use super::staged::held_dir;
+use super::unsent::{TRUNCATE, WRITE, append_line};
 use ebb_client::{
     FileHandle, FileOwner, FileSystem, InodeId, Journal, LockMode, OpenFlags, RangeLockRequest,
     Result, SessionTakeoverInput, SetAttr, SetXattrCondition, Syscall, TimeChange, UnixNanos,
@@ -14,7 +15,7 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, mpsc};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc::unbounded_channel;
 
 const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
@@ -29,6 +30,8 @@ const LOCK: RangeLockRequest = RangeLockRequest {
 const CALLS: Range<u64> = 0..24;
 /// The calls of a second program, in a delegated directory.
 const QUEUED_CALLS: Range<u64> = 24..50;
+/// The calls of a third program, on unsent files.
+const UNSENT_CALLS: Range<u64> = 50..70;
 /// The content of a file that is too large for inline data.
 static STAGED: [u8; 40_000] = [7; 40_000];
 
@@ -64,8 +67,8 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
                 .setattr(inode, SetAttr { mode: Some(0o640), mtime, ..SetAttr::default() })
                 .await?
         }
-        8 | 16 | 28 | 42 => fs.flush(file).await?,
-        9 | 17 | 29 | 32 | 44 => fs
+        8 | 16 | 28 | 42 | 51 | 62 => fs.flush(file).await?,
+        9 | 17 | 29 | 32 | 44 | 52 | 63 => fs
             .release(file)
             .await
             .or_else(|e| if e.errno() == libc::EBADF { Ok(()) } else { Err(e) })?,
@@ -81,7 +84,7 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
         18 => _ = fs.link(inode, dir, b"link").await?,
         19 => fs.unlink(dir, b"link").await?,
         20 => _ = fs.set_xattr(inode, b"user.a", b"1", SetXattrCondition::Create).await?,
-        21 | 46 => k.file = create(b"open").await?,
+        21 | 46 | 65 => k.file = create(b"open").await?,
         22 | 47 => fs.write(file, 0, b"unsynced").await?,
         24 => k.dir = fs.mkdir(dir, b"sub", 0o755, OWNER).await?.inode,
         25 => k.file = create(b"f").await?,
@@ -97,6 +100,17 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
         41 => fs.write(file, 0, &STAGED).await?,
         43 => fs.rename(dir, b"tmp", dir, b"staged", libc::RENAME_NOREPLACE).await?,
         48 => _ = fs.setattr(dir, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await?,
+        50 => k.file = create(b"unsent").await?,
+        53 => k.locked = fs.open(inode, WRITE).await?.handle,
+        54 => fs.write(k.locked, 0, b"all of this is cut").await?,
+        55 => k.file.1 = fs.open(inode, TRUNCATE).await?.handle,
+        56 => _ = fs.append_returning_offset(file, b"one two").await?,
+        57 => fs.write(file, 20, b"cut").await?,
+        58 => _ = fs.setattr(inode, SetAttr { size: Some(3), ..SetAttr::default() }).await?,
+        59 | 67 => _ = fs.setattr(inode, SetAttr { size: Some(5), ..SetAttr::default() }).await?,
+        60 | 68 => fs.grow_file_to(file, 6).await?,
+        61 | 64 => _ = fs.append_returning_offset(k.locked, b"+").await?,
+        66 => _ = fs.append_returning_offset(file, b"log").await?,
         _ => _ = fs.getattr(dir).await?,
     }
     Ok(Kernel { call: k.call + 1, ..k })
@@ -160,7 +174,7 @@ async fn die_after(
     calls: Range<u64>,
     writes: u64,
 ) -> Kernel {
-    let (is_queued, end) = (calls == QUEUED_CALLS, calls.end);
+    let (is_queued, end) = (calls != CALLS, calls.end);
     let (client, name) = (Client::of(cluster), format!("after-{writes}-writes"));
     let none = FileHandle(0);
     let kernel = Arc::new(Mutex::new(Kernel {
@@ -200,6 +214,13 @@ async fn die_after(
     }
     fs.fsync(k.file.1).await.expect("nothing is lost");
     match is_queued {
+        true if end == UNSENT_CALLS.end => {
+            fs.fsync(k.locked).await.expect("nothing is lost");
+            for (file, bytes) in [("unsent", "one\0\0\0++"), ("open", "log\0\0\0")] {
+                let read = other.read_file(format!("{name}/{file}").as_bytes()).await;
+                assert_eq!(read.expect("a file"), bytes, "{name}, call {}", at_death.call);
+            }
+        }
         true => check_queued_calls(other, &name, k).await,
         false => check_calls(&fs, other, &name, k).await,
     }
@@ -269,6 +290,80 @@ fn each_queued_call_takes_effect_once_at_whichever_write_the_client_dies() {
         println!("calls without a request before each death: {queued:?}");
         // So many come before the first sync.
         assert!(queued.len() >= 25 && queued.iter().any(|calls| *calls >= 9));
+    });
+}
+
+#[test]
+fn each_call_on_an_unsent_file_takes_effect_once_at_whichever_write_the_client_dies() {
+    ebb_sim::test(|| async {
+        let deaths = die_at_each_write(UNSENT_CALLS).await;
+        // So many calls come before the first that needs the leader.
+        assert!(deaths.len() >= 40 && deaths.iter().any(|k| k.queued >= 14));
+    });
+}
+
+/// Lets a client die with a new file that it has opened twice, the second time with O_TRUNC and by
+/// the system call 2. It has then appended a line. Returns the file and its handles.
+async fn die_with_an_unsent_file(client: &Client, dir: &'static str) -> (InodeId, [FileHandle; 2]) {
+    let (tell, told) = mpsc::channel();
+    let work = async move |fs: FileSystem, _| {
+        let dir = held_dir(&fs, dir).await.inode;
+        let first = Syscall::new(1, false).run_as_current_syscall(make(&fs, dir, "f")).await;
+        let open =
+            Syscall::new(2, false).run_as_current_syscall(fs.open(first.attr.inode, TRUNCATE));
+        let second = open.await.expect("an open");
+        let append = at_once(fs.append_returning_offset(first.handle, b"mine\n")).await;
+        assert!(matches!(append, (Ok(0), true)), "the file is unsent");
+        tell.send((first.attr.inode, [first.handle, second.handle])).expect("the test waits");
+    };
+    client.live(work).await;
+    told.recv().expect("a file")
+}
+
+#[test]
+fn a_resent_open_does_not_truncate_an_unsent_file_again() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (client, resent) = (Client::of(&cluster), Syscall::new(2, true));
+        let (inode, [first, second]) = die_with_an_unsent_file(&client, "d").await;
+        let (fs, _) = client.start(vec![Arc::clone(&resent)]).await;
+        let opened = resent.run_as_current_syscall(fs.open(inode, TRUNCATE)).await;
+        fs.fsync(first).await.expect("an fsync");
+        assert_eq!(fs.read_file(b"d/f").await.expect("a read"), "mine\n");
+        assert_eq!(opened.expect("an open").handle, second);
+    });
+}
+
+#[test]
+fn the_next_server_takes_the_claim_for_the_appends_to_an_unsent_file() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (client, other) = (Client::of(&cluster), cluster.fs("other").await);
+        let (inode, [file, _]) = die_with_an_unsent_file(&client, "d").await;
+        let (fs, _) = client.start(Vec::new()).await;
+        append_line(&other, inode, b"theirs\n").await;
+        fs.fsync(file).await.expect("an fsync");
+        assert_eq!(other.read_file(b"d/f").await.expect("a read"), "mine\ntheirs\n");
+    });
+}
+
+#[test]
+fn the_next_server_gives_a_handle_to_each_open_of_an_unsent_file() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let other = cluster.fs("other").await;
+        for (closed, dir) in ["a", "b"].into_iter().enumerate() {
+            let client = Client::of(&cluster);
+            let (_, files) = die_with_an_unsent_file(&client, dir).await;
+            let (fs, _) = client.start(Vec::new()).await;
+            fs.release(files[closed]).await.expect("a close");
+            // The leader learns of a close a moment later.
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            other.remove_tree(InodeId::ROOT, dir.as_bytes()).await.expect("removed");
+            tokio::time::sleep(Duration::from_secs(15)).await;
+            fs.write(files[1 - closed], 0, b"M").await.expect("a write");
+            fs.fsync(files[1 - closed]).await.expect("the file is still open");
+        }
     });
 }
 
