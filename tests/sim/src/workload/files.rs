@@ -1,14 +1,16 @@
 //! File data: a client makes, overwrites, appends to, truncates, replaces, renames, links and
 //! removes a few files in its own directories. Each change goes into the ledger before its call.
 
-use super::client::{CREATE_NEW, Client, WRITE, is_stale};
+use super::client::{CREATE_NEW, Client, WRITE, is_not_found, is_stale};
 use super::plan::{Activity, name_of};
 use crate::oracles::file::{FileModel, Seen};
 use crate::oracles::ledger::{PathState, Rule};
 use crate::oracles::receipt::{Promise, Receipt};
 use crate::oracles::require;
 use crate::os::{self, Machine, pick, rng};
-use ebb_client::{ClientError, FileHandle, FileReplaceCondition, OpenFlags, Result, SetAttr};
+use ebb_client::{
+    ClientError, FileHandle, FileReplaceCondition, OpenFlags, OpenResult, Result, SetAttr,
+};
 use ebb_dataplane_protocol::CHUNK_BYTES;
 use ebb_metaplane_protocol::FsError;
 use rand::Rng;
@@ -19,6 +21,21 @@ use std::time::Duration;
 const NAMES_PER_DIR: u32 = 3;
 /// The size up to which a file grows, unless it is the run's large file.
 const SMALL_FILE_BYTES_MAX: u64 = 300 << 10;
+
+/// An append must fit into the write buffer.
+const APPEND_BYTES_MAX: u64 = 50_000;
+const TRUNCATE: OpenFlags = OpenFlags { truncate: true, ..WRITE };
+
+/// How a program fills a new file (R271).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Filling {
+    Write,
+    SecondOpen,
+    CloseEmptyAndOpen,
+    Truncate,
+    Allocate,
+    Append,
+}
 
 /// Draws a length of at most `most`. Most are small, and some are whole blocks.
 pub(super) fn draw_length(most: u64) -> u64 {
@@ -138,10 +155,52 @@ pub(super) async fn create(client: &Rc<Client>, path: &str, size: u64) -> Result
 }
 
 pub(super) async fn create_with(client: &Rc<Client>, path: &str, range: Range<u64>) -> Result<()> {
+    use Filling::*;
+    const FILLINGS: [Filling; 5] = [SecondOpen, CloseEmptyAndOpen, Truncate, Allocate, Append];
     let (file, receipt) = (FileModel::empty(), Receipt::begin());
     client.shared.ledger.record(path, Some(&file), &receipt);
-    let handle = client.create(path, CREATE_NEW).await?.handle;
-    client.close(handle, write(client, handle, &file, range, &receipt).await).await?;
+    let OpenResult { mut handle, attr, .. } = client.create(path, CREATE_NEW).await?;
+    let (fs, inode) = (&client.fs, attr.inode);
+    let reopen = || client.call("open with O_TRUNC", fs.open(inode, TRUNCATE));
+    let filling = if client.plan.is_mount && rng().random() { pick(&FILLINGS) } else { Write };
+    if filling == CloseEmptyAndOpen {
+        client.close(handle, Ok(())).await?;
+        handle = match reopen().await {
+            Err(e) if (is_stale(&e) || is_not_found(&e)) && client.shared.evicts_inodes() => {
+                open(client, path, WRITE).await?
+            }
+            opened => opened?.handle,
+        };
+    }
+    let filled = async {
+        match filling {
+            SecondOpen => {
+                let second = reopen().await?.handle;
+                let written = write(client, second, &file, range, &receipt).await;
+                return client.close(second, written).await;
+            }
+            Truncate => {
+                file.record_truncate(range.end, &receipt);
+                let set = SetAttr { size: Some(range.end), ..SetAttr::default() };
+                client.call(format!("truncate to {}", range.end), fs.setattr(inode, set)).await?;
+            }
+            Allocate => {
+                file.record_truncate(range.end, &receipt);
+                let allocate = fs.grow_file_to(handle, range.end);
+                client.call(format!("allocate {} bytes", range.end), allocate).await?;
+            }
+            Append if range.start == 0 && (1..=APPEND_BYTES_MAX).contains(&range.end) => {
+                let content = client.shared.ledger.new_content();
+                file.record_write(range.clone(), content, &receipt);
+                let bytes = content.bytes(range);
+                let append = fs.append_returning_offset(handle, &bytes);
+                return client.call(format!("append {content}"), append).await.map(drop);
+            }
+            Write | CloseEmptyAndOpen | Append => {}
+        }
+        write(client, handle, &file, range, &receipt).await
+    };
+    client.close(handle, filled.await).await?;
     receipt.set(client.promise());
     Ok(())
 }
