@@ -2,6 +2,7 @@
 
 import os
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -125,6 +126,109 @@ def test_pip_install_pandas_makes_one_change_at_the_leader_for_five_renames():
         said = f"{changes} changes at the leader for {renames} renames"
         check(changes <= 0.2 * renames, said)
     return said
+
+
+def put(path, flags, data):
+    file = os.open(path, flags | os.O_WRONLY)
+    os.write(file, data)
+    os.close(file)
+
+
+def fill(path, data, way):
+    """Makes a new file in one of the ways that installers have."""
+    if way == "append":
+        return put(path, os.O_CREAT | os.O_EXCL | os.O_APPEND, data)
+    with open(path, "x+b", buffering=0) as file:
+        if way == "close empty":
+            file.close()
+        elif way == "ftruncate":
+            file.truncate(len(data))
+        elif way == "fallocate":
+            os.posix_fallocate(file.fileno(), 0, len(data))
+        if way in ("second open", "close empty"):
+            put(path, os.O_TRUNC, data)
+        else:
+            check(os.fstat(file.fileno()).st_size == len(data), f"the size after {way}")
+            file.write(data)
+
+
+WAYS = ["second open", "close empty", "ftruncate", "fallocate", "append"]
+
+
+@large
+def test_five_new_files_take_one_change_at_the_leader_however_they_are_filled():
+    files, said = 100, {}
+    with cluster(s3="any", nodes=1) as c:
+        m, second = c.mount(), c.mount("second")
+        for way in WAYS:
+            (m / way).mkdir()
+            for n in range(8):
+                (m / way / f"first{n}").write_bytes(b"x")
+            before = mount_stats(m)["leader_changes"]["count"]
+            for n in range(files):
+                fill(m / way / str(n), content(n, 3000), way)
+            said[way] = (mount_stats(m)["leader_changes"]["count"] - before) / files
+        check(max(said.values()) <= 0.2, f"changes for a file: {said}")
+        for way in WAYS:
+            for n in range(files):
+                check((second / way / str(n)).read_bytes() == content(n, 3000), f"{way}: {n}")
+    return f"changes for a file: {said}"
+
+
+def kill_server_while(mount, program, creates):
+    """Kills the mount's server each time that it has made some files. Returns how often."""
+    kills = 0
+    while True:
+        goal = calls_begun(mount, "create") + creates
+        is_due = lambda: program.done() or calls_begun(mount, "create") >= goal
+        wait_for("more files", is_due, pause=0.01)
+        if program.done():
+            program.result()
+            return kills
+        os.kill(server_of(mount), signal.SIGKILL)
+        os.statvfs(mount)
+        kills += 1
+
+
+@slow
+def test_no_way_to_fill_a_new_file_notices_a_kill_of_the_mounts_server():
+    files = 200
+    with cluster(nodes=1, size="1GiB") as c, ThreadPoolExecutor() as pool:
+        m, second = c.mount(), c.mount("second")
+        (m / "d").mkdir()
+        one = lambda n: fill(m / f"d/{n}", content(n, size_of(n) // 10), WAYS[n % len(WAYS)])
+        kills = kill_server_while(m, pool.submit(lambda: [*map(one, range(files))]), 15)
+        check(kills > 0, "the server was never killed")
+        for n in range(files):
+            check((second / f"d/{n}").read_bytes() == content(n, size_of(n) // 10), f"file {n}")
+        c.ebb("fsck")
+    return f"{kills} kills"
+
+
+def install_pandas_with_uv(c, target):
+    """Copies from a cache beside the cluster. Returns whether that has worked."""
+    if not shutil.which("uv"):
+        raise Skipped("uv is not on the PATH")
+    uv = ["uv", "pip", "install", "-q", "--python", sys.executable, "--link-mode", "copy"]
+    places = ["--cache-dir", c.dir.parent / "uv", "--target", target]
+    return subprocess.run([*uv, *places, "pandas"]).returncode == 0
+
+
+@large
+def test_uv_installs_pandas_with_300_changes_at_the_leader_and_notices_no_kill():
+    with cluster(s3="any", nodes=1, size="2GiB") as c, ThreadPoolExecutor() as pool:
+        m, second, plain = c.mount(), c.mount("second"), c.dir.parent / "plain"
+        if not install_pandas_with_uv(c, plain):
+            raise Skipped("uv cannot download pandas")
+        check(install_pandas_with_uv(c, m / "calm"), "uv has failed")
+        changes = mount_stats(m)["leader_changes"]["count"]
+        check(changes <= 300, f"{changes} changes at the leader")
+        program = pool.submit(install_pandas_with_uv, c, m / "killed")
+        kills = kill_server_while(m, program, 300)
+        check(program.result() and kills > 1, f"uv has failed, or ended after {kills} kills")
+        for name in "calm", "killed":
+            subprocess.run(["diff", "-r", plain, second / name], check=True)
+    return f"{changes} changes at the leader; {kills} kills"
 
 
 def size_of(n):
