@@ -17,6 +17,7 @@
 //!    the change to its journal (`journal.rs`). Now the create returns.
 //! 4. **Close.** The file's size and bytes take steps 1 to 3, too. Up to 16 KiB are *inline data*,
 //!    in the batch itself (R142). Up to 1 MiB are *staged*: they stay beside the batch (R252).
+//!    Before that, the file is *unsent*, and its buffer answers each call (`open/unsent.rs`).
 //! 5. **Send** (`sender.rs`). Within 0.2 s, but behind the batch before it, a task takes the batch.
 //!    It writes the staged files to the nodes (`staging.rs`), and sends the batch as one log entry.
 //!    The reply frees the copies of step 3, and wakes the calls that wait (`wait.rs`).
