@@ -20,6 +20,8 @@ pub struct QueuedChanges {
     pub were_late: Cell<bool>,
     /// Whether the client has a token. Its session may end at any time, with the token.
     pub has_token: bool,
+    /// When an append first joined them. A fault can lose appends while the session lives (R272).
+    pub first_append_at: Cell<Option<Duration>>,
 }
 
 impl QueuedChanges {
@@ -93,6 +95,8 @@ impl Receipt {
                 let is_durable = queued.durable_at.get().is_some_and(|at| at <= window.began);
                 // While the session lives, other clients wait for the queue.
                 let is_delegated = !queued.has_token && os::now() < at + SESSION_LIFE_MIN;
+                let is_calm = |since| window.calm_since.is_some_and(|calm| calm <= since);
+                let is_delegated = is_delegated && queued.first_append_at.get().is_none_or(is_calm);
                 let may_be_skipped = is_removal && queued.were_late.get();
                 at <= window.began && (is_delegated || is_durable && !may_be_skipped)
             }

@@ -137,6 +137,20 @@ impl Client {
         }
     }
 
+    /// Notes that the close which has just returned may have queued appends.
+    pub(super) fn note_closed_append(self: &Rc<Self>) {
+        if let Some(queued) = self.queued_changes() {
+            queued.first_append_at.update(|first| first.or(Some(os::now())));
+            os::count("queued appends", 1);
+        }
+    }
+
+    /// Whether SEMANTICS.md allows a loss in a live session: appends are queued during a fault.
+    fn may_lose_appends(&self) -> bool {
+        let first = self.queued.borrow().as_ref().and_then(|queued| queued.first_append_at.get());
+        first.is_some_and(|at| !self.shared.was_mild_since(at))
+    }
+
     /// Returns the client's queued changes, unless all that it has done is durable.
     pub(super) fn queued_changes(self: &Rc<Self>) -> Option<Rc<QueuedChanges>> {
         let stats = self.fs.stats();
@@ -171,7 +185,7 @@ impl Client {
     /// Ends the process if the client has lost queued changes, because it must then connect again.
     fn exit_if_changes_are_lost(&self) -> bool {
         let has_lost_changes = self.fs.stats().has_lost_changes;
-        if has_lost_changes && self.session() == self.first_session {
+        if has_lost_changes && self.session() == self.first_session && !self.may_lose_appends() {
             os::fail("queued changes are lost, although their session has not ended");
         } else if has_lost_changes {
             tracing::info!("the client has lost queued changes, and exits");

@@ -63,7 +63,8 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
             _ => replace(client, &path).await,
         };
     };
-    match rng().random_range(0..14) {
+    match rng().random_range(0..15) {
+        14 if has_nodes => write_log(client).await,
         0..4 if has_nodes => overwrite(client, &path, &file, SMALL_FILE_BYTES_MAX).await,
         4 if has_nodes => append(client, &path, &file).await.map(drop),
         5..7 if has_nodes => truncate(client, &path, &file, SMALL_FILE_BYTES_MAX).await,
@@ -335,11 +336,29 @@ pub(super) async fn append(
             Ok(range)
         };
     let range = client.close(handle, appended.await).await?;
+    client.note_closed_append();
     if client.session() != session {
         return Ok(None);
     }
     receipt.set(client.promise());
     Ok(Some(range))
+}
+
+/// Makes a file in a new directory, and opens it again for each record, as TensorBoard does. A
+/// mount queues these closes (R272).
+async fn write_log(client: &Rc<Client>) -> Result<()> {
+    let dir = format!("{}/run{}", client.home(pick(&client.tops())), client.shared.new_number());
+    let path = format!("{dir}/events.out.tfevents.0");
+    client.mkdir(&dir).await?;
+    create(client, &path, draw_length(100)).await?;
+    for _ in 0..rng().random_range(2..20) {
+        let PathState::Present(file) = client.shared.ledger.state(&path) else { break };
+        if append(client, &path, &file).await?.is_none() {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(pick(&[0, 0, 0, 10, 30, 400]))).await;
+    }
+    Ok(())
 }
 
 async fn truncate(client: &Rc<Client>, path: &str, file: &FileModel, bytes_max: u64) -> Result<()> {
