@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 from harness import (
@@ -286,3 +287,57 @@ def test_a_dead_mount_leaves_whole_files_in_order_and_with_wsync_all_of_them():
         check(check_installed(second / "wsync") == 150, "wsync has lost a file")
         c.ebb("fsck")
         return f"{check_installed(second / 'queued')} of 150 queued files are left"
+
+
+def append_records(path, numbers):
+    for n in numbers:
+        with open(path, "ab") as log:
+            log.write(b"%049d\n" % n)
+
+
+def records(count):
+    return b"".join(b"%049d\n" % n for n in range(count))
+
+
+def test_records_that_are_closed_one_by_one_share_changes_and_reach_a_follower():
+    with cluster(s3="any", nodes=1) as c, ThreadPoolExecutor() as pool:
+        m, second = c.mount(), c.mount("second")
+        (m / "alone").mkdir()
+        (m / "followed").mkdir()
+        before, began = mount_stats(m)["leader_changes"]["count"], time.monotonic()
+        append_records(m / "alone/log", range(2000))
+        changes = mount_stats(m)["leader_changes"]["count"] - before
+        # Records leave every 0.2 s, so an overloaded machine needs more bursts. The scripted test
+        # has the same count in simulated time, without this allowance.
+        seconds = time.monotonic() - began
+        allowed = min(max(200, 30 * seconds), 2000)
+        check(changes <= allowed, f"{changes} changes at the leader in {seconds:.1f} s")
+        check((m / "alone/log").read_bytes() == records(2000), "the writer's mount has all")
+        check((second / "alone/log").read_bytes() == records(2000), "the other mount has all")
+
+        for n in range(100):
+            append_records(m / "followed/log", [n])
+            if n % 10 == 9:
+                check((m / "followed/log").read_bytes() == records(n + 1), f"{n + 1} own records")
+        writer = pool.submit(append_records, m / "followed/log", range(100, 300))
+        with open(second / "followed/log", "rb", buffering=0) as log:
+            seen = bytearray(log.read())
+            check(seen.startswith(records(100)), "the open sees each closed record")
+            wait_for("all records", lambda: seen.extend(log.read()) or len(seen) >= 300 * 50)
+        writer.result()
+        check(seen == records(300), "the follower has each record once")
+    return f"{changes} changes for 2,000 records in {seconds:.1f} s"
+
+
+def test_queued_appends_survive_kills_of_the_server_and_an_unmount():
+    with cluster(s3="any", nodes=1) as c:
+        m, second = c.mount(), c.mount("second")
+        for run in range(4):
+            (m / f"{run}").mkdir()
+            append_records(m / f"{run}/log", range(20))
+            if run < 3:
+                os.kill(server_of(m), signal.SIGKILL)
+                os.statvfs(m)
+            else:
+                c.ebb("umount", m)
+            check((second / f"{run}/log").read_bytes() == records(20), f"the records of run {run}")

@@ -28,6 +28,7 @@ mod outages;
 mod pocket;
 mod proxy;
 mod queued;
+mod queued_appends;
 mod refresh;
 mod relay;
 mod reopen;

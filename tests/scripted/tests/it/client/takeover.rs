@@ -118,19 +118,22 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
 
 /// A client with this journal.
 #[derive(Clone)]
-struct Client {
+pub(super) struct Client {
     address: String,
     key: ebb_client::Credential,
     journal: Arc<OwnedFd>,
 }
 
 impl Client {
-    fn of(cluster: &TestCluster) -> Self {
+    pub(super) fn of(cluster: &TestCluster) -> Self {
         let journal = Arc::new(Journal::create_empty_memfd().expect("a file"));
         Self { address: cluster.address.clone(), key: cluster.key.clone().into(), journal }
     }
 
-    async fn start(&self, resent_syscalls: Vec<Arc<Syscall>>) -> (FileSystem, Arc<Journal>) {
+    pub(super) async fn start(
+        &self,
+        resent_syscalls: Vec<Arc<Syscall>>,
+    ) -> (FileSystem, Arc<Journal>) {
         let inherited_journal =
             Journal::open(self.journal.try_clone().expect("a descriptor")).expect("a journal");
         let (journal, kernel_cache_expires_at) =
@@ -149,7 +152,7 @@ impl Client {
 
     /// Runs a client in a process, until it would write to its frozen journal, or `work` has ended.
     /// Then nothing of it runs any more, but its connections stay open.
-    async fn live(&self, work: impl AsyncFnOnce(FileSystem, Arc<Journal>) + 'static) {
+    pub(super) async fn live(&self, work: impl AsyncFnOnce(FileSystem, Arc<Journal>) + 'static) {
         let ((died, mut deaths), client) = (unbounded_channel(), self.clone());
         let process = Machine::current().start_process("client");
         let die = move || {
