@@ -70,7 +70,9 @@ pub use ebb_rpc::Credential;
 pub use journal::call::Syscall;
 pub use journal::file::{InheritedJournal, Journal, TakeoverNote};
 pub use journal::sequence::first_unused_id_since_boot;
-pub use local_cache::{check_local_cache, clear_local_cache};
+pub use local_cache::{
+    WHOLE_FILE_BYTES_MIN, WholeFile, WholeFileId, check_local_cache, clear_local_cache,
+};
 pub use metadata_cache::lease;
 pub use metadata_cache::lease::MetadataCacheStats as LeaseCounts;
 pub use metadata_cache::shared::{CacheInvalidationCause, InvalidationCallback};

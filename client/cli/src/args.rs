@@ -131,7 +131,7 @@ pub(crate) enum Command {
     Revert(files::revert::RevertArgs),
     /// Drop a subtree's clean data from the cache
     Evict(files::flush::SinglePathArg),
-    /// Fetch a subtree's data into the cache
+    /// Fetch a subtree's data into the cache, or into a mount's local cache
     Warm(files::warm::WarmArgs),
     /// Check a running cluster's namespace, or a stopped node's devices
     #[command(
@@ -178,7 +178,7 @@ impl Command {
             Self::Flush(args) => vec![&mut args.path],
             Self::Restore(args) => std::iter::once(&mut args.path).chain(&mut args.to).collect(),
             Self::Evict(args) => vec![&mut args.path],
-            Self::Warm(args) => vec![&mut args.path],
+            Self::Warm(args) if !args.local => vec![&mut args.path],
             _ => Vec::new(),
         }
     }

@@ -457,12 +457,16 @@ impl MountState {
             .confirm_page_drop_by_read(InodeId::from_st_ino(node), io.file_handle);
         let range = io.offset..io.end_offset();
         let barrier = self.kernel_cache.open_files.read_barrier(node, range);
-        // Fast path: a FUSE thread answers a small hit of the local cache without a future.
+        // Fast path: a FUSE thread answers a hit of the local cache without a future. A file that
+        // is whole there needs no preload.
         if barrier.is_none()
-            && !may_start_preload(&io)
             && tokio::task::try_id().is_none()
-            && let Some(bytes) =
-                self.fs.try_read_local_cache(io.file_handle, io.offset, io.size_bytes.into())
+            && let Some(bytes) = self.fs.try_read_local_cache(
+                io.file_handle,
+                io.offset,
+                io.size_bytes.into(),
+                may_start_preload(&io),
+            )
             && (bytes.len() == io.size_bytes as usize
                 || io.offset + bytes.len() as u64 >= self.kernel_cache.open_files.size_max(node))
         {

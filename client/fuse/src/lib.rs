@@ -64,6 +64,7 @@ pub use supervisor::{
     MountHandover, MountProcessRole, SupervisorLink, exec_as_mount_supervisor,
     run_mount_supervisor, upgrade_mount_server,
 };
+pub use xattr::warm_file;
 
 /// The parts of this crate that an external mounter, such as the CSI driver, needs. That program
 /// mounts /dev/fuse itself, keeps the descriptors, and passes them to `ebb mount --fd`.

@@ -497,7 +497,8 @@ impl FilePageCachePreload {
     }
 }
 
-/// Whether [`MountState::read_file`] must see this read: it is of a file's header, or large.
+/// Whether [`MountState::read_file`] must see this read, unless the local cache has the whole file:
+/// it is of a file's header, or large.
 pub(crate) fn may_start_preload(io: &crate::kernel::ReadWriteArgs) -> bool {
     io.offset == 0 || io.size_bytes >= LARGE_RANDOM_READ_BYTES_MIN
 }

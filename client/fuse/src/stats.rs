@@ -18,7 +18,7 @@ pub(crate) const STATS_XATTR: &str = "system.ebb.stats";
 /// An extended attribute for tests: `1` at a directory that is delegated to this mount, else `0`.
 pub(crate) const IS_DELEGATED_XATTR: &str = "system.ebb.delegated";
 /// The kernel's maximum size for the value of an extended attribute.
-const XATTR_BYTES_MAX: usize = 64 << 10;
+pub(crate) const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// The upper bounds of the latency histogram's buckets, in µs. One more bucket counts all slower
 /// calls.

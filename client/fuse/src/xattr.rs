@@ -7,10 +7,30 @@ use crate::kernel::ReplyBody;
 use crate::shim::MountState;
 use crate::stats::{self, RequestKind};
 use ebb_client::{HEADERS_XATTR, InodeId, OBJECT_SETTINGS_XATTR, Result, SetXattrCondition};
+use std::path::Path;
 use std::sync::Arc;
 
 /// The attribute with a file's SELinux label. A kernel with SELinux answers for it by itself.
 const SELINUX_LABEL_XATTR: &[u8] = b"security.selinux";
+
+/// Reading this attribute fetches a file into the local cache. Its value is empty, or says why that
+/// has failed. It is in `user.`, so that the kernel checks the right to read the file.
+const WARM_XATTR: &str = "user.ebb.warm";
+
+/// Has the mount of the regular file `path` fetch it into its local cache, and waits for that.
+pub fn warm_file(path: &Path) -> std::io::Result<()> {
+    let mut why = vec![0; stats::XATTR_BYTES_MAX];
+    match rustix::fs::getxattr(path, WARM_XATTR, &mut why[..]) {
+        Ok(0) => Ok(()),
+        Ok(length) => Err(std::io::Error::other(String::from_utf8_lossy(&why[..length]))),
+        Err(rustix::io::Errno::NODATA | rustix::io::Errno::OPNOTSUPP) => {
+            Err(std::io::Error::other(
+                "it is in no mount of this release of Ebbtide: see `ebb mount --upgrade`",
+            ))
+        }
+        Err(e) => Err(e.into()),
+    }
+}
 
 /// Converts the flags of setxattr(2).
 fn xattr_mode_of_flags(flags: i32) -> Option<SetXattrCondition> {
@@ -82,6 +102,16 @@ impl MountState {
         } else if name == stats::IS_DELEGATED_XATTR.as_bytes() {
             let digit = if self.fs.is_delegated(inode) { b"1" } else { b"0" };
             return reply_with_value_or_size("getxattr", Ok(digit.to_vec()), size, reply);
+        } else if name == WARM_XATTR.as_bytes() {
+            return self.start_request(RequestKind::Getxattr, reply, async move |s, reply| {
+                let why = match s.fs.warm_file(inode).await {
+                    Ok(()) => Ok(Vec::new()),
+                    // After ESTALE, the kernel looks the path up again.
+                    Err(e) if [libc::EINTR, libc::ESTALE].contains(&e.errno()) => Err(e),
+                    Err(e) => Ok(e.to_string().into_bytes()),
+                };
+                reply_with_value_or_size("getxattr", why, size, reply);
+            });
         }
         let name = name.to_vec();
         self.start_request(RequestKind::Getxattr, reply, async move |s, reply| {

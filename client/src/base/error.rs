@@ -85,6 +85,9 @@ pub enum ClientError {
     /// A signal has interrupted the call while it was waiting. The call has had no effect.
     #[error("interrupted")]
     Interrupted,
+    /// A file could not be fetched into the local cache. The text says what to do.
+    #[error("{0}")]
+    LocalCache(String),
     /// Too many symbolic links.
     #[error("too many levels of symbolic links")]
     Loop,
@@ -101,6 +104,7 @@ impl ClientError {
             | Self::WriteLost { .. }
             | Self::UnsyncedLost
             | Self::ChangesLost(_)
+            | Self::LocalCache(_)
             | Self::OutcomeLost(_) => libc::EIO,
             Self::WrongKey(_) => libc::EACCES,
             Self::Version(_) => libc::EPROTO,

@@ -138,13 +138,19 @@ pub struct LocalCacheStats {
     pub skipped_bytes: u64,
     /// Memory of the blocks that are on their way into the cache now.
     pub queued_bytes: u64,
+    /// Files that this client has verified, and marked as whole.
+    #[serde(default)]
+    pub whole_files: u64,
+    /// The cache's maximum size.
+    #[serde(default)]
+    pub size_bytes: u64,
     /// The last problem with the cache's directory, as one line.
     pub last_problem: Option<String>,
 }
 
 impl LocalCacheStats {
-    /// The difference between these stats and an `earlier` sample. The queue and the problem are
-    /// those of `self`.
+    /// The difference between these stats and an `earlier` sample. The queue, the size and the
+    /// problem are those of `self`.
     #[must_use]
     pub fn delta_since(&self, earlier: &Self) -> Self {
         Self {
@@ -153,6 +159,7 @@ impl LocalCacheStats {
             hit_bytes: self.hit_bytes.saturating_sub(earlier.hit_bytes),
             stored_bytes: self.stored_bytes.saturating_sub(earlier.stored_bytes),
             skipped_bytes: self.skipped_bytes.saturating_sub(earlier.skipped_bytes),
+            whole_files: self.whole_files.saturating_sub(earlier.whole_files),
             ..self.clone()
         }
     }

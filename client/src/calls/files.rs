@@ -156,6 +156,9 @@ impl FileSystem {
         match self.take_open_result_of_resent_syscall() {
             Some(file) => Ok(file),
             None => {
+                if !flags.write && !flags.truncate {
+                    self.wait_for_warm(inode).await?;
+                }
                 let file = self.open_existing(inode, flags, append).await?;
                 // Only opens for a system call are journaled. The kernel doesn't know a file that
                 // the mount opens for itself, so after a restart that file would never be closed.
@@ -168,7 +171,7 @@ impl FileSystem {
         }
     }
 
-    async fn open_existing(
+    pub(super) async fn open_existing(
         &self,
         inode: InodeId,
         flags: OpenFlags,
@@ -363,11 +366,18 @@ impl FileSystem {
             .await
     }
 
-    /// Reads exactly `len` bytes from the local cache, if that needs no request. Blocks this thread
-    /// for the cache's disk, so a tokio task must not call it. `None`: use [`Self::read`].
-    pub fn try_read_local_cache(&self, handle: FileHandle, offset: u64, len: u64) -> Option<Bytes> {
+    /// Like [`Self::read`], but only from the local cache, and only if that needs no request.
+    /// Blocks this thread for the cache's disk, so a tokio task must not call it. With
+    /// `must_be_whole`, only a whole file is read. `None`: use [`Self::read`].
+    pub fn try_read_local_cache(
+        &self,
+        handle: FileHandle,
+        offset: u64,
+        len: u64,
+        must_be_whole: bool,
+    ) -> Option<Bytes> {
         self.state.cluster.local_cache.as_ref()?;
-        self.file(handle).ok()?.try_read_local_cache(offset, len)
+        self.file(handle).ok()?.try_read_local_cache(offset, len, must_be_whole)
     }
 
     /// Returns the open file for a write. Fails if the handle is read-only, or if an earlier write

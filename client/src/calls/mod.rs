@@ -7,7 +7,7 @@
 //!
 //! - `fs.rs`: look-ups, attributes and directories. `xattr.rs`: extended attributes.
 //! - `leased_open.rs`: opens for reading that need no Raft log entry. `advise.rs`: hints about
-//!   reads.
+//!   reads. `whole_file.rs`: whole files in the local cache.
 //! - `append.rs` and `locks.rs`: O_APPEND and file locks. `queued_appends.rs`: a file that is
 //!   opened and closed for each append.
 //! - `tmpfile.rs`, `put.rs` and `object.rs`: files that get their name atomically, with all their
@@ -26,4 +26,5 @@ pub(crate) mod queued;
 pub(crate) mod queued_appends;
 pub(crate) mod takeover;
 pub(crate) mod tmpfile;
+pub(crate) mod whole_file;
 pub(crate) mod xattr;

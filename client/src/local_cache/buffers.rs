@@ -35,11 +35,14 @@ impl BufferPool {
         self.free_buffers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a buffer with arbitrary content.
-    pub(super) fn take(&self, length: usize) -> AlignedBuffer {
-        let pool = (length == POOLED_BUFFER_BYTES).then(|| self.clone());
+    /// Returns a buffer with arbitrary content. Only one that `is_short_lived` may take more memory
+    /// than `length`, because its holder counts no more than that.
+    pub(super) fn take(&self, length: usize, is_short_lived: bool) -> AlignedBuffer {
+        let capacity = if is_short_lived { length.max(POOLED_BUFFER_BYTES) } else { length };
+        let pool = (capacity == POOLED_BUFFER_BYTES).then(|| self.clone());
         let reused = pool.as_ref().and_then(|pool| pool.free_buffers().pop());
-        let memory = reused.map_or_else(|| vec![0; length + BLOCK as usize], |(memory, _)| memory);
+        let memory =
+            reused.map_or_else(|| vec![0; capacity + BLOCK as usize], |(memory, _)| memory);
         AlignedBuffer { memory, length, pool }
     }
 

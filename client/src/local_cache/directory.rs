@@ -1,18 +1,19 @@
 //! The directory of the local cache: opens its files, counts their space, and evicts (R250).
 //!
-//! All processes of one user share `DIR/ebb-cache-v1-UID`. A process that adds or removes files
+//! All processes of one user share `DIR/ebb-cache-v2-UID`. A process that adds or removes files
 //! holds a lock on that directory. The file `usage` has an upper bound of the space in use. It only
-//! saves scans: if it is missing, damaged or of an earlier boot, a scan replaces it. A file's mtime
-//! is the time of its last use.
+//! saves scans: if it is missing, damaged or of an earlier boot, a scan replaces it. A scan also
+//! removes the directory `v1` of release 0.1.0, which has another format.
 //!
 //! **R250 Space is counted before it is used**, under a lock on the directory that all processes
 //! share. A scan corrects the count after a boot, and when the cache seems full. The scan evicts
-//! whole files, the longest unused first, but none that was used within 10 minutes. Blocks are
-//! stored after the reply to the reader, and are skipped if the queue or the cache is full.
+//! files, the longest unused first, but none that was used within 10 minutes, or that is locked
+//! (R273). A reader's blocks are stored after the reply, and are skipped if the queue or the cache
+//! is full.
 //! *Prevents*: each of 64 workers takes the whole size. A data set that is larger than the cache
 //! never has a hit.
 
-use super::file::{BLOCK, CacheFile, CacheKey};
+use super::file::{BLOCK, CacheFile, CacheKey, WHOLE_FILE_BYTES_MIN};
 use ebb_dataplane_protocol::checksum::{crc32c, crc32c_append};
 use rustix::fs::{self, AtFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
@@ -39,6 +40,8 @@ const SCAN_PAUSE_FACTOR: u32 = 50;
 /// Maximum number of attempts to get the lock, 1 ms apart. Its holder may have been stopped.
 const LOCK_ATTEMPTS_MAX: u32 = 5_000;
 const USAGE_FILE: &str = "usage";
+/// Ends the name of a file's second file, which has its checksums.
+const SUMS_SUFFIX: &str = ".sums";
 
 fn now_seconds() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
@@ -53,17 +56,38 @@ pub(super) fn file_name(hash: u128) -> String {
     format!("{hash:032x}")
 }
 
+pub(super) fn sums_file_name(hash: u128) -> String {
+    file_name(hash) + SUMS_SUFFIX
+}
+
 /// The path of this user's directory below the configured one.
 pub(super) fn user_directory(dir: &Path) -> PathBuf {
+    dir.join(format!("ebb-cache-v2-{}", nix::unistd::geteuid()))
+}
+
+/// The same in release 0.1.0.
+pub(super) fn old_user_directory(dir: &Path) -> PathBuf {
     dir.join(format!("ebb-cache-v1-{}", nix::unistd::geteuid()))
+}
+
+/// Removes a directory of release 0.1.0, if it is this user's. Returns the bytes that it had. A
+/// client of that release makes it again.
+fn remove_old_directory(path: &Path) -> io::Result<u64> {
+    let uid = nix::unistd::geteuid().as_raw();
+    if !path.symlink_metadata().is_ok_and(|stat| stat.is_dir() && stat.uid() == uid) {
+        return Ok(0);
+    }
+    let stats = std::fs::read_dir(path)?.filter_map(|entry| entry.ok()?.metadata().ok());
+    let bytes = stats.map(|stat| stat.blocks() * 512).sum();
+    std::fs::remove_dir_all(path).map(|()| bytes)
 }
 
 /// The open directory. All files are opened through it, so its path is checked only once.
 pub(super) struct CacheDirectory {
-    handle: File,
-    /// The start value of the checksum of `usage`. It differs from boot to boot, because the file
-    /// may be outdated after a loss of power.
-    boot_checksum: u32,
+    pub(super) handle: File,
+    /// Differs from boot to boot. `usage` and the marks may be outdated after a loss of power.
+    pub(super) boot_id: Vec<u8>,
+    old_directory: PathBuf,
 }
 
 impl CacheDirectory {
@@ -96,7 +120,7 @@ impl CacheDirectory {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
         let boot_id = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        Ok(Self { handle, boot_checksum: crc32c(&boot_id) })
+        Ok(Self { handle, boot_id, old_directory: old_user_directory(dir) })
     }
 
     fn open_name(&self, name: &str, flags: OFlags) -> io::Result<File> {
@@ -114,24 +138,42 @@ impl CacheDirectory {
             let _ = fs::fadvise(&buffered, 0, None, fs::Advice::Random);
             direct = self.open_name(&name, flags | OFlags::DIRECT).ok();
         }
-        Ok(CacheFile { key, buffered, direct })
+        // The second file is made last and removed first, so a killed process leaves none alone.
+        if key.can_be_whole() && flags != OFlags::RDONLY && buffered.metadata()?.len() != key.size {
+            buffered.set_len(key.size)?;
+        }
+        let sums = key.can_be_whole().then(|| self.open_name(&sums_file_name(key.hash), flags));
+        Ok(CacheFile { key, buffered, direct, sums: sums.transpose()?, is_whole: false })
     }
 
     /// Opens a file for reading, and records that it is in use.
     pub(super) fn open_to_read(&self, key: CacheKey) -> io::Result<CacheFile> {
         let file = self.open_file(key, OFlags::RDONLY)?;
-        if age_seconds(file.buffered.metadata()?.mtime()) >= MTIME_UPDATE_SECONDS {
+        if age_seconds(file.checksum_file().metadata()?.mtime()) >= MTIME_UPDATE_SECONDS {
             // This fails on a read-only file system, where nothing is evicted either.
-            let _ = file.buffered.set_modified(SystemTime::now());
+            let _ = file.checksum_file().set_modified(SystemTime::now());
         }
-        Ok(file)
+        Ok(CacheFile { is_whole: file.has_valid_mark(&self.boot_id), ..file })
+    }
+
+    /// Opens a file so that its mark can be changed.
+    pub(super) fn open_to_verify(&self, key: CacheKey) -> io::Result<CacheFile> {
+        self.open_file(key, OFlags::RDWR)
+    }
+
+    /// Opens the directory again, for a lock of its own.
+    pub(super) fn reopen(&self) -> io::Result<File> {
+        self.open_name(".", OFlags::DIRECTORY)
+    }
+
+    pub(super) fn open_usage_file(&self) -> io::Result<File> {
+        self.open_name(USAGE_FILE, OFlags::RDWR | OFlags::CREATE)
     }
 
     /// Waits for the right to add and remove files. Fails with `NotFound` if the directory was
     /// removed.
     pub(super) fn lock(&self) -> io::Result<LockedDirectory<'_>> {
-        let lock = self.open_name(".", OFlags::DIRECTORY)?;
-        let usage_file = self.open_name(USAGE_FILE, OFlags::RDWR | OFlags::CREATE)?;
+        let (lock, usage_file) = (self.reopen()?, self.open_usage_file()?);
         for _ in 0..LOCK_ATTEMPTS_MAX {
             match fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => return Ok(LockedDirectory { directory: self, lock, usage_file }),
@@ -198,11 +240,10 @@ impl LockedDirectory<'_> {
         let reserved = key.space_for(&range);
         self.reserve(reserved, existing.is_err().into(), bytes_max)?;
         let file = self.directory.open_file(key, OFlags::WRONLY | OFlags::CREATE)?;
-        let allocated_bytes = || file.buffered.metadata().map(|stat| stat.blocks() * 512);
-        let expected = allocated_bytes()? + reserved;
+        let expected = file.allocated_bytes()? + reserved;
         file.write(offset, blocks)?;
         // A file system may allocate larger units, such as huge pages.
-        let excess = allocated_bytes()?.saturating_sub(expected);
+        let excess = file.allocated_bytes()?.saturating_sub(expected);
         if excess > 0
             && let Some(usage) = self.read_usage()
         {
@@ -211,9 +252,10 @@ impl LockedDirectory<'_> {
         Ok(())
     }
 
-    /// Removes all cached data. Returns the bytes that this has freed.
+    /// Removes all cached data, also locked files, whose readers keep their bytes. Returns the size
+    /// of all that was removed.
     pub(super) fn clear(&self) -> io::Result<u64> {
-        let mut freed = 0;
+        let mut freed = remove_old_directory(&self.directory.old_directory)?;
         self.scan(|file| self.remove(&file).map(|()| freed += file.bytes))?;
         self.usage_file.set_len(0)?;
         Ok(freed)
@@ -242,7 +284,7 @@ impl LockedDirectory<'_> {
             true => io::Error::new(io::ErrorKind::StorageFull, "its file system is nearly full"),
             false => io::Error::new(
                 io::ErrorKind::QuotaExceeded,
-                "it is full of files that were used within 10 minutes: raise cache_size",
+                "it is full of files that are in use, or were within 10 minutes: raise cache_size",
             ),
         })
     }
@@ -275,6 +317,8 @@ impl LockedDirectory<'_> {
     /// Counts all files. Evicts the longest unused ones until a tenth of the cache is free, and at
     /// least `needed_bytes`. So one scan serves many stores.
     fn count_and_evict(&self, needed_bytes: u64, bytes_max: u64) -> io::Result<Usage> {
+        // After a failure, the next scan tries again.
+        let _ = remove_old_directory(&self.directory.old_directory);
         let (began, mut usage, mut oldest) = (Instant::now(), Usage::default(), BinaryHeap::new());
         self.scan(|file| {
             (usage.bytes, usage.files) = (usage.bytes + file.bytes, usage.files + 1);
@@ -296,42 +340,62 @@ impl LockedDirectory<'_> {
                 usage.no_scan_before = now_seconds() + pause_seconds;
                 break;
             };
+            // This lock lasts until the file is removed.
+            let opened = self.directory.open_name(&file_name(file.hash), OFlags::RDONLY);
+            let lock = |file: &File| fs::flock(file, FlockOperation::NonBlockingLockExclusive);
+            if opened.as_ref().is_ok_and(|file| lock(file) == Err(Errno::WOULDBLOCK)) {
+                continue;
+            }
             self.remove(&file)?;
             (usage.bytes, usage.files) = (usage.bytes - file.bytes, usage.files - 1);
         }
         Ok(usage)
     }
 
-    /// Calls `visit` for each file of the cache. Other names are left alone.
+    /// Calls `visit` for each file of the cache, together with its second file. Other names are
+    /// left alone.
     fn scan(&self, mut visit: impl FnMut(ScannedFile) -> io::Result<()>) -> io::Result<()> {
+        let stat_of = |name: &str| {
+            let stat = fs::statat(&self.lock, name, AtFlags::SYMLINK_NOFOLLOW).ok();
+            stat.filter(|stat| fs::FileType::from_raw_mode(stat.st_mode) != fs::FileType::Directory)
+        };
+        let bytes_of = |stat: fs::Stat| (stat.st_blocks as u64 * 512).max(BLOCK);
         for entry in fs::Dir::read_from(&self.lock)? {
             let entry = entry?;
             let name = entry.file_name().to_str().unwrap_or_default();
-            if let Ok(hash) = u128::from_str_radix(name, 16)
-                && name == file_name(hash)
-                && let Ok(stat) = fs::statat(&self.lock, name, AtFlags::SYMLINK_NOFOLLOW)
-                && fs::FileType::from_raw_mode(stat.st_mode) != fs::FileType::Directory
-            {
-                let bytes = (stat.st_blocks as u64 * 512).max(BLOCK);
-                visit(ScannedFile { mtime: stat.st_mtime, hash, bytes })?;
+            let stem = name.strip_suffix(SUMS_SUFFIX).unwrap_or(name);
+            let hash = u128::from_str_radix(stem, 16).ok().filter(|hash| stem == file_name(*hash));
+            let Some(hash) = hash else { continue };
+            let first = stat_of(stem);
+            let has_second = first.is_some_and(|stat| stat.st_size as u64 >= WHOLE_FILE_BYTES_MIN);
+            let stats = match stem == name {
+                true => [first, has_second.then(|| stat_of(&sums_file_name(hash))).flatten()],
+                false if has_second => continue,
+                // Somebody else has removed or cut the first file.
+                false => [None, stat_of(name)],
+            };
+            if let Some(last) = stats[1].or(stats[0]) {
+                let bytes = stats.into_iter().flatten().map(bytes_of).sum();
+                visit(ScannedFile { mtime: last.st_mtime, hash, bytes })?;
             }
         }
         Ok(())
     }
 
+    /// Only unlinks (R273). The space is free when the last reader has closed the file.
     fn remove(&self, file: &ScannedFile) -> io::Result<()> {
-        let name = file_name(file.hash);
-        // The truncate frees the space even if a reader has the file open.
-        let _ = self.directory.open_name(&name, OFlags::WRONLY | OFlags::TRUNC);
-        match fs::unlinkat(&self.lock, &name, AtFlags::empty()) {
-            Ok(()) | Err(Errno::NOENT) => Ok(()),
-            Err(e) => Err(e.into()),
+        for name in [sums_file_name(file.hash), file_name(file.hash)] {
+            match fs::unlinkat(&self.lock, &name, AtFlags::empty()) {
+                Ok(()) | Err(Errno::NOENT) => {}
+                Err(e) => return Err(e.into()),
+            }
         }
+        Ok(())
     }
 
     fn encode_usage(&self, usage: Usage) -> [[u8; 8]; 4] {
         let mut words = [usage.bytes, usage.files, usage.no_scan_before, 0].map(u64::to_le_bytes);
-        let checksum = crc32c_append(self.directory.boot_checksum, words.as_flattened());
+        let checksum = crc32c_append(crc32c(&self.directory.boot_id), words.as_flattened());
         words[3] = u64::from(checksum).to_le_bytes();
         words
     }

@@ -1,13 +1,24 @@
 //! One file of the local cache, which has blocks of one version of one S3 object (R249).
 //!
 //! ```text
-//! 0                                  size, rounded up to 8
-//! | the object's bytes, with holes   | a checksum for each 4 KiB block, with holes |
+//!           0                                size, rounded up to 8
+//! HASH      | the object's bytes, with holes | a checksum for each 4 KiB block, with holes |
+//! ```
+//!
+//! From 1 MiB on, the checksums are in a second file. So the kernel can read and map the first one:
+//!
+//! ```text
+//! HASH      | the object's bytes, with holes |
+//! HASH.sums | the mark, 32 bytes | a checksum for each 4 KiB block, with holes |
 //! ```
 //!
 //! A checksum is a little-endian `u64`: the block's CRC-32C, XOR a *tag* that follows from the
 //! file's key and the block's number. So its upper half says whether the block was stored, and its
-//! lower half whether the block is intact (I10). Nothing is synced, and readers take no lock.
+//! lower half whether the block is intact (I10). Readers take no lock.
+//!
+//! The *mark* says that the file is whole (R273). It is a SHA-256 of the boot id, the key, and the
+//! first file's inode number, size and ctime. So it ends with a reboot, and with any change of that
+//! file. The time of the last use is therefore the mtime of the file with the checksums.
 
 use super::buffers::BufferPool;
 use bytes::Bytes;
@@ -19,13 +30,18 @@ use sha2::{Digest, Sha256};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
 const CHECKSUM_BYTES: usize = 8;
+pub(super) const MARK_BYTES: usize = 32;
+/// The smallest file that can be whole in the local cache. A smaller one isn't worth a second file.
+pub const WHOLE_FILE_BYTES_MIN: u64 = 1 << 20;
 /// Transfers of at least this size bypass the page cache. Otherwise a large file that is read
 /// through a mount would be in memory twice.
 const DIRECT_IO_BYTES_MIN: u64 = 256 << 10;
+/// From this size on, a read for the kernel takes a reused buffer in place of a new one.
+const SHARED_BUFFER_BYTES_MIN: u64 = 64 << 10;
 /// Maximum size of the checksums that the kernel reads ahead for an open file: those of 2 GiB.
 const PREFETCHED_CHECKSUM_BYTES_MAX: u64 = 4 << 20;
 
@@ -70,9 +86,14 @@ impl CacheKey {
             })
     }
 
-    /// The length of the cache's file.
+    /// Whether the checksums and a mark are in a second file.
+    pub(crate) fn can_be_whole(self) -> bool {
+        self.size >= WHOLE_FILE_BYTES_MIN
+    }
+
+    /// The length of the file that has the object's bytes.
     pub(super) fn file_bytes(self) -> u64 {
-        self.checksum_offset(self.size.div_ceil(BLOCK))
+        self.size.max(self.checksum_offset(self.size.div_ceil(BLOCK)))
     }
 
     /// An upper bound of the disk space that the blocks of `range` and their checksums take.
@@ -80,11 +101,13 @@ impl CacheKey {
         let blocks = blocks_of(range);
         let checksums = self.checksum_offset(blocks.start)..self.checksum_offset(blocks.end);
         let further = blocks_of(&checksums);
-        (blocks.end - blocks.start + further.end - further.start.max(blocks.end)) * BLOCK
+        let counted_until = if self.can_be_whole() { 0 } else { blocks.end };
+        (blocks.end - blocks.start + further.end - further.start.max(counted_until)) * BLOCK
     }
 
     fn checksum_offset(self, block: u64) -> u64 {
-        self.size.next_multiple_of(CHECKSUM_BYTES as u64) + block * CHECKSUM_BYTES as u64
+        let start = if self.can_be_whole() { MARK_BYTES as u64 } else { self.size };
+        start.next_multiple_of(CHECKSUM_BYTES as u64) + block * CHECKSUM_BYTES as u64
     }
 
     /// The highest bit is set, so a hole matches no tag. The factor is that of Fibonacci hashing.
@@ -113,9 +136,65 @@ pub(super) struct CacheFile {
     pub(super) buffered: File,
     /// The same file with O_DIRECT, if it is large and its file system allows that.
     pub(super) direct: Option<File>,
+    /// The second file, if the key has one.
+    pub(super) sums: Option<File>,
+    /// Whether the file had a valid mark when it was opened.
+    pub(super) is_whole: bool,
 }
 
 impl CacheFile {
+    /// The file that has the checksums, and the time of the last use.
+    pub(super) fn checksum_file(&self) -> &File {
+        self.sums.as_ref().unwrap_or(&self.buffered)
+    }
+
+    /// The mark that is valid for the file as it is now.
+    pub(super) fn mark_for(&self, boot_id: &[u8]) -> io::Result<[u8; MARK_BYTES]> {
+        if boot_id.is_empty() {
+            return Err(io::Error::other("this machine's boot id is unknown: mount /proc"));
+        }
+        let stat = self.buffered.metadata()?;
+        let version = [stat.ino(), stat.size(), stat.ctime() as u64, stat.ctime_nsec() as u64];
+        let digest = Sha256::new()
+            .chain_update(boot_id)
+            .chain_update(self.key.hash.to_le_bytes())
+            .chain_update(version.map(u64::to_le_bytes).as_flattened())
+            .finalize();
+        Ok(std::array::from_fn(|n| digest[n]))
+    }
+
+    pub(super) fn has_valid_mark(&self, boot_id: &[u8]) -> bool {
+        let mut mark = [0; MARK_BYTES];
+        self.sums.as_ref().is_some_and(|sums| sums.read_exact_at(&mut mark, 0).is_ok())
+            && mark != [0; MARK_BYTES]
+            && self.mark_for(boot_id).is_ok_and(|valid| valid == mark)
+    }
+
+    pub(super) fn write_mark(&self, mark: &[u8; MARK_BYTES]) -> io::Result<()> {
+        self.sums.as_ref().map_or(Ok(()), |sums| sums.write_all_at(mark, 0))
+    }
+
+    /// Returns whether `range` is intact. If not, erases its checksums, so that it is missing.
+    pub(super) fn verify_or_forget(
+        &self,
+        range: &Range<u64>,
+        buffers: &BufferPool,
+    ) -> io::Result<bool> {
+        if self.read(range, buffers).is_ok() {
+            return Ok(true);
+        }
+        let blocks = blocks_of(range);
+        let zeros = vec![0; (blocks.end - blocks.start) as usize * CHECKSUM_BYTES];
+        self.checksum_file().write_all_at(&zeros, self.key.checksum_offset(blocks.start))?;
+        Ok(false)
+    }
+
+    /// The disk space of both files.
+    pub(super) fn allocated_bytes(&self) -> io::Result<u64> {
+        let files = std::iter::once(&self.buffered).chain(&self.sums);
+        files.map(|file| file.metadata().map(|stat| stat.blocks() * 512)).sum()
+    }
+
     /// Whether a file is large enough for direct I/O.
     pub(super) fn wants_direct_io(key: CacheKey) -> bool {
         key.size >= DIRECT_IO_BYTES_MIN
@@ -141,7 +220,7 @@ impl CacheFile {
     fn read_crcs(&self, range: &Range<u64>) -> io::Result<Vec<u32>> {
         let blocks = blocks_of(range);
         let mut bytes = vec![0; (blocks.end - blocks.start) as usize * CHECKSUM_BYTES];
-        self.buffered.read_exact_at(&mut bytes, self.key.checksum_offset(blocks.start))?;
+        self.checksum_file().read_exact_at(&mut bytes, self.key.checksum_offset(blocks.start))?;
         let crc =
             |(checksum, block): (&[u8; CHECKSUM_BYTES], u64)| match u64::from_le_bytes(*checksum) {
                 0 => Err(io::ErrorKind::NotFound.into()),
@@ -156,9 +235,9 @@ impl CacheFile {
     pub(super) fn prefetch_checksums(&self) {
         let (start, length) =
             (self.key.checksum_offset(0), PREFETCHED_CHECKSUM_BYTES_MAX.try_into());
-        if self.key.file_bytes() - start > BLOCK {
+        if self.key.size.div_ceil(BLOCK) * CHECKSUM_BYTES as u64 > BLOCK {
             let _ = rustix::fs::fadvise(
-                &self.buffered,
+                self.checksum_file(),
                 start,
                 length.ok(),
                 rustix::fs::Advice::WillNeed,
@@ -172,18 +251,21 @@ impl CacheFile {
     }
 
     /// Reads and verifies `range`, which must lie in the object. Fails with `NotFound` if a block
-    /// was never stored, with `UnexpectedEof` after an eviction, and with `InvalidData` at damage.
+    /// was never stored, or with `UnexpectedEof` if no later one was, and with `InvalidData` at
+    /// damage.
     pub(super) fn read(&self, range: &Range<u64>, buffers: &BufferPool) -> io::Result<Bytes> {
-        self.read_with_direct_io(range, buffers, DIRECT_IO_BYTES_MIN)
+        self.read_for(range, buffers, false)
     }
 
-    /// Like [`Self::read`], but bypasses the page cache from `direct_bytes_min` bytes on.
-    pub(super) fn read_with_direct_io(
+    /// Like [`Self::read`]. Bytes `for_kernel` are dropped after the reply, and always bypass the
+    /// page cache: the kernel caches them if the program wants that.
+    pub(super) fn read_for(
         &self,
         range: &Range<u64>,
         buffers: &BufferPool,
-        direct_bytes_min: u64,
+        for_kernel: bool,
     ) -> io::Result<Bytes> {
+        let direct_bytes_min = if for_kernel { 0 } else { DIRECT_IO_BYTES_MIN };
         // The checksums are read first and written last, so a block that is being stored doesn't
         // look damaged.
         let crcs = self.read_crcs(range)?;
@@ -193,7 +275,8 @@ impl CacheFile {
             self.transfer(length, direct_bytes_min, |file| file.read_exact_at(blocks, first))
         };
         let blocks = if length as u64 >= direct_bytes_min {
-            let mut buffer = buffers.take(length);
+            let mut buffer =
+                buffers.take(length, for_kernel && length as u64 >= SHARED_BUFFER_BYTES_MIN);
             read(buffer.as_mut())?;
             Bytes::from_owner(buffer)
         } else {
@@ -216,6 +299,6 @@ impl CacheFile {
         let checksums = blocks.chunks(BLOCK as usize).zip(offset / BLOCK..).map(checksum);
         let checksums = Vec::from_iter(checksums.flat_map(u64::to_le_bytes));
         self.transfer(blocks.len(), DIRECT_IO_BYTES_MIN, |file| file.write_all_at(blocks, offset))?;
-        self.buffered.write_all_at(&checksums, self.key.checksum_offset(offset / BLOCK))
+        self.checksum_file().write_all_at(&checksums, self.key.checksum_offset(offset / BLOCK))
     }
 }

@@ -1,25 +1,19 @@
-//! Fills the local cache in the background. No read waits for that: blocks that find the queue,
-//! the client's memory or the cache full are skipped (I9).
+//! Fills the local cache. A reader's blocks are stored in the background, and are skipped if they
+//! find the queue, the client's memory or the cache full (I9). The fetch of a whole file skips
+//! nothing: it waits for each store, and gets its error.
 
+use super::claim::Claim;
 use super::file::{BLOCK, aligned_copy};
 use super::{CacheKey, LocalCache};
 use bytes::Bytes;
 use ebb_rpc::host::run_blocking;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum memory of the blocks that wait to be stored.
 const FILL_QUEUE_BYTES_MAX: u64 = 64 << 20;
-/// A small miss fetches the aligned *piece* of this size around it. A data node fetches the same
-/// piece from S3.
-const PIECE_BYTES: u64 = 256 << 10;
-/// Maximum size of a miss that fetches its piece.
-const SMALL_MISS_BYTES_MAX: u64 = 32 << 10;
-/// Maximum number of pieces that are being fetched or stored.
-const PIECE_FETCHES_MAX: usize = 16;
 /// How long a client that ends waits for its queue.
 const FILL_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -29,13 +23,15 @@ pub(super) struct FillQueue {
     /// The memory of all fills, also of those that are being copied or stored.
     bytes: u64,
     has_thread: bool,
-    /// The key and offset of each [`PieceFetch`].
-    pieces: BTreeSet<(CacheKey, u64)>,
 }
 
 impl FillQueue {
     pub(super) fn pending_bytes(&self) -> u64 {
-        self.bytes + self.pieces.len() as u64 * PIECE_BYTES
+        self.bytes
+    }
+
+    pub(super) fn is_less_than_half_full(&self) -> bool {
+        self.bytes < FILL_QUEUE_BYTES_MAX / 2
     }
 }
 
@@ -43,41 +39,28 @@ struct Fill {
     key: CacheKey,
     offset: u64,
     blocks: Bytes,
-    _piece: Option<PieceFetch>,
-}
-
-/// The right to fetch a piece. While it exists, other misses don't fetch the same piece.
-pub(crate) struct PieceFetch {
-    cache: Arc<LocalCache>,
-    key: CacheKey,
-    pub(crate) range: Range<u64>,
-}
-
-impl Drop for PieceFetch {
-    fn drop(&mut self) {
-        self.cache.state().fills.pieces.remove(&(self.key, self.range.start));
-    }
+    _claim: Option<Claim>,
 }
 
 impl LocalCache {
-    /// Decides whether the piece around a missed range is fetched. A read of a file's header or of
-    /// its end is no sign that its neighbours will be needed.
-    pub(crate) fn begin_piece_fetch(
+    /// Stores whole blocks of an object, and returns when they are stored.
+    pub(crate) async fn store_now(
         self: &Arc<Self>,
         key: CacheKey,
-        missed: &Range<u64>,
-    ) -> Option<PieceFetch> {
-        let start = missed.start / PIECE_BYTES * PIECE_BYTES;
-        let mut state = self.state();
-        let is_fetched = missed.end - missed.start <= SMALL_MISS_BYTES_MAX
-            && missed.start > 0
-            && missed.end < key.size
-            && !state.is_paused()
-            && state.fills.bytes < FILL_QUEUE_BYTES_MAX / 2
-            && state.fills.pieces.len() < PIECE_FETCHES_MAX
-            && state.fills.pieces.insert((key, start));
-        let range = start..key.size.min(start + PIECE_BYTES);
-        is_fetched.then(|| PieceFetch { cache: Arc::clone(self), key, range })
+        offset: u64,
+        blocks: Bytes,
+        claim: Option<Claim>,
+    ) -> io::Result<()> {
+        // Otherwise the stores would poll for the directory's lock, and one could starve.
+        let _turn = self.store_turn.lock().await;
+        let (cache, length) = (Arc::clone(self), blocks.len() as u64);
+        let store = move || {
+            let fill = Fill { key, offset, blocks: aligned_copy(&blocks), _claim: claim };
+            cache.store(&fill).inspect_err(|e| cache.pause(e))
+        };
+        run_blocking(store).await??;
+        self.state().stats.stored_bytes += length;
+        Ok(())
     }
 
     /// Queues the object's blocks from `offset` on. Bytes beyond the object's end are ignored.
@@ -86,7 +69,7 @@ impl LocalCache {
         key: CacheKey,
         offset: u64,
         blocks: &[u8],
-        piece: Option<PieceFetch>,
+        claim: Option<Claim>,
     ) {
         let end = offset + blocks.len() as u64;
         let end = if end >= key.size { key.size } else { end / BLOCK * BLOCK };
@@ -110,7 +93,7 @@ impl LocalCache {
         let blocks = memory.attach_to(aligned_copy(&blocks[..length as usize]));
         let had_thread = {
             let fills = &mut self.state().fills;
-            fills.waiting.push_back(Fill { key, offset, blocks, _piece: piece });
+            fills.waiting.push_back(Fill { key, offset, blocks, _claim: claim });
             std::mem::replace(&mut fills.has_thread, true)
         };
         if !had_thread {

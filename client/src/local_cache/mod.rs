@@ -1,23 +1,29 @@
 //! The *local cache*: clean file data in a directory of the client's machine
-//! (docs/change/PROTOCOL.md, R247 to R250).
+//! (docs/change/PROTOCOL.md, R247 to R250, R273, R274).
 //!
 //! A read names an object's bytes by a [`CacheKey`]. [`LocalCache::read`] has `directory.rs` open
 //! that key's file, and `file.rs` reads and verifies the blocks (I10). After a miss, the caller
-//! gives the data node's reply to [`LocalCache::fill`]. `fill.rs` queues it, and a thread stores it
-//! when `directory.rs` has made room (I9). `buffers.rs` has the memory for large reads.
+//! claims the range (`claim.rs`), and gives the data node's reply to [`LocalCache::fill`].
+//! `fill.rs` queues it, and a thread stores it when `directory.rs` has made room (I9). `whole.rs`
+//! marks a file that has all its blocks. `buffers.rs` has the memory for large reads.
 //!
 //! No failure of the cache fails a read: it is a miss, and is logged once. This folder doesn't know
 //! whether a key is still a file's content. `open/cached_read.rs` decides that.
 
 mod buffers;
+mod claim;
 mod directory;
 mod file;
 mod fill;
 #[cfg(test)]
 mod tests;
+mod whole;
 
+pub(crate) use claim::{Claim, ClaimOutcome};
 pub(crate) use file::CacheKey;
-pub(crate) use fill::PieceFetch;
+pub use file::WHOLE_FILE_BYTES_MIN;
+pub(crate) use whole::PART_BYTES;
+pub use whole::{WholeFile, WholeFileId};
 
 use crate::base::budget::BufferMemory;
 use crate::base::config::LocalCacheConfig;
@@ -32,23 +38,35 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Maximum number of the cache's files that stay open between reads, with two descriptors each.
+/// Maximum number of the cache's files that stay open between reads, with three descriptors each.
 const OPEN_CACHE_FILES_MAX: usize = 64;
 /// A thread that runs no tokio task, such as a FUSE thread, reads up to this many bytes by itself.
 /// Another thread would take longer to wake than the read takes.
 const INLINE_READ_BYTES_MAX: u64 = 128 << 10;
 /// Maximum number of threads that read the cache for tokio tasks.
 const CACHE_READ_THREADS_MAX: usize = 16;
+/// Maximum number of parts of whole files that a client fetches at the same time.
+pub(crate) const PARTS_IN_FLIGHT_MAX: usize = 32;
+/// Maximum number of files that wait to be made whole, after a program has read all of them.
+const COMPLETIONS_MAX: usize = 256;
 /// After a failure to open the directory or to store blocks, neither is tried for this time.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(10);
 
 /// One client's access to a cache directory.
 pub(crate) struct LocalCache {
-    config: LocalCacheConfig,
+    pub(crate) config: LocalCacheConfig,
     /// Never held during I/O.
     state: Mutex<CacheState>,
-    read_permits: Arc<tokio::sync::Semaphore>,
+    read_permits: Arc<Semaphore>,
+    claim_permits: Arc<Semaphore>,
+    piece_permits: Arc<Semaphore>,
+    /// The fetch of a whole file takes a permit for each part that it has in flight.
+    pub(crate) part_permits: Semaphore,
+    completion_permits: Arc<Semaphore>,
+    /// Held by [`Self::store_now`].
+    store_turn: tokio::sync::Mutex<()>,
     buffer_memory: BufferMemory,
     buffers: buffers::BufferPool,
     /// Notified when the last queued blocks are stored or skipped.
@@ -75,7 +93,9 @@ impl CacheState {
 /// Removes this user's data from the local cache in `dir`, and returns the bytes that this has
 /// freed. Clients may use the cache meanwhile.
 pub fn clear_local_cache(dir: &Path) -> io::Result<u64> {
-    if !directory::user_directory(dir).try_exists()? {
+    if !directory::user_directory(dir).try_exists()?
+        && !directory::old_user_directory(dir).try_exists()?
+    {
         return Err(io::Error::new(ErrorKind::NotFound, "this user has no cache there"));
     }
     CacheDirectory::open(dir)?.lock()?.clear()
@@ -90,11 +110,15 @@ pub fn check_local_cache(dir: &Path) -> io::Result<()> {
 impl LocalCache {
     /// Does no I/O. The first read opens the directory.
     pub(crate) fn new(config: LocalCacheConfig, buffer_memory: BufferMemory) -> Arc<Self> {
-        let read_permits = Arc::new(tokio::sync::Semaphore::new(CACHE_READ_THREADS_MAX));
         Arc::new(Self {
             config,
             state: Mutex::default(),
-            read_permits,
+            read_permits: Arc::new(Semaphore::new(CACHE_READ_THREADS_MAX)),
+            claim_permits: Arc::new(Semaphore::new(claim::CLAIMS_MAX)),
+            piece_permits: Arc::new(Semaphore::new(claim::PIECE_CLAIMS_MAX)),
+            part_permits: Semaphore::new(PARTS_IN_FLIGHT_MAX),
+            completion_permits: Arc::new(Semaphore::new(COMPLETIONS_MAX)),
+            store_turn: Default::default(),
             buffers: buffers::BufferPool::new(buffer_memory.clone()),
             buffer_memory,
             fills_drained: Default::default(),
@@ -107,22 +131,40 @@ impl LocalCache {
 
     /// Returns the bytes of `range`, if the cache has all of them intact.
     pub(crate) async fn read(self: &Arc<Self>, key: CacheKey, range: Range<u64>) -> Option<Bytes> {
-        // A FUSE thread must not open the directory, whose path may lead through the mount.
-        if range.end - range.start <= INLINE_READ_BYTES_MAX
-            && tokio::task::try_id().is_none()
-            && let Some(directory) = self.directory_if_open()
-        {
-            return self.read_blocking(&directory, key, &range);
-        }
-        self.on_thread(move |cache, directory| cache.read_blocking(directory, key, &range)).await?
+        let is_quick = range.end - range.start <= INLINE_READ_BYTES_MAX;
+        let read = move |cache: &Self, directory: &CacheDirectory| {
+            cache.read_blocking(directory, key, &range)
+        };
+        if is_quick { self.inline_or_on_thread(read).await? } else { self.on_thread(read).await? }
     }
 
-    /// Like [`Self::read`], but blocks this thread, and only if the key's file is open already.
-    /// Reports no problem: after `None`, the caller must use [`Self::read`].
-    pub(crate) fn try_read_blocking(&self, key: CacheKey, range: &Range<u64>) -> Option<Bytes> {
-        let file = Arc::clone(self.state().open_files.get(&key)?);
-        // The caller is a mount, whose kernel caches the bytes if the program wants that.
-        (range.end <= key.size).then(|| file.read_with_direct_io(range, &self.buffers, 0).ok())?
+    /// Like [`Self::read`], but blocks this thread, which answers the kernel. Reports no problem:
+    /// after `None`, the caller must use [`Self::read`].
+    pub(crate) fn try_read_blocking(
+        &self,
+        key: CacheKey,
+        range: &Range<u64>,
+        must_be_whole: bool,
+    ) -> Option<Bytes> {
+        let file = match key.can_be_whole() {
+            true => self.open_file(&*self.directory_if_open()?, key).ok()?,
+            false => self.state().open_files.get(&key).cloned()?,
+        };
+        (file.is_whole || !must_be_whole).then(|| file.read_for(range, &self.buffers, true).ok())?
+    }
+
+    /// Allows one more file to be made whole in the background, unless the cache can't take it.
+    pub(crate) fn begin_completion(&self, key: CacheKey) -> Option<OwnedSemaphorePermit> {
+        let permit = Arc::clone(&self.completion_permits).try_acquire_owned().ok();
+        permit.filter(|_| self.check_room_for(key).is_ok() && !self.state().is_paused())
+    }
+
+    /// Fails if even an empty cache has no room for the object.
+    pub(crate) fn check_room_for(&self, key: CacheKey) -> io::Result<()> {
+        match key.space_for(&(0..key.size)) <= self.config.size_bytes {
+            true => Ok(()),
+            false => Err(io::Error::other("the file is larger than the cache: raise cache_size")),
+        }
     }
 
     /// Like [`Self::read`] for whole small files. The result is empty if the cache is unusable.
@@ -144,6 +186,18 @@ impl LocalCache {
             cache.open_file(directory, key).is_ok_and(|file| file.contains(&range))
         };
         self.on_thread(contains).await == Some(true)
+    }
+
+    /// Like [`Self::on_thread`] for quick work, which a thread that runs no tokio task does itself.
+    async fn inline_or_on_thread<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self, &CacheDirectory) -> T + Send + 'static,
+    ) -> Option<T> {
+        // A FUSE thread must not open the directory, whose path may lead through the mount.
+        match self.directory_if_open().filter(|_| tokio::task::try_id().is_none()) {
+            Some(directory) => Some(work(self, &directory)),
+            None => self.on_thread(work).await,
+        }
     }
 
     /// Runs `work` on a thread that may block. Returns `None` if the cache is unusable.
@@ -184,12 +238,29 @@ impl LocalCache {
             };
         match error.kind() {
             ErrorKind::NotFound | ErrorKind::UnexpectedEof => {}
-            kind @ ErrorKind::InvalidData => self.report(kind, "damaged blocks are fetched again"),
+            kind @ ErrorKind::InvalidData => {
+                self.report(kind, "damaged blocks are fetched again");
+                // The kernel must not get this file, also if there is no room to repair it.
+                let erase_mark = |file: CacheFile| file.write_mark(&[0; file::MARK_BYTES]);
+                let _ = directory.open_to_verify(key).and_then(erase_mark);
+            }
             kind => self.report(kind, &format!("a read has failed: {error}")),
         }
         // The file may have been removed, and then the fill makes a new one.
-        let _closed_without_lock = self.state().open_files.remove(&key);
+        self.close_file(key);
         None
+    }
+
+    /// Makes the next use open the key's file again.
+    pub(crate) fn close_file(&self, key: CacheKey) {
+        let _closed_without_lock = self.state().open_files.remove(&key);
+    }
+
+    /// Opens the directory, unless it is open or unusable.
+    pub(crate) async fn open_directory_on_thread(self: &Arc<Self>) {
+        if self.directory_if_open().is_none() {
+            self.on_thread(|_, _| ()).await;
+        }
     }
 
     fn directory_if_open(&self) -> Option<Arc<CacheDirectory>> {
@@ -220,7 +291,7 @@ impl LocalCache {
     }
 
     /// Closes the cache's files. Must be called regularly, because only an open records that a file
-    /// is in use.
+    /// is in use, and only a close frees the space of an evicted file.
     pub(crate) fn close_files(&self) {
         let files = std::mem::take(&mut self.state().open_files);
         if files.is_empty() {
@@ -237,7 +308,7 @@ impl LocalCache {
     }
 
     /// Shows a problem in the stats, and logs the first one of each kind.
-    fn report(&self, kind: ErrorKind, what: &str) {
+    pub(crate) fn report(&self, kind: ErrorKind, what: &str) {
         let problem = format!("local cache in {}: {what}", self.config.dir.display());
         let is_first = self.state().logged_problems.insert(kind);
         if is_first {
@@ -267,7 +338,9 @@ impl LocalCache {
     }
 
     pub(crate) fn stats(&self) -> LocalCacheStats {
+        let pieces = claim::PIECE_CLAIMS_MAX - self.piece_permits.available_permits();
         let state = self.state();
-        LocalCacheStats { queued_bytes: state.fills.pending_bytes(), ..state.stats.clone() }
+        let queued_bytes = state.fills.pending_bytes() + pieces as u64 * claim::PIECE_BYTES;
+        LocalCacheStats { queued_bytes, size_bytes: self.config.size_bytes, ..state.stats.clone() }
     }
 }

@@ -3,8 +3,8 @@
 
 use crate::Result;
 use crate::connection::grant::CachedAccessGrant;
-use crate::connection::transfer;
-use crate::local_cache::{CacheKey, LocalCache, PieceFetch};
+use crate::connection::transfer::{self, ReadReply};
+use crate::local_cache::{CacheKey, Claim, ClaimOutcome, LocalCache};
 use crate::open::file::OpenFile;
 use crate::open::inode::OpenInode;
 use async_recursion::async_recursion as boxed;
@@ -30,20 +30,26 @@ pub(crate) struct VersionCheck {
 }
 
 impl OpenFile {
-    /// Answers a random read from the local cache on this thread, if that needs no request.
-    pub(crate) fn try_read_local_cache(&self, offset: u64, len: u64) -> Option<Bytes> {
+    /// Answers a read from the local cache on this thread, if that needs no request. A file that
+    /// isn't whole needs readahead, so there only a random read is answered.
+    pub(crate) fn try_read_local_cache(
+        &self,
+        offset: u64,
+        len: u64,
+        must_be_whole: bool,
+    ) -> Option<Bytes> {
         let (inode, cluster) = (&self.inode, &self.inode.fs_state.cluster);
         let cache = cluster.local_cache.as_ref()?;
         let detector = || self.read_pattern_detector.lock().unwrap_or_else(PoisonError::into_inner);
-        if detector().read_hint_flags() == FLAG_SEQUENTIAL_READ {
-            return None;
-        }
+        let must_be_whole = must_be_whole || detector().read_hint_flags() == FLAG_SEQUENTIAL_READ;
         let (key, grant) = inode.cache_key_and_grant()?;
         // The attributes are current at a moment during the read, and the key's bytes never change.
         if !inode.has_leased_content_of(&grant) || !inode.is_of_current_session(&grant) {
             return None;
         }
-        let bytes = cache.try_read_blocking(key, &(offset..offset.checked_add(len)?))?;
+        let range = Some(offset..offset.checked_add(len)?.min(key.size));
+        let bytes =
+            cache.try_read_blocking(key, &range.filter(|r| !r.is_empty())?, must_be_whole)?;
         let (block, window) =
             (cluster.config.readahead_request_bytes, cluster.config.readahead_window_bytes);
         detector().update_readahead_window(offset, len, block, window);
@@ -61,10 +67,12 @@ impl OpenInode {
         end: u64,
         hint_flags: u16,
     ) -> Result<Bytes> {
-        match &self.fs_state.cluster.local_cache {
-            Some(cache) => Box::pin(self.read_through_cache(cache, start..end, hint_flags)).await,
-            None => Ok(transfer::read_chunk_range(&**self, start, end, hint_flags).await?.bytes),
-        }
+        let Some(cache) = &self.fs_state.cluster.local_cache else {
+            return Ok(transfer::read_chunk_range(&**self, start, end, hint_flags).await?.bytes);
+        };
+        let bytes = Box::pin(self.read_through_cache(cache, start..end, hint_flags)).await?;
+        self.complete_if_read_through(cache, &(start..end));
+        Ok(bytes)
     }
 
     /// Whether the data nodes needn't fetch `range` in advance, because the local cache has it. A
@@ -90,71 +98,76 @@ impl OpenInode {
             let deadline = self.fs_state.cluster.new_call_deadline();
             self.get_or_request_grant(None, None, deadline).await?;
         }
-        let mut lacks_range = false;
+        let mut claim = None;
         if let Some((key, grant)) = self.cache_key_and_grant() {
+            let mut cached = cache.read(key, range.clone()).await;
+            if cached.is_none() {
+                // A reader that has announced random reads wants only the bytes that it asks for.
+                match cache.claim_missed_range(key, &range, hint_flags != FLAG_RANDOM_READ).await {
+                    ClaimOutcome::Done => cached = cache.read(key, range.clone()).await,
+                    ClaimOutcome::ToDo(own) => claim = own,
+                }
+            }
             // The version is checked last, so that a miss never costs a request to the leader.
-            match cache.read(key, range.clone()).await {
-                Some(bytes) => {
-                    // The check may wait for the leader. The bytes stay in memory only if there is
-                    // room, and are otherwise read again (R265).
-                    let memory = &self.fs_state.cluster.buffer_memory;
-                    let reservation = memory.try_reserve(bytes.len());
-                    let may_keep = reservation.is_some() || self.has_leased_content_of(&grant);
-                    let mut kept = may_keep.then_some(bytes);
-                    if self.has_content_of(&grant).await {
-                        if kept.is_none() {
-                            kept = cache.read(key, range.clone()).await;
-                        }
-                        if let Some(bytes) = kept {
-                            cache.record_hit(&bytes);
-                            return Ok(bytes);
-                        }
+            if let Some(bytes) = cached {
+                // The check may wait for the leader. The bytes stay in memory only if there is
+                // room, and are otherwise read again (R265).
+                let memory = &self.fs_state.cluster.buffer_memory;
+                let reservation = memory.try_reserve(bytes.len());
+                let may_keep = reservation.is_some() || self.has_leased_content_of(&grant);
+                let mut kept = may_keep.then_some(bytes);
+                if self.has_content_of(&grant).await {
+                    if kept.is_none() {
+                        kept = cache.read(key, range.clone()).await;
+                    }
+                    if let Some(bytes) = kept {
+                        cache.record_hit(&bytes);
+                        return Ok(bytes);
                     }
                 }
-                None => lacks_range = true,
             }
         }
         cache.record_miss();
-        let (bytes, key) = self.read_from_node_and_fill(cache, &range, hint_flags, None).await?;
-        // A reader that has announced random reads wants only the bytes that it asks for. One that
-        // may not use the cache, as under a lock, would fetch a piece with each read.
-        if lacks_range
-            && hint_flags != FLAG_RANDOM_READ
-            && let Some(piece) = key.and_then(|key| cache.begin_piece_fetch(key, &range))
-        {
-            let (inode, cache, range) = (Arc::clone(self), Arc::clone(cache), piece.range.clone());
-            self.fs_state.runtime.spawn(async move {
-                let read =
-                    inode.read_from_node_and_fill(&cache, &range, FLAG_RANDOM_READ, Some(piece));
-                if let Err(e) = read.await {
-                    tracing::debug!(error = %e, "could not fetch a piece for the local cache");
-                }
-            });
+        let reply = transfer::read_chunk_range(&**self, range.start, range.end, hint_flags).await?;
+        if let Some(key) = self.cache_key_of(&reply) {
+            let piece = claim.as_ref().and_then(|claim| Some(claim.piece.as_ref()?.0.clone()));
+            let piece_claim = claim.take_if(|_| piece.is_some());
+            cache.fill(key, reply.blocks_offset, &reply.blocks, claim);
+            if let Some(piece) = piece {
+                let fetch = Arc::clone(self).fetch_piece(Arc::clone(cache), piece, piece_claim);
+                self.fs_state.runtime.spawn(fetch);
+            }
         }
-        Ok(bytes)
+        Ok(reply.bytes)
     }
 
-    /// Returns the bytes, and their key if they may be cached.
-    async fn read_from_node_and_fill(
-        &self,
-        cache: &Arc<LocalCache>,
-        range: &Range<u64>,
-        hint_flags: u16,
-        piece: Option<PieceFetch>,
-    ) -> Result<(Bytes, Option<CacheKey>)> {
-        let reply = transfer::read_chunk_range(self, range.start, range.end, hint_flags).await?;
+    /// Fetches the piece around a small miss, for the cache alone.
+    async fn fetch_piece(
+        self: Arc<Self>,
+        cache: Arc<LocalCache>,
+        piece: Range<u64>,
+        claim: Option<Claim>,
+    ) {
+        match transfer::read_chunk_range(&*self, piece.start, piece.end, FLAG_RANDOM_READ).await {
+            Ok(reply) => {
+                if let Some(key) = self.cache_key_of(&reply) {
+                    cache.fill(key, reply.blocks_offset, &reply.blocks, claim);
+                }
+            }
+            Err(e) => tracing::debug!(error = %e, "could not fetch a piece for the local cache"),
+        }
+    }
+
+    /// The key under which a data node's reply may be cached (R247).
+    pub(super) fn cache_key_of(&self, reply: &ReadReply) -> Option<CacheKey> {
         // The key comes from the grant of the last attempt, because a retry may get a newer one.
         let key = CacheKey::of(self.state().last_known_attr(), &reply.grant.decoded_grant);
-        let key = key.filter(|_| reply.is_clean);
-        if let Some(key) = key {
-            cache.fill(key, reply.blocks_offset, &reply.blocks, piece);
-        }
-        Ok((reply.bytes, key))
+        key.filter(|_| reply.is_clean)
     }
 
     /// The key of the file's bytes as this client last knew them, and the grant that names them.
     /// `None` if the file is dirty, or if this client has changed it.
-    fn cache_key_and_grant(&self) -> Option<(CacheKey, Arc<CachedAccessGrant>)> {
+    pub(crate) fn cache_key_and_grant(&self) -> Option<(CacheKey, Arc<CachedAccessGrant>)> {
         let state = self.state();
         let grant = state.access_grant.as_ref().filter(|_| state.may_use_cached_content())?;
         let (attr, decoded) = (state.last_known_attr(), &grant.decoded_grant);
@@ -167,7 +180,7 @@ impl OpenInode {
     }
 
     /// Whether the file is clean now, and has the content that `grant` names.
-    async fn has_content_of(&self, grant: &CachedAccessGrant) -> bool {
+    pub(super) async fn has_content_of(&self, grant: &CachedAccessGrant) -> bool {
         let is_same = |attr: &Attr| CacheKey::is_clean_content(attr, &grant.decoded_grant);
         // A flush recalls no lease, so the leased attributes may be older than the grant.
         let is_confirmed = self.has_leased_content_of(grant)
@@ -175,7 +188,7 @@ impl OpenInode {
         is_confirmed && self.is_of_current_session(grant)
     }
 
-    fn has_leased_content_of(&self, grant: &CachedAccessGrant) -> bool {
+    pub(super) fn has_leased_content_of(&self, grant: &CachedAccessGrant) -> bool {
         let is_same = |attr: &Attr| CacheKey::is_clean_content(attr, &grant.decoded_grant);
         let is_allowed = self.state().locks_allow_leased_hit(grant);
         is_allowed && self.fs_state.cluster.metadata_cache.is_leased_attr(self.id, is_same)
@@ -190,7 +203,7 @@ impl OpenInode {
     }
 
     /// A new session may be one of a new cluster, whose content ids mean other bytes.
-    fn is_of_current_session(&self, grant: &CachedAccessGrant) -> bool {
+    pub(super) fn is_of_current_session(&self, grant: &CachedAccessGrant) -> bool {
         grant.session_epoch == self.fs_state.cluster.session.id_and_epoch().1
     }
 

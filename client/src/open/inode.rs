@@ -20,6 +20,7 @@ use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::readahead::ReadaheadBlockCache;
 use crate::open::refresh::OpenFileRefreshState;
 use crate::open::shared::FileSystemState;
+use crate::open::whole_file::ReadCoverage;
 use crate::open::writer::UserWriteBudget;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Lineage};
@@ -75,6 +76,8 @@ pub(crate) struct OpenInode {
     pub(crate) commit_lock: tokio::sync::Mutex<()>,
     /// Held while a read asks the leader whether the local cache has the file's current bytes.
     pub(crate) last_version_check: tokio::sync::Mutex<Option<Box<VersionCheck>>>,
+    /// How much of the file was read through the local cache.
+    pub(crate) read_coverage: Mutex<ReadCoverage>,
     /// The per-user limit on buffered writes that this file's writes also count against, if any.
     /// Set before the first write.
     pub(crate) user_write_budget: OnceLock<Arc<UserWriteBudget>>,
@@ -238,6 +241,7 @@ impl OpenInode {
             access_grant_renewal_lock: tokio::sync::Mutex::default(),
             commit_lock: tokio::sync::Mutex::default(),
             last_version_check: tokio::sync::Mutex::default(),
+            read_coverage: Mutex::default(),
             user_write_budget: OnceLock::new(),
         }
     }

@@ -15,6 +15,7 @@
 //!
 //! A read goes through `reader.rs`, which asks `readahead.rs` how much more to fetch.
 //! `cached_read.rs` takes each range from the local cache, or else from a data node.
+//! `whole_file.rs` fetches all of a file into that cache.
 //! `open_lease.rs` and `prefetch.rs` save requests for files that are only read. `refresh.rs` drops
 //! cached bytes that another client has changed. `owners.rs` tracks who may have locks.
 
@@ -35,4 +36,5 @@ pub(crate) mod reader;
 pub(crate) mod refresh;
 pub(crate) mod shared;
 pub(crate) mod unsent;
+pub(crate) mod whole_file;
 pub(crate) mod writer;

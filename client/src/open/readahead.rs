@@ -30,7 +30,7 @@ const READ_REORDER_TOLERANCE_BYTES: u64 = 4 << 20;
 const READAHEAD_SEQUENTIAL_BYTES_MIN: u64 = 256 << 10;
 /// Maximum distance ahead of a sequential reader up to which the data nodes are told to fetch from
 /// S3. Each 8 MiB take one connection to S3.
-const HINT_DISTANCE_BYTES_MAX: u64 = 64 << 20;
+pub(super) const HINT_DISTANCE_BYTES_MAX: u64 = 64 << 20;
 /// Below that limit, the distance is this many times the bytes that were read in a row. So a reader
 /// that stops early wastes little.
 const HINT_DISTANCE_TO_READ_BYTES_RATIO: u64 = 8;

@@ -216,7 +216,7 @@ impl OpenInode {
 
     /// Tells a data node, in the background, that the bytes from `offset` on will be read soon. The
     /// hint is left out if too many are under way.
-    fn spawn_readahead_hint(self: &Arc<Self>, offset: u64) {
+    pub(super) fn spawn_readahead_hint(self: &Arc<Self>, offset: u64) {
         let Some(permit) = self.fs_state.prefetch_permits.try_acquire() else {
             return;
         };

@@ -3,8 +3,10 @@
 //! For `ebb cat`, `path.rs` splits the path into names and looks each one up, from the cache if it
 //! can. It opens the last name, reads the file, and releases it. `copy.rs` resolves the source and
 //! target paths in the same way. It writes the whole copy first, and only then gives the copy the
-//! target's name. `many.rs` reads many files with few requests.
+//! target's name. `many.rs` reads many files with few requests. `warm.rs` fetches subtrees into the
+//! local cache.
 
 pub(crate) mod copy;
 mod many;
 pub mod path;
+mod warm;

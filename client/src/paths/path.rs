@@ -420,9 +420,17 @@ impl FileSystem {
     pub async fn walk(
         &self,
         root: &[u8],
+        visit: impl FnMut(WalkEntry) -> Result<()>,
+    ) -> Result<()> {
+        self.walk_from(self.resolve(root).await?, visit).await
+    }
+
+    /// Like [`Self::walk`], from the inode of `attr`.
+    pub(super) async fn walk_from(
+        &self,
+        attr: Attr,
         mut visit: impl FnMut(WalkEntry) -> Result<()>,
     ) -> Result<()> {
-        let attr = self.resolve(root).await?;
         let is_dir = attr.kind == FileKind::Directory;
         let inode = attr.inode;
         visit(WalkEntry { path: Vec::new(), attr })?;

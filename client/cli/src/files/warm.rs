@@ -1,4 +1,5 @@
-//! `ebb warm` has the data nodes fetch a subtree from S3, and shows how far they have come.
+//! `ebb warm` has the data nodes fetch a subtree from S3, and shows how far they have come. With
+//! `--local`, a mount fetches the subtree into its local cache.
 
 use super::flush::send_admin_call_per_subtree;
 use super::session::resolve_subtree_roots;
@@ -7,24 +8,35 @@ use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::InodeId;
+use ebb_fuse::MountStats;
 use ebb_metaplane_protocol::warm::WarmProgress;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
 use ebb_rpc::MetaClient;
+use futures::{StreamExt, stream};
+use std::collections::BTreeSet;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How often `ebb warm --wait` asks for the progress.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout of each such call. It outlasts a change of leader.
 const PROGRESS_CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of files that `ebb warm --local` has the mount fetch at the same time.
+const LOCAL_FILES_IN_FLIGHT_MAX: usize = 16;
 
 /// The command-line arguments of `ebb warm`.
 #[derive(Args, Debug)]
 pub(crate) struct WarmArgs {
-    /// Path in the file system
+    /// Path in the file system. With --local: a path on this machine, in a mount
     pub path: String,
     /// Wait until the data nodes have fetched all data, and show the progress
     #[arg(long)]
     pub wait: bool,
+    /// Fetch the files into the local cache of their mount, and wait for that
+    #[arg(long)]
+    pub local: bool,
 }
 
 /// Runs the command `ebb warm`.
@@ -32,6 +44,9 @@ pub(crate) async fn warm_cache_command(
     cli: &GlobalOptions,
     args: &WarmArgs,
 ) -> Result<(), CliError> {
+    if args.local {
+        return warm_local_cache(Path::new(&args.path), cli.json).await;
+    }
     let subtrees = resolve_subtree_roots(cli, &args.path).await?;
     let meta = find::admin_meta_client(cli)?;
     send_admin_call_per_subtree(&meta, &subtrees, |inode| AdminCall::Warm { inode }).await?;
@@ -41,15 +56,24 @@ pub(crate) async fn warm_cache_command(
         }
         return Ok(());
     }
-    let bar = output::byte_progress_bar(0, cli.json);
+    show_progress(cli.json, CliError::s3, async || fetch_progress(&meta, &subtrees).await).await
+}
+
+/// Shows the progress until it is done. `failure` makes the error if not all was fetched.
+async fn show_progress(
+    is_json: bool,
+    failure: fn(String) -> CliError,
+    mut next: impl AsyncFnMut() -> Result<WarmProgress, CliError>,
+) -> Result<(), CliError> {
+    let bar = output::byte_progress_bar(0, is_json);
     let mut shown = None;
     let end = loop {
-        let progress = fetch_progress(&meta, &subtrees).await?;
+        let progress = next().await?;
         let files = output::format_count(progress.file_count, "file");
         bar.set_message(if progress.is_listed { files } else { format!("{files} so far") });
         bar.set_length(progress.total_bytes);
         bar.set_position(progress.fetched_bytes + progress.failed_bytes);
-        if cli.json && shown.as_ref() != Some(&progress) {
+        if is_json && shown.as_ref() != Some(&progress) {
             print_as_json_line(&progress)?;
         }
         if progress.is_done {
@@ -62,10 +86,84 @@ pub(crate) async fn warm_cache_command(
     let (files, bytes) =
         (output::format_count(end.file_count, "file"), output::format_bytes(end.fetched_bytes));
     match end.first_error {
-        Some(why) => Err(CliError::s3(format!("only {bytes} of {files} are fetched: {why}"))),
-        None if cli.json => Ok(()),
+        Some(why) => Err(failure(format!("only {bytes} of {files} are fetched: {why}"))),
+        None if is_json => Ok(()),
         None => output::print_line(&format!("{files}, {bytes} fetched")),
     }
+}
+
+/// Runs `ebb warm --local`. The mount does the work, so this needs no credential of its own.
+async fn warm_local_cache(root: &Path, is_json: bool) -> Result<(), CliError> {
+    let wrong = |why: &str| CliError::usage(format!("{}: {why}", root.display()));
+    let device = root.metadata().map_err(error_at(root))?.dev();
+    let cache_stats = || MountStats::read(root).map(|stats| stats.local_cache);
+    let before = cache_stats().map_err(|_| wrong("--local needs a path in a mount of Ebbtide"))?;
+    let before = before.ok_or_else(|| wrong("its mount has no local cache: set cache_dir"))?;
+    let files = list_local_files(root, device)?;
+    let total_bytes = files.iter().fold(0, |sum: u64, (_, size)| sum.saturating_add(*size));
+    // The server of an older release doesn't tell the size.
+    if (1..total_bytes).contains(&before.size_bytes) {
+        let [total, size] = [total_bytes, before.size_bytes].map(output::format_bytes);
+        return Err(wrong(&format!("{total} are more than the cache's {size}: raise cache_size")));
+    }
+    let file_count = files.len() as u64;
+    let start = WarmProgress { file_count, total_bytes, is_listed: true, ..Default::default() };
+    let (progress, receiver) = tokio::sync::watch::channel(start);
+    let warm = |(path, size): (PathBuf, u64)| {
+        let progress = progress.clone();
+        tokio::task::spawn_blocking(move || {
+            let result = ebb_fuse::warm_file(&path);
+            progress.send_modify(|progress| match result {
+                Ok(()) => progress.fetched_bytes += size,
+                Err(e) => {
+                    progress.failed_bytes += size;
+                    progress.first_error.get_or_insert(format!("{}: {e}", path.display()));
+                }
+            });
+        })
+    };
+    let warm_all = async {
+        stream::iter(files).map(warm).buffer_unordered(LOCAL_FILES_IN_FLIGHT_MAX).count().await;
+        progress.send_modify(|progress| progress.is_done = true);
+    };
+    let next = async || {
+        let mut now = receiver.borrow().clone();
+        // Only the mount's counter shows the progress within a large file.
+        if let (false, Ok(Some(stats))) = (now.is_done, cache_stats()) {
+            let stored_bytes = stats.delta_since(&before).stored_bytes;
+            now.fetched_bytes = now.fetched_bytes.max(stored_bytes.min(total_bytes));
+        }
+        Ok(now)
+    };
+    tokio::join!(warm_all, show_progress(is_json, CliError::new, next)).1
+}
+
+/// Returns the path and size of each file at or below `root` on `device`, sorted by path. Follows
+/// symbolic links to files.
+fn list_local_files(root: &Path, device: u64) -> Result<Vec<(PathBuf, u64)>, CliError> {
+    let (mut files, mut seen, mut pending) = (Vec::new(), BTreeSet::new(), vec![root.to_owned()]);
+    while let Some(path) = pending.pop() {
+        let stat = match path.metadata() {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
+            stat => stat.map_err(error_at(&path))?,
+        };
+        if stat.dev() != device {
+            continue;
+        }
+        if stat.is_file() && seen.insert(stat.ino()) {
+            files.push((path, stat.len()));
+        } else if stat.is_dir() && (path == root || !path.is_symlink()) {
+            for entry in path.read_dir().map_err(error_at(&path))? {
+                pending.push(entry.map_err(error_at(&path))?.path());
+            }
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+fn error_at(path: &Path) -> impl Fn(io::Error) -> CliError + '_ {
+    move |e| CliError::new(format!("{}: {e}", path.display()))
 }
 
 /// Returns the progress of all subtrees together. Begins a run again if the leader doesn't know it,

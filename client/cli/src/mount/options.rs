@@ -23,6 +23,8 @@ pub(crate) struct MountOptions {
     pub metrics_address: Option<SocketAddr>,
     /// The cache of clean file data on this machine.
     pub local_cache: Option<LocalCacheConfig>,
+    /// The paths, from the mount's root, that are fetched into that cache at the start.
+    pub warm_paths: Vec<String>,
     /// How far the option `memory` lets the buffers grow. `None`: the machine decides.
     pub memory: Option<BufferScaleLimit>,
 }
@@ -31,7 +33,7 @@ pub(crate) struct MountOptions {
 type OptionNameAndSetter = (&'static str, fn(&mut MountOptions));
 
 /// The options that `ebb mount -o` accepts beside the generic ones of mount(8).
-const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 11] = [
+const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 12] = [
     ("ro", |o| o.read_only = true),
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
@@ -44,6 +46,7 @@ const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 11] = [
     // `MountOptions::parse` handles these options, because they have values.
     ("cache_dir=DIR", |_| {}),
     ("cache_size=SIZE", |_| {}),
+    ("warm=PATH", |_| {}),
     ("metrics=IP:PORT", |_| {}),
     ("memory=SIZE", |_| {}),
 ];
@@ -69,6 +72,13 @@ impl MountOptions {
             }
             if let Some(dir) = option.strip_prefix("cache_dir=") {
                 cache_dir = Some(dir.into());
+                continue;
+            }
+            if let Some(path) = option.strip_prefix("warm=") {
+                if path.is_empty() {
+                    return Err(CliError::usage("warm needs a path: write warm=/ for all files"));
+                }
+                all.warm_paths.push(path.to_owned());
                 continue;
             }
             if let Some(size) = option.strip_prefix("cache_size=") {
@@ -117,6 +127,9 @@ impl MountOptions {
         all.wsync |= all.generic.implies_wsync();
         all.local_cache =
             LocalCacheConfig::from_options(cache_dir, cache_size).map_err(CliError::usage)?;
+        if all.local_cache.is_none() && !all.warm_paths.is_empty() {
+            return Err(CliError::usage("warm needs cache_dir"));
+        }
         Ok(all)
     }
 }

@@ -21,6 +21,8 @@ use std::time::Duration;
 /// How long the new executable tries to reach the cluster in `ebb mount --upgrade`, before the
 /// upgrade is refused.
 const UPGRADE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a new mount waits for the list of its files to warm, so that their first opens wait.
+const WARM_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of bytes that a mount reads ahead in one file.
 const READAHEAD_BYTES_PER_FILE: u64 = 16 << 20;
@@ -135,6 +137,7 @@ pub(crate) async fn run_fuse_server(
         wsync,
         metrics_address,
         local_cache,
+        warm_paths,
         memory,
         generic,
     } = options;
@@ -158,7 +161,7 @@ pub(crate) async fn run_fuse_server(
         Credential::Key(key) => Some(key.to_hex()),
         _ => None,
     };
-    let token = credential.token().map(Token::to_text);
+    let (token, is_first_server) = (credential.token().map(Token::to_text), saved.is_none());
     let saved = SavedMountSettings {
         mount_point: dir.clone().into(),
         addresses: addresses.clone(),
@@ -189,6 +192,14 @@ pub(crate) async fn run_fuse_server(
             addresses, credential, &label, config, takeover,
         )
         .await?;
+        if !warm_paths.is_empty() {
+            let (fs, (sender, begun)) = (fs.clone(), tokio::sync::oneshot::channel());
+            tokio::spawn(async move { fs.warm_paths(warm_paths, sender).await });
+            // After a takeover the warm goes on, but the programs' calls must not wait for it.
+            if is_first_server {
+                let _ = tokio::time::timeout(WARM_START_TIMEOUT, begun).await;
+            }
+        }
         tokio::spawn(serve_metrics(
             metrics_server,
             metrics_address,

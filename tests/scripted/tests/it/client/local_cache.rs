@@ -91,10 +91,10 @@ fn a_client_that_has_lost_its_lock_has_no_local_hit() {
         let unlocked = other.open_path(b"f").await.expect("an open").handle;
         until("a hit under a lease", || async {
             other.read(unlocked, 0, 3).await.expect("a read");
-            other.try_read_local_cache(unlocked, 0, 3)
+            other.try_read_local_cache(unlocked, 0, 3, false)
         })
         .await;
-        assert_eq!(reader.try_read_local_cache(file, 0, 3), None);
+        assert_eq!(reader.try_read_local_cache(file, 0, 3, false), None);
         assert_eq!(reader.read(file, 0, 3).await.expect_err("lost").errno(), libc::ESTALE);
     });
 }

@@ -1,0 +1,198 @@
+//! Lets one client of a machine fetch a range, while the others wait for it (R274).
+//!
+//! Both kinds of locks here are open file description locks (fcntl(2)). They exclude the tasks of
+//! one process as they exclude processes, and end with a process that dies. They only save work: no
+//! byte depends on them. So ranges may collide, and a lock that fails is left out.
+//!
+//! - A *claim* is a write lock on a range of the file `usage`, at an offset that follows from the
+//!   key.
+//! - A running *warm* has a read lock on one byte of the directory. Its offset follows from the
+//!   inode, so an open can wait before it knows the file's version.
+
+use super::directory::CacheDirectory;
+use super::{CacheKey, LocalCache};
+use ebb_dataplane_protocol::{ClusterId, InodeId};
+use nix::fcntl::{FcntlArg, fcntl};
+use std::fs::File;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep};
+
+/// Maximum number of a client's claims. Each takes a descriptor.
+pub(super) const CLAIMS_MAX: usize = 128;
+/// Maximum number of a client's claims for the pieces around small misses.
+pub(super) const PIECE_CLAIMS_MAX: usize = 16;
+/// A small miss fetches the aligned *piece* of this size around it. A data node fetches the same
+/// piece from S3.
+pub(super) const PIECE_BYTES: u64 = 256 << 10;
+/// Maximum size of a miss that fetches its piece.
+const SMALL_MISS_BYTES_MAX: u64 = 32 << 10;
+/// How long a miss waits for the holder of a claim, who may have been stopped.
+pub(super) const CLAIM_WAIT: Duration = Duration::from_secs(1);
+/// After that wait, the waiters compete for the same range in a new round. Otherwise all of them
+/// would fetch it. After the last round they do.
+const CLAIM_ROUNDS_MAX: u32 = 2;
+/// How long an open waits for a running warm of its file.
+const WARM_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The shortest and the longest pause between two looks at a lock.
+const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(100)];
+
+/// A lock on a byte range. Its descriptor is used for nothing else.
+pub(crate) struct RangeLock(File);
+
+impl RangeLock {
+    fn take(file: File, kind: i32, range: Range<u64>) -> nix::Result<Self> {
+        fcntl(&file, FcntlArg::F_OFD_SETLK(&lock_request(kind, range)))?;
+        Ok(Self(file))
+    }
+}
+
+impl Drop for RangeLock {
+    fn drop(&mut self) {
+        // A close wouldn't end the lock if a forked child has the descriptor, too.
+        let _ = fcntl(&self.0, FcntlArg::F_OFD_SETLK(&lock_request(libc::F_UNLCK, 0..0)));
+    }
+}
+
+/// An empty range reaches to the end of the file.
+fn lock_request(kind: i32, range: Range<u64>) -> libc::flock {
+    let (l_start, l_len) = (range.start as i64, (range.end - range.start) as i64);
+    libc::flock { l_type: kind as i16, l_whence: libc::SEEK_SET as i16, l_start, l_len, l_pid: 0 }
+}
+
+/// Offsets of locks are below 2^62, so that a file's range still fits behind them.
+fn warm_lock_range(cluster: ClusterId, inode: InodeId) -> Range<u64> {
+    let offset = (cluster.0 as u64 ^ inode.0) % (1 << 62);
+    offset..offset + 1
+}
+
+/// Sleeps for a quarter of the time since `began`. So a long wait needs few polls.
+async fn pause_between_polls(began: Instant) {
+    sleep((began.elapsed() / 4).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1])).await;
+}
+
+/// The right to fetch a range. It must be kept until the range is stored.
+pub(crate) struct Claim {
+    /// The range of the piece, if the claim is for the piece around a small miss.
+    pub(crate) piece: Option<(Range<u64>, OwnedSemaphorePermit)>,
+    _lock: RangeLock,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// How a wait for a claim has ended.
+pub(crate) enum ClaimOutcome {
+    /// Another client or task has done the work.
+    Done,
+    /// The caller must do the work. `None`: others may do it, too.
+    ToDo(Option<Claim>),
+}
+
+impl LocalCache {
+    /// Waits until a range that a reader has missed is stored, or must be fetched by the caller.
+    /// With `wants_piece`, a small miss claims its piece. A read of a file's header or of its end
+    /// is no sign that its neighbours will be needed.
+    pub(crate) async fn claim_missed_range(
+        self: &Arc<Self>,
+        key: CacheKey,
+        missed: &Range<u64>,
+        wants_piece: bool,
+    ) -> ClaimOutcome {
+        if self.state().is_paused() {
+            return ClaimOutcome::ToDo(None);
+        }
+        let start = missed.start / PIECE_BYTES * PIECE_BYTES;
+        let piece = start..key.size.min(start + PIECE_BYTES);
+        let wants_piece = wants_piece
+            && missed.end - missed.start <= SMALL_MISS_BYTES_MAX
+            && missed.start > 0
+            && missed.end < key.size
+            && self.state().fills.is_less_than_half_full();
+        let claimed = if wants_piece { piece.clone() } else { missed.clone() };
+        let mut outcome = self.claim_range(key, claimed, missed.clone()).await;
+        if wants_piece && let ClaimOutcome::ToDo(Some(claim)) = &mut outcome {
+            let permit = Arc::clone(&self.piece_permits).try_acquire_owned();
+            claim.piece = permit.ok().map(|permit| (piece, permit));
+        }
+        outcome
+    }
+
+    /// Waits until `needed` is stored, or until the caller has a claim for `claimed`.
+    pub(crate) async fn claim_range(
+        self: &Arc<Self>,
+        key: CacheKey,
+        claimed: Range<u64>,
+        needed: Range<u64>,
+    ) -> ClaimOutcome {
+        let is_stored = move |cache: &Self, directory: &CacheDirectory| {
+            cache.open_file(directory, key).is_ok_and(|file| file.contains(&needed))
+        };
+        self.claim(key, claimed, CLAIM_WAIT, is_stored).await
+    }
+
+    /// Waits until `is_done`, or until the caller has a claim for `range`. Each round takes `wait`.
+    pub(super) async fn claim(
+        self: &Arc<Self>,
+        key: CacheKey,
+        range: Range<u64>,
+        wait: Duration,
+        is_done: impl Fn(&Self, &CacheDirectory) -> bool + Clone + Send + 'static,
+    ) -> ClaimOutcome {
+        for round in 0..CLAIM_ROUNDS_MAX {
+            let (began, base) = (Instant::now(), key.hash.rotate_right(64 * round) as u64 >> 2);
+            while began.elapsed() < wait {
+                let (range, is_done) = (base + range.start..base + range.end, is_done.clone());
+                let attempt = move |cache: &Self, directory: &CacheDirectory| {
+                    let outcome = cache.try_claim(directory, range);
+                    // This check comes second, because a holder may finish just before the attempt.
+                    if is_done(cache, directory) { Some(ClaimOutcome::Done) } else { outcome }
+                };
+                match self.inline_or_on_thread(attempt).await {
+                    Some(Some(outcome)) => return outcome,
+                    Some(None) => pause_between_polls(began).await,
+                    None => return ClaimOutcome::ToDo(None),
+                }
+            }
+        }
+        ClaimOutcome::ToDo(None)
+    }
+
+    /// Returns `None` if somebody else has claimed a part of `range`.
+    fn try_claim(&self, directory: &CacheDirectory, range: Range<u64>) -> Option<ClaimOutcome> {
+        let Ok(file) = directory.open_usage_file() else { return Some(ClaimOutcome::ToDo(None)) };
+        let lock = match RangeLock::take(file, libc::F_WRLCK, range) {
+            Err(nix::Error::EAGAIN | nix::Error::EACCES) => return None,
+            lock => lock.ok(),
+        };
+        let permit = Arc::clone(&self.claim_permits).try_acquire_owned().ok();
+        let claim = lock.zip(permit).map(|(_lock, _permit)| Claim { piece: None, _lock, _permit });
+        Some(ClaimOutcome::ToDo(claim))
+    }
+
+    /// Makes the opens of a file wait, in all clients of this cache, until the result is dropped.
+    pub(crate) async fn announce_warm(
+        self: &Arc<Self>,
+        cluster: ClusterId,
+        inode: InodeId,
+    ) -> Option<RangeLock> {
+        self.open_directory_on_thread().await;
+        let file = self.directory_if_open()?.reopen().ok()?;
+        RangeLock::take(file, libc::F_RDLCK, warm_lock_range(cluster, inode)).ok()
+    }
+
+    /// Waits until no client of this cache warms the file, but at most for [`WARM_WAIT_MAX`].
+    pub(crate) async fn wait_for_warm(self: &Arc<Self>, cluster: ClusterId, inode: InodeId) {
+        self.open_directory_on_thread().await;
+        let Some(directory) = self.directory_if_open() else { return };
+        let is_running = || {
+            let mut lock = lock_request(libc::F_WRLCK, warm_lock_range(cluster, inode));
+            fcntl(&directory.handle, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok()
+                && i32::from(lock.l_type) != libc::F_UNLCK
+        };
+        let began = Instant::now();
+        while is_running() && began.elapsed() < WARM_WAIT_MAX {
+            pause_between_polls(began).await;
+        }
+    }
+}

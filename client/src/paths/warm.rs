@@ -1,0 +1,110 @@
+//! Fetches subtrees into the local cache, for the mount option `warm`.
+
+use crate::Result;
+use crate::base::error::ClientError;
+use crate::calls::fs::FileSystem;
+use crate::local_cache::WHOLE_FILE_BYTES_MIN;
+use crate::paths::path::WalkEntry;
+use async_recursion::async_recursion as boxed;
+use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::attr::FileKind;
+use futures::{StreamExt, stream};
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use tokio::sync::oneshot;
+
+/// Maximum number of files that are warmed at the same time. The opens of these files wait.
+const FILES_IN_WARM_MAX: usize = 16;
+/// Maximum memory of the list of files.
+const WARM_LIST_BYTES_MAX: usize = 32 << 20;
+
+/// The files of one warm.
+#[derive(Default)]
+struct WarmList {
+    files: Vec<FileToWarm>,
+    memory_bytes: usize,
+}
+
+struct FileToWarm {
+    path: Vec<u8>,
+    inode: InodeId,
+    size: u64,
+}
+
+impl FileSystem {
+    /// Fetches the files at and below `paths` into the local cache. Follows symbolic links to
+    /// files. Sends to `begun` when the opens of the first files wait.
+    ///
+    /// A failure is logged, and is the cache's last problem. If the files are larger than the
+    /// cache, none is fetched.
+    #[boxed]
+    pub async fn warm_paths(&self, paths: Vec<String>, begun: oneshot::Sender<()>) {
+        let Some(cache) = &self.state.cluster.local_cache else { return };
+        let report = |kind, path: &str, why: &dyn std::fmt::Display| {
+            cache.report(kind, &format!("cannot warm {path}: {why}"));
+        };
+        let mut list = WarmList::default();
+        for path in &paths {
+            if let Err(e) = self.list_files_to_warm(path.as_bytes(), &mut list).await {
+                report(ErrorKind::InvalidInput, path, &e);
+            }
+        }
+        let (mut files, mut seen) = (list.files, BTreeSet::new());
+        files.retain(|file| seen.insert(file.inode));
+        let bytes = files.iter().fold(0, |sum: u64, file| sum.saturating_add(file.size));
+        if bytes > cache.config.size_bytes {
+            let why = format!("{} MiB are more than the cache: raise cache_size", bytes >> 20);
+            return report(ErrorKind::FileTooLarge, &paths.join(", "), &why);
+        }
+        // Only large files make opens wait, so they come first.
+        files.sort_by_key(|file| file.size < WHOLE_FILE_BYTES_MIN);
+        // With an open directory, the first poll of a warm makes the opens of its file wait.
+        cache.open_directory_on_thread().await;
+        let fs = self.clone();
+        let warm = move |file: FileToWarm| {
+            let fs = fs.clone();
+            async move { (fs.warm_file(file.inode).await, file.path) }
+        };
+        let mut results = stream::iter(files).map(warm).buffer_unordered(FILES_IN_WARM_MAX).boxed();
+        let warm_all = async {
+            while let Some((result, path)) = results.next().await {
+                if let Err(e) = result {
+                    report(ErrorKind::Interrupted, &String::from_utf8_lossy(&path), &e);
+                }
+            }
+        };
+        let _ = futures::future::join(warm_all, async { begun.send(()) }).await;
+    }
+
+    async fn list_files_to_warm(&self, root: &[u8], list: &mut WarmList) -> Result<()> {
+        let mut links = Vec::new();
+        let visit = |WalkEntry { path, attr }| {
+            let path = if path.is_empty() { root.to_vec() } else { [root, &path].join(&b'/') };
+            list.memory_bytes += size_of::<FileToWarm>() + path.len();
+            if list.memory_bytes > WARM_LIST_BYTES_MAX {
+                let why = "only the first files are fetched: `ebb warm --local` takes any number";
+                return Err(ClientError::LocalCache(why.to_owned()));
+            }
+            match attr.kind {
+                FileKind::File => {
+                    list.files.push(FileToWarm { path, inode: attr.inode, size: attr.size });
+                }
+                FileKind::Symlink => links.push(path),
+                _ => {}
+            }
+            Ok(())
+        };
+        self.walk_from(self.resolve_following_symlinks(root).await?, visit).await?;
+        for path in links {
+            match self.resolve_following_symlinks(&path).await {
+                Ok(attr) if attr.kind == FileKind::File => {
+                    list.files.push(FileToWarm { path, inode: attr.inode, size: attr.size });
+                }
+                Err(e) if e.is_outage() => return Err(e),
+                // The link leads to a directory, or nowhere.
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
