@@ -78,6 +78,11 @@ def test_forks_workers_signals_and_exits():
     return suite("test_processes.py")
 
 
+def test_processes_share_the_memory_of_a_mapped_file():
+    need("pytest")
+    return suite("test_map.py")
+
+
 def test_fsspec_and_its_users():
     need("pytest", "pandas", "pyarrow", "zarr")
     return suite("test_fsspec.py")

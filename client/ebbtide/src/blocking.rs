@@ -200,6 +200,11 @@ impl Reader {
     pub fn read_at(&self, range: Range<u64>) -> Result<Bytes> {
         self.runtime.block_on(self.reader.read_at(range))
     }
+
+    /// Returns the local cache's read-only copy of the file. See [`crate::Reader::cached_file`].
+    pub fn cached_file(&self) -> Result<Option<std::fs::File>> {
+        self.runtime.block_on(self.reader.cached_file())
+    }
 }
 
 impl io::Read for Reader {

@@ -2,13 +2,15 @@
 
 use crate::client::{Client, WriteOptions};
 use crate::meta::Meta;
-use crate::{Error, Result};
+use crate::{Error, ErrorKind, Result};
 use bytes::{Buf, Bytes};
 use ebb_client::{Advice, ClientError, FileHandle, InodeId, PublishFileOptions, run_in_background};
 use futures::FutureExt;
 use futures::future::RemoteHandle;
+use std::fs::File;
 use std::io::SeekFrom;
 use std::ops::Range;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncSeek, AsyncWrite, ReadBuf};
@@ -110,6 +112,28 @@ impl Reader {
             fs.advise(self.file.handle, range.clone(), Advice::Sequential).map_err(&with_path)?;
         }
         fs.read_range_with_callback(self.file.handle, range, on_segment).await.map_err(with_path)
+    }
+
+    /// Fetches the whole file into the [local cache](crate::Config::local_cache), and returns the
+    /// cache's read-only file. All processes that map it share its memory. Its bytes never change,
+    /// and stay readable after this reader is dropped, or the cache is cleared.
+    ///
+    /// Returns `None` if the file has less than 1 MiB, or isn't [in S3](Meta::in_s3): read it
+    /// instead. Fails if the client has no local cache, or the file doesn't fit into it.
+    pub async fn cached_file(&self) -> Result<Option<File>> {
+        let (fs, path) = (self.file.client.fs()?, &self.meta.path);
+        if fs.cluster().local_cache_stats().is_none() {
+            let advice = "give it one with cache_dir, or Config::local_cache in Rust";
+            let why = format!("{path}: this client has no local cache; {advice}");
+            return Err(Error::new(ErrorKind::Invalid, why));
+        }
+        let whole = fs.fetch_whole_file(self.file.handle).await;
+        let Some(whole) = whole.map_err(Error::map_client_error(path))? else { return Ok(None) };
+        // The duplicate shares the lock that keeps the file from being evicted.
+        match whole.as_fd().try_clone_to_owned() {
+            Ok(descriptor) => Ok(Some(descriptor.into())),
+            Err(e) => Err(Error::new(ErrorKind::Other, format!("{path}: {e}"))),
+        }
     }
 
     /// Hints that this range of bytes will be read soon. Returns at once.

@@ -232,6 +232,10 @@ class AsyncFiles(PathScope):
         meter = Meter(str(path), progress)
         return await run(_steps.read_into(*self._resolve(path), buffer, start, end, meter), meter)
 
+    async def map(self, path: Path) -> memoryview:
+        """A file as read-only memory that processes share: see `Client.map`."""
+        return await run(_steps.map_file(*self._resolve(path)))
+
     async def get_and_delete(self, path: Path) -> bytes:
         """Takes a file: see `Client.get_and_delete`. If the task is cancelled, the file is back a
         moment later, unless a new file has its name by then."""

@@ -110,6 +110,17 @@ class Files(PathScope):
         meter = Meter(str(path), progress)
         return run(_steps.read_into(*self._resolve(path), buffer, start, end, meter), meter)
 
+    def map(self, path: Path) -> memoryview:
+        """A file as read-only memory, which all processes with the same `cache_dir` share.
+
+        First fetches the whole file into the local cache. The bytes never change, and stay as long
+        as the result or a view of it exists, whatever happens to the file, the cache or the client.
+
+        A file of less than 1 MiB is read into this process instead. So is one that isn't in S3,
+        with a `RuntimeWarning`. Raises `OSError` without a cache, or if the file doesn't fit.
+        """
+        return run(_steps.map_file(*self._resolve(path)))
+
     def get_and_delete(self, path: Path) -> bytes:
         """Takes a file. Of several callers one gets it, and the others `FileNotFoundError`."""
         connection, path = self._resolve(path)

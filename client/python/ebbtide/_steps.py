@@ -15,6 +15,7 @@ import re
 import secrets
 import sys
 import time
+import warnings
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias, TypeVar
 
@@ -28,6 +29,8 @@ Range: TypeAlias = tuple[int | None, int | None]
 
 # Bytes of one step of a copy.
 PIECE_BYTES = 4 << 20
+# The local cache keeps no smaller file whole.
+WHOLE_FILE_BYTES_MIN = 1 << 20
 # A transfer shows no progress bar before this time.
 QUIET_S = 1.0
 TICK_S = 0.1
@@ -206,6 +209,24 @@ def read_into(
         )
     count: int = yield reader.read_into(offset, memory[: meter.total])
     return count
+
+
+def map_file(c: Connection, path: str) -> Steps[memoryview]:
+    """Maps the local cache's copy of a file, or else reads the file."""
+    reader = yield c.reader(path)
+    try:
+        mapping = yield reader.map()
+    except ChangedError:
+        # As in `get`, a new open finds the new version.
+        reader = yield c.reader(path)
+        mapping = yield reader.map()
+    if mapping is not None:
+        return memoryview(mapping)
+    if Meta._make(reader.meta).size >= WHOLE_FILE_BYTES_MIN:
+        advice = "to share its memory, map it after `ebb flush --wait`, and outside of a job"
+        text = f"{path} isn't in S3, so this process gets a copy of its own: {advice}"
+        warnings.warn(text, RuntimeWarning, stacklevel=4)
+    return memoryview((yield from get(c, path, None, None, Meter(), reader)))
 
 
 class _Parts(list[Buffer]):

@@ -59,6 +59,15 @@ impl IntoPythonResult for Bytes {
     }
 }
 
+/// Converts a file to a read-only, shared `mmap.mmap` of all its bytes.
+impl IntoPythonResult for Option<std::fs::File> {
+    fn into_python_object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let Some(file) = *self else { return Ok(py.None()) };
+        let arguments = (file.as_raw_fd(), 0, libc::MAP_SHARED, libc::PROT_READ);
+        Ok(py.import("mmap")?.call_method1("mmap", arguments)?.unbind())
+    }
+}
+
 /// Converts file metadata to a tuple with the fields of the Python class `ebbtide.Meta`.
 impl IntoPythonResult for Meta {
     fn into_python_object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {

@@ -97,6 +97,13 @@ impl Reader {
         let mut buffers = BorrowedPythonBuffers::default();
         self.read_into_sink(offset, buffers.add_output_buffer(buffer)?, buffers)
     }
+
+    /// Prepares fetching the whole file into the local cache. Python runs the returned `Call`, and
+    /// gets an `mmap.mmap`, or `None` if the cache keeps no such file whole.
+    fn map(&self) -> PyResult<Call> {
+        let file = self.file.get().cloned().ok_or_else(opened_before_fork_error)?;
+        Ok(Call::new(self.process_runtime, async move { Ok(file.cached_file().await?) }))
+    }
 }
 
 /// A new file, which gets its name at `finish`. Dropping the writer before that discards the file.
