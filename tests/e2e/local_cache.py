@@ -23,7 +23,7 @@ from suites import FSX, suite
 from supervisor import replace_server, work_under_kills
 
 MIB = 1 << 20
-OWN = f"ebb-cache-v1-{os.geteuid()}"
+OWN = f"ebb-cache-v2-{os.geteuid()}"
 
 
 def mount(c, name, directory=None):
@@ -105,14 +105,15 @@ def test_a_local_hit_takes_two_reads_and_one_reply():
     with cluster(nodes=1) as c:
         store(c, {"f": os.urandom(8 * MIB)})
         m, log = mount(c, "cached"), c.dir.parent / "calls"
-        read(m / "f")
-        stats(m)
+        c.ebb("warm", "--local", m / "f")
         with open(os.open(m / "f", os.O_DIRECT), "rb", 0) as file, mmap.mmap(-1, 4096) as buffer:
             with traced(m, log):
                 for n in range(1, 501):
                     os.preadv(file.fileno(), [buffer], n * 997 % 2048 * 4096)
         calls = re.findall(rf"(pread64|writev?)\(\d+<[^>]*(?:{OWN}|/dev/fuse)", log.read_text())
         counts = collections.Counter(name.removesuffix("v") for name in calls)
+        # The mount reads the file's mark when it opens the file again, four times a second.
+        counts["pread64"] -= len(re.findall(r", 32, 0\) += 32$", log.read_text(), re.M))
         check(counts["pread64"] == 1000 and 499 <= counts["write"] <= 550, counts)
         threads = set(re.findall(rf"^(\d+) +pread64.*{OWN}", log.read_text(), re.M))
         names = {Path(f"/proc/{thread}/comm").read_text() for thread in threads}

@@ -99,6 +99,7 @@ MODULES = [
     "locks",
     "locked_reads",
     "local_cache",
+    "whole_files",
     "xattrs",
     "suites",
     "disaster",

@@ -1,10 +1,11 @@
 //! Tests of the cache's files and directory, on a real file system.
 
-use super::directory::{file_name, user_directory};
+use super::directory::{file_name, sums_file_name, user_directory};
 use super::*;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 use std::fs::{File, Permissions};
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -139,7 +140,7 @@ async fn the_cache_files_that_were_unused_longest_are_evicted() {
         (cache_in(dir.path(), 9 * MIB / 2), [0, 1, 2, 3, 4].map(|n| object(n, MIB)));
     for (object, hours) in objects.iter().zip([4, 2, 3, 1]) {
         store(&cache, object).await;
-        let file = File::open(path_of(dir.path(), object.0)).expect("stored");
+        let file = File::open(sums_path_of(dir.path(), object.0)).expect("stored");
         file.set_modified(SystemTime::now() - Duration::from_secs(hours * 3_600)).expect("aged");
     }
     assert!(has(&cache, &objects[0]).await);
@@ -157,7 +158,8 @@ async fn a_cleared_or_removed_cache_fills_again() {
     let foreign = user_directory(dir.path()).join("abc");
     std::fs::write(&foreign, "x").expect("a file");
     assert!(clear_local_cache(dir.path()).expect("cleared") > 0 && foreign.exists());
-    assert!(!has(&cache, &object).await, "an open file has kept its bytes");
+    cache.close_files();
+    assert!(!has(&cache, &object).await);
     store(&cache, &object).await;
     assert!(has(&cache, &object).await);
     std::fs::remove_dir_all(dir.path()).expect("removed");
@@ -214,4 +216,96 @@ fn objects_with_the_same_numbers_in_two_clusters_have_different_cache_keys() {
     };
     assert_eq!(BTreeSet::from([key(1, "a", 9), key(2, "a", 9), key(1, "b", 9), None]).len(), 4);
     assert_eq!(key(1, "a", 8), None, "a truncated object has no key");
+}
+
+async fn make_whole(cache: &Arc<LocalCache>, object: &(CacheKey, Vec<u8>)) -> Option<WholeFile> {
+    store(cache, object).await;
+    cache.verify_and_mark(object.0).await.expect("no error");
+    cache.whole_file(object.0).await
+}
+
+fn sums_path_of(dir: &Path, key: CacheKey) -> PathBuf {
+    user_directory(dir).join(sums_file_name(key.hash))
+}
+
+fn flip_bit(path: &Path, offset: u64) {
+    let (file, mut byte) = (File::options().read(true).write(true).open(path).expect("there"), [0]);
+    file.read_exact_at(&mut byte, offset).expect("read");
+    file.write_all_at(&[byte[0] ^ 4], offset).expect("damaged");
+}
+
+fn bytes_of(whole: &WholeFile) -> Vec<u8> {
+    std::fs::read(format!("/proc/self/fd/{}", whole.as_fd().as_raw_fd())).expect("read")
+}
+
+#[tokio::test]
+async fn a_flipped_bit_prevents_the_mark_and_makes_its_part_missing() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (cache, object) = (cache_in(dir.path(), 16 * MIB), object(1, 2 * MIB + 5));
+    let (key, sums) = (object.0, sums_path_of(dir.path(), object.0));
+    for (path, offset) in [(path_of(dir.path(), key), MIB + 9), (sums, 32 + 300 * 8)] {
+        store(&cache, &object).await;
+        flip_bit(&path, offset);
+        cache.verify_and_mark(key).await.expect("no error");
+        assert!(cache.whole_file(key).await.is_none(), "a damaged file is whole");
+        assert!(cache.contains(key, 0..MIB).await && !cache.contains(key, MIB..MIB + 1).await);
+    }
+    assert!(bytes_of(&make_whole(&cache, &object).await.expect("repaired")) == object.1);
+}
+
+#[tokio::test]
+async fn a_mark_ends_with_its_boot_with_a_change_and_with_a_damaged_hit() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (cache, object) = (cache_in(dir.path(), 16 * MIB), object(1, MIB));
+    let (key, path) = (object.0, path_of(dir.path(), object.0));
+    make_whole(&cache, &object).await.expect("whole");
+    let mut rebooted = CacheDirectory::open(dir.path()).expect("opened");
+    assert!(rebooted.open_to_read(key).expect("there").is_whole);
+    rebooted.boot_id[0] ^= 1;
+    assert!(!rebooted.open_to_read(key).expect("there").is_whole, "a mark of another boot");
+    // A kernel may take the ctime from a coarse clock.
+    let ctime = || path.metadata().map(|stat| (stat.ctime(), stat.ctime_nsec())).expect("there");
+    let before = ctime();
+    while ctime() == before {
+        File::options().write(true).open(&path).and_then(|f| f.write_at(b"xy", 0)).expect("write");
+    }
+    assert!(cache.whole_file(key).await.is_none(), "a changed file is whole");
+    make_whole(&cache, &object).await.expect("whole");
+    flip_bit(&sums_path_of(dir.path(), key), 32);
+    assert!(!has(&cache, &object).await);
+    assert!(cache.whole_file(key).await.is_none(), "a file with known damage is whole");
+}
+
+#[tokio::test]
+async fn a_whole_file_in_use_is_not_evicted_and_keeps_its_bytes_after_a_clear() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (cache, objects) = (cache_in(dir.path(), 5 * MIB / 2), [0, 1, 2].map(|n| object(n, MIB)));
+    let held = make_whole(&cache, &objects[0]).await.expect("whole");
+    make_whole(&cache, &objects[1]).await.expect("whole");
+    for (object, hours) in objects.iter().zip([2, 1]) {
+        let file = File::open(sums_path_of(dir.path(), object.0)).expect("stored");
+        file.set_modified(SystemTime::now() - Duration::from_secs(hours * 3_600)).expect("aged");
+    }
+    store(&cache, &objects[2]).await;
+    let kept = objects.each_ref().map(|(key, _)| path_of(dir.path(), *key).exists());
+    assert_eq!(kept, [true, false, true]);
+    std::fs::remove_file(path_of(dir.path(), objects[2].0)).expect("its checksums are left");
+    clear_local_cache(dir.path()).expect("cleared");
+    assert_eq!(std::fs::read_dir(user_directory(dir.path())).expect("a listing").count(), 1);
+    assert!(bytes_of(&held) == objects[0].1, "a reader has lost its bytes");
+}
+
+#[tokio::test]
+async fn the_directory_of_the_first_release_is_removed_by_a_clear_and_by_a_scan() {
+    for is_cleared in [true, false] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let old = directory::old_user_directory(dir.path());
+        std::fs::create_dir(&old).expect("made");
+        std::fs::write(old.join(file_name(7)), object(1, MIB).1).expect("a file");
+        match is_cleared {
+            true => assert!(clear_local_cache(dir.path()).expect("cleared") > 0),
+            false => store(&cache_in(dir.path(), MIB), &object(1, 100)).await,
+        }
+        assert!(!old.exists());
+    }
 }

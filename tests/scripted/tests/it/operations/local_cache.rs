@@ -16,13 +16,13 @@ use tokio::time::sleep;
 /// Too large for the cache of small files, and too small for readahead.
 const SIZE: usize = 100_000;
 
-async fn connect(rig: &Rig, dir: &TempDir) -> Client {
+pub(super) async fn connect(rig: &Rig, dir: &TempDir) -> Client {
     let (cluster, config) = (rig.cluster(), with_local_cache(dir));
     let session = Cluster::connect(cluster.meta_addresses(), cluster.key(), "cached", config);
     Client { fs: FileSystem::new(&Box::pin(session).await.expect("a session")) }
 }
 
-fn stats(client: &Client) -> LocalCacheStats {
+pub(super) fn stats(client: &Client) -> LocalCacheStats {
     client.fs.cluster().local_cache_stats().expect("a cache")
 }
 
@@ -116,6 +116,8 @@ fn dirty_bytes_stay_out_of_the_local_cache() {
         let dir = tempdir().expect("a directory");
         let (reader, file, _) = start_with_cached_file(rig, &dir).await;
         ebb_client::clear_local_cache(dir.path()).expect("cleared");
+        // The reader closes the removed file at its next maintenance.
+        sleep(SECOND).await;
         let (writer, before) = (rig.mount().await, stats(&reader));
         let written = writer.open_to_write("f").await;
         writer.write_at(written, 0, b"new").await;

@@ -29,3 +29,4 @@ mod slow_uploads;
 mod stores;
 mod stuck;
 mod transfers;
+mod whole_files;
