@@ -285,7 +285,7 @@ impl WriteBuffer {
                     Bytes::from(data),
                     request_sequence.map(|s| sequences.restore_unanswered_request(s, None)),
                 );
-                ready.push((request_sequence.is_none(), file_offset, data.clone()));
+                ready.push((file_offset, data.clone()));
                 self.in_flight_by_offset.insert(
                     file_offset,
                     InFlightSegment { id, data, journal_copy: copy, restored_request_guard },
@@ -297,11 +297,13 @@ impl WriteBuffer {
                 );
             }
         }
-        // Order the writes for resending: first those that got a sequence number before the crash,
-        // then the others. A data node remembers only a limited range of sequence numbers, so it
-        // may hold back newer writes until the older ones have arrived.
-        ready.sort_by_key(|(is_new, ..)| *is_new);
-        Ok((ready.into_iter().map(|(_, start, data)| (start, data)).collect(), bytes))
+        Ok((ready, bytes))
+    }
+
+    /// Whether the in-flight write at the file offset `start` got its sequence number from the
+    /// mount's previous server process.
+    pub(crate) fn has_restored_sequence(&self, start: u64) -> bool {
+        self.in_flight_by_offset.get(&start).is_some_and(|f| f.restored_request_guard.is_some())
     }
 
     /// Assigns a request sequence number to the in-flight write at the file offset `start`, and

@@ -227,7 +227,13 @@ impl OpenInode {
                 Some(share) => Some(share.write_request_permits.acquire().await),
                 None => None,
             };
-            let _permit = self.fs_state.write_request_permits.acquire().await;
+            // A write that the mount's previous server had in flight needs no permit. A node may
+            // hold back newer writes until it has arrived, and these could have all permits (R279).
+            let was_in_flight = self.state().buffer.has_restored_sequence(start);
+            let _permit = match was_in_flight {
+                true => None,
+                false => Some(self.fs_state.write_request_permits.acquire().await),
+            };
             // The first grant may wait for the queue. A sequence number that stayed unanswered
             // meanwhile could fill a node's window, and so block the queue's own writes (R254).
             let deadline = self.fs_state.cluster.new_call_deadline();

@@ -403,6 +403,44 @@ fn the_next_server_does_not_apply_a_write_again_whose_reply_was_lost() {
     });
 }
 
+/// A node takes only 4,096 writes beyond a session's oldest unanswered one (R279).
+#[test]
+fn the_oldest_write_does_not_wait_behind_the_backlog_of_another_file() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start_behind_proxies(1).await;
+        let (client, (tell, told)) = (Client::of(&cluster), mpsc::channel());
+        let rules = cluster.rules.clone();
+        let work = async move |fs: FileSystem, _| {
+            let mut files = Vec::new();
+            for (id, name) in (1..).zip([b"many", b"long"]) {
+                let create = fs.create(InodeId::ROOT, name, 0o644, OWNER, NEW);
+                let create = Syscall::new(id, false).run_as_current_syscall(create);
+                let file = create.await.expect("a create").handle;
+                fs.write(file, 0, &[1; 200_000]).await.expect("buffered");
+                fs.fsync(file).await.expect("an fsync");
+                files.push(file);
+            }
+            let session = fs.cluster().session_id();
+            rules.lose_next_write_of(session);
+            fs.write(files[1], 0, &vec![2; 1 << 20]).await.expect("buffered");
+            rules.lost(session).await;
+            for n in 0..5_200 {
+                fs.write(files[0], 2 * n, &[2]).await.expect("buffered");
+            }
+            tell.send((files, session)).expect("the test waits");
+        };
+        client.live(work).await;
+        let (files, session) = told.recv().expect("files");
+        cluster.rules.release(session);
+        let (fs, _) = client.start(Vec::new()).await;
+        for file in files {
+            let synced = tokio::time::timeout(Duration::from_secs(5), fs.fsync(file)).await;
+            synced.expect("no write is stuck").expect("all writes are answered");
+        }
+        assert!(fs.read_file(b"many").await.expect("a read")[..10_400] == [2, 1].repeat(5_200));
+    });
+}
+
 #[test]
 fn the_next_server_reports_lost_files_and_locks_if_the_session_has_expired() {
     ebb_sim::test(|| async {

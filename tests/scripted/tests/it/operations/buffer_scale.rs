@@ -6,7 +6,7 @@ use crate::common::SECOND;
 use ebb_bucket::Operation::Get;
 use ebb_client::{BufferScaleLimit, ClientConfig, Cluster, FileSystem};
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_sim::cluster::ClusterPlan;
+use ebb_sim::cluster::{ClusterPlan, Edit};
 use ebb_sim::os::Machine;
 use ebb_sim::s3::{ArrivedRequest, FaultKind};
 use futures::future::join_all;
@@ -14,7 +14,10 @@ use tokio::time::{sleep, timeout};
 
 /// Starts four nodes of two cores, which allow the scale 4.
 async fn start_eight_cores(rig: &Rig) {
-    rig.start(ClusterPlan { nodes: 4, cores: 2, pg_count: 64, ..plan() }).await;
+    // A core counts a read when it has a buffer for it, and a whole window may be at one core.
+    let edit_node_config =
+        Edit::new(|node: &mut ebb_dataplane::NodeConfig| node.arena_bytes = 288 << 20);
+    rig.start(ClusterPlan { nodes: 4, cores: 2, pg_count: 64, edit_node_config, ..plan() }).await;
 }
 
 /// The settings of a mount with the option `memory`.
