@@ -4,7 +4,6 @@
 use crate::connection::Reply;
 use crate::convert::{fopen_reply_flags, parse_open_flags};
 use crate::kernel::{FuseEntryOut, ReplyBody, open};
-use crate::nodes::current_fuse_node_id;
 use crate::open_files::{KernelOpen, UNKNOWN_THREAD};
 use crate::shim::MountState;
 use ebb_client::{Attr, ClientError, FileHandle, FileKind, InodeId, OpenResult, Result};
@@ -28,7 +27,7 @@ impl MountState {
                     InodeId::from_st_ino(parent),
                     name,
                 );
-                current_fuse_node_id(a)
+                self.file_nodes.current_node(a)
             }
         };
         self.record_attrs_sent_to_kernel(a);
@@ -40,7 +39,7 @@ impl MountState {
             self.fuse_nodes.record_dir_attr(a)
         } else {
             self.kernel_file_versions.record_sent_attrs(a);
-            self.kernel_cache.open_files.record_sent_size(current_fuse_node_id(a), a.size);
+            self.kernel_cache.open_files.record_sent_size(self.file_nodes.current_node(a), a.size);
         }
     }
 
@@ -57,7 +56,8 @@ impl MountState {
         match result {
             Ok(a) => {
                 let fuse_node_id = self.record_lookup(&a, parent, name);
-                let sending = self.kernel_cache.block_invalidations_and_get_attr_ttl(&a);
+                let sending =
+                    self.kernel_cache.block_invalidations_and_get_attr_ttl(fuse_node_id, &a);
                 let dentry_ttl = sending.dentry_ttl(InodeId::from_st_ino(parent), name, a.inode);
                 reply.try_send_ok(&ReplyBody::default().put_entry_out(&FuseEntryOut {
                     fuse_node_id,
@@ -71,11 +71,17 @@ impl MountState {
         }
     }
 
-    pub(crate) fn reply_with_attrs(&self, request_name: &str, result: Result<Attr>, reply: Reply) {
-        match result {
+    pub(crate) fn reply_with_attrs(
+        &self,
+        request_name: &str,
+        node: u64,
+        result: Result<Attr>,
+        reply: Reply,
+    ) {
+        match result.and_then(|a| self.check_frozen_node(node, a)) {
             Ok(a) => {
                 self.record_attrs_sent_to_kernel(&a);
-                let sending = self.kernel_cache.block_invalidations_and_get_attr_ttl(&a);
+                let sending = self.kernel_cache.block_invalidations_and_get_attr_ttl(node, &a);
                 reply.try_send_ok(&ReplyBody::from_attr(&a, sending.attr_ttl));
                 self.kernel_cache.unblock_invalidations_after_reply(sending, a.inode);
             }
@@ -101,29 +107,26 @@ impl MountState {
         if !file.created {
             self.prepare_kernel_for_size(&mut file.attr).await;
         }
-        let fopen_flags = self.prepare_kernel_cache_for_open(&file, None, flags, thread).await;
+        let node = self.admit_created_file(&file);
+        let fopen_flags =
+            self.prepare_kernel_cache_for_open(&file, node, true, flags, thread).await;
         let OpenResult { handle, attr, .. } = file;
         self.record_attrs_sent_to_kernel(&attr);
         let is_reply_accepted = {
-            let sending = self.kernel_cache.block_invalidations_and_get_attr_ttl(&attr);
+            let sending = self.kernel_cache.block_invalidations_and_get_attr_ttl(node, &attr);
             let mut ttl = Duration::ZERO;
             if let Some((dir, name)) = name.filter(|_| !sending.attr_ttl.is_zero()) {
                 ttl = sending.attr_ttl.min(sending.dentry_ttl(dir, name, attr.inode));
             }
-            let entry = FuseEntryOut {
-                fuse_node_id: current_fuse_node_id(&attr),
-                attr: &attr,
-                dentry_ttl: ttl,
-                attr_ttl: ttl,
-            };
+            let entry =
+                FuseEntryOut { fuse_node_id: node, attr: &attr, dentry_ttl: ttl, attr_ttl: ttl };
             let is_reply_accepted = reply.try_send_ok(
                 &ReplyBody::default().put_entry_out(&entry).put_open_out(handle.0, fopen_flags),
             );
             self.kernel_cache.unblock_invalidations_after_reply(sending, attr.inode);
             is_reply_accepted
         };
-        self.close_file_if_reply_rejected(is_reply_accepted, current_fuse_node_id(&attr), handle)
-            .await;
+        self.close_file_if_reply_rejected(is_reply_accepted, node, handle).await;
     }
 
     /// Closes a newly opened file if the kernel did not accept the reply to the open
@@ -145,10 +148,15 @@ impl MountState {
     /// Ends the kernel's open `file` of the FUSE node `node`.
     pub(crate) async fn close_file(&self, node: u64, file: FileHandle) -> Result<()> {
         let inode = InodeId::from_st_ino(node);
+        // After a takeover, an open without a reply may be recorded under another node.
+        let node = self.file_nodes.node_of(inode, file).unwrap_or(node);
         if let Some(size) = self.kernel_cache.open_files.record_close(node, file) {
             self.kernel_file_versions.record_size(inode, size);
         }
         self.preloader.record_close(inode, file).await;
+        if let Some(backing_id) = self.file_nodes.close(inode, file) {
+            Box::pin(self.backing_ids.close(Some(backing_id))).await;
+        }
         self.fs.release(file).await
     }
 
@@ -164,12 +172,13 @@ impl MountState {
         if !clears_setid_bits || file.created {
             return Ok(file);
         }
-        let mode = file.attr.mode;
+        let (inode, mode) = (file.attr.inode, file.attr.mode);
         match self.fs.clear_setid_bits(file.attr).await {
             Ok(attr) => file.attr = attr,
             Err(e) => {
                 // The open fails, so close the handle again. Ignore an error from closing: the
                 // caller gets `e`, and never sees the handle.
+                self.file_nodes.close(inode, file.handle);
                 let _ = self.fs.release(file.handle).await;
                 return Err(e);
             }
@@ -184,26 +193,27 @@ impl MountState {
     /// cache, and whether it may keep the file's cached pages. Also invalidates the kernel's
     /// attributes if they are outdated.
     ///
-    /// `node` is the FUSE node id that the kernel opens. It is `None` for a CREATE.
+    /// `node` is the FUSE node id that the kernel opens. With `is_create`, the reply also has the
+    /// file's attributes.
     pub(crate) async fn prepare_kernel_cache_for_open(
         &self,
         opened: &OpenResult,
-        node: Option<u64>,
+        node: u64,
+        is_create: bool,
         flags: i32,
         thread: u32,
     ) -> u32 {
         let (a, file, write) = (&opened.attr, opened.handle, parse_open_flags(flags).write);
+        if self.file_nodes.is_active() {
+            self.kernel_file_versions.record_node(node);
+        }
         let cache_state = self.kernel_file_versions.record_open(a, Some(file), write);
         self.preloader.record_open(a, file, write, cache_state.keep_cache).await;
         if cache_state.are_attrs_outdated {
             self.kernel_cache.invalidate_attrs(a.inode);
         }
-        let (files, is_current_node) =
-            (&self.kernel_cache.open_files, node == Some(current_fuse_node_id(a)));
-        let (size, node) = match node {
-            Some(node) => (cache_state.size, node),
-            None => (a.size, current_fuse_node_id(a)),
-        };
+        let files = &self.kernel_cache.open_files;
+        let size = if is_create { a.size } else { cache_state.size };
         let mode = flags & (libc::O_ACCMODE | libc::O_DIRECT);
         let mut reply_flags = fopen_reply_flags(flags);
         // Through the page cache, the kernel splits a write that begins inside a page, and first
@@ -226,8 +236,9 @@ impl MountState {
         if (kernel_open.may_read || !kernel_open.is_direct)
             && self.kernel_file_versions.record_page_cache_use(a.inode)
             && mode == libc::O_RDONLY
-            && is_current_node
-            && self.store_small_file(a, file).await
+            && !is_create
+            && node == self.file_nodes.current_node(a)
+            && self.store_small_file(node, a, file).await
             || cache_state.keep_cache
         {
             reply_flags |= open::KEEP_CACHE;

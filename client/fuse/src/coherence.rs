@@ -16,7 +16,6 @@
 
 use crate::kernel::{Device, ReadWriteArgs};
 use crate::kernel_cache::REPLY_DELIVERY_DELAY_MAX;
-use crate::nodes::current_fuse_node_id;
 use crate::open_files::{DirectOverwrite, ReadAtEnd, UNKNOWN_THREAD};
 use crate::processes::{ThreadActivity, ThreadWatch, finished_read_count};
 use crate::shim::MountState;
@@ -96,16 +95,16 @@ impl MountState {
     /// gives the kernel the new size, and drops the file's pages as the kernel would. Replaces `a`
     /// if a truncate overtakes that, because the old size would uncover zeros.
     pub(crate) async fn prepare_kernel_for_size(self: &Arc<Self>, a: &mut Attr) {
-        let node = current_fuse_node_id(a);
+        let node = self.file_nodes.current_node(a);
         for _ in 0..GROWTHS_PER_REPLY_MAX {
             if self.grow_in_kernel(node, a.size).await {
-                self.kernel_cache.invalidate_pages(a.inode).await;
+                self.kernel_cache.invalidate_pages(node).await;
             }
             if self.kernel_cache.open_files.growth_lock(node, a.size).is_none() {
                 return;
             }
             match Box::pin(self.fs.getattr(a.inode)).await {
-                Ok(newer) if current_fuse_node_id(&newer) == node => *a = newer,
+                Ok(newer) if self.file_nodes.current_node(&newer) == node => *a = newer,
                 _ => return,
             }
         }

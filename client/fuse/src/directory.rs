@@ -6,7 +6,6 @@
 
 use crate::connection::Reply;
 use crate::kernel::{FuseEntryOut, ReaddirReply};
-use crate::nodes::current_fuse_node_id;
 use crate::notes::MountJournalRecord;
 use crate::shim::MountState;
 use crate::stats::RequestKind;
@@ -225,9 +224,12 @@ impl MountState {
             let entry = || {
                 // An open file gets no attributes here, because its size may have changed (R256).
                 let has_attrs = *attr_completeness == AttrCompleteness::Attrs
-                    && !self.kernel_cache.open_files.may_use_pages(current_fuse_node_id(attr));
+                    && !self
+                        .kernel_cache
+                        .open_files
+                        .may_use_pages(self.file_nodes.current_node(attr));
                 let node = has_attrs.then(|| self.record_lookup(attr, node, name))?;
-                let mut ttl = reply_guard.attr_ttl(attr);
+                let mut ttl = reply_guard.attr_ttl(node, attr);
                 if !ttl.is_zero() {
                     ttl = ttl.min(reply_guard.dentry_ttl(dir, name, attr.inode));
                 }

@@ -45,7 +45,7 @@ impl MountState {
                     if let Some(file) = file {
                         s.record_read_at_end(node, file, caller_thread_id);
                     }
-                    s.reply_with_attrs("getattr", found, reply);
+                    s.reply_with_attrs("getattr", node, found, reply);
                 })
             }
             Operation::Setattr { set, is_by_path, clears_setid_bits } => {
@@ -127,12 +127,21 @@ impl MountState {
                             is_append_mode(flags),
                         )
                         .await;
+                    if let Ok((file, Some(backing_id))) = &opened {
+                        let body = ReplyBody::from_frozen_open(file.handle.0, *backing_id);
+                        let is_reply_accepted = reply.try_send_ok(&body);
+                        return s
+                            .close_file_if_reply_rejected(is_reply_accepted, node, file.handle)
+                            .await;
+                    }
+                    let opened = opened.map(|(file, _)| file);
                     match s.clear_setid_bits_after_open(opened, clears_setid_bits).await {
                         Ok(file) => {
                             let fopen_flags = s
                                 .prepare_kernel_cache_for_open(
                                     &file,
-                                    Some(node),
+                                    node,
+                                    false,
                                     flags,
                                     caller_thread_id,
                                 )
@@ -234,10 +243,8 @@ impl MountState {
             }
             Operation::Setlk { file, lock, waits } => {
                 self.start_request(RequestKind::Setlk, reply, async move |s, reply| {
-                    reply.send_empty_result(
-                        "setlk",
-                        s.set_file_lock(inode, file, lock, waits).await,
-                    );
+                    reply
+                        .send_empty_result("setlk", s.set_file_lock(node, file, lock, waits).await);
                 })
             }
             Operation::Opendir => {
@@ -291,7 +298,10 @@ impl MountState {
             let found = match &name[..] {
                 // The kernel looks up `.` when it has only a file handle of the inode
                 // (open_by_handle_at, NFS), and needs its attributes.
-                b"." => s.fs.getattr(parent).await.and_then(estale_if_unlinked),
+                b"." => {
+                    let found = s.fs.getattr(parent).await.and_then(estale_if_unlinked);
+                    found.and_then(|attr| s.check_frozen_node(node, attr))
+                }
                 b".." => s.parent_dir_attr(parent).await,
                 name => {
                     s.fs.enoent_if_dir_removed(&[parent], s.fs.lookup(parent, name).await).await
@@ -323,11 +333,13 @@ impl MountState {
         let clears_setid_bits = set.size.is_some() && clears_setid_bits;
         self.start_request(RequestKind::Setattr, reply, async move |s, reply| {
             let _truncate = set.size.map(|_| s.truncates.begin(node, thread));
+            let mut _reservation = None;
             let result = async {
-                let attr = match is_by_path && set.size.is_some() {
-                    true => s.truncate(inode, thread, set).await?,
-                    false => s.fs.setattr(inode, set).await?,
-                };
+                match is_by_path && set.size.is_some() {
+                    true => _reservation = s.admit_truncate(node, thread).await?,
+                    false => s.refuse_if_outdated(node).await?,
+                }
+                let attr = s.fs.setattr(inode, set).await?;
                 if clears_setid_bits { s.fs.clear_setid_bits(attr).await } else { Ok(attr) }
             };
             let mut result = result.await;
@@ -346,6 +358,7 @@ impl MountState {
             }
             s.reply_with_attrs(
                 "setattr",
+                node,
                 s.fall_back_to_removed_dir_attr(inode, result, &set).await,
                 reply,
             );
@@ -457,9 +470,12 @@ impl MountState {
             .confirm_page_drop_by_read(InodeId::from_st_ino(node), io.file_handle);
         let range = io.offset..io.end_offset();
         let barrier = self.kernel_cache.open_files.read_barrier(node, range);
+        // Some kernels fill a frozen node's own pages, as for posix_fadvise(3).
+        let is_frozen = self.file_nodes.is_frozen(node);
         // Fast path: a FUSE thread answers a hit of the local cache without a future. A file that
         // is whole there needs no preload.
         if barrier.is_none()
+            && !is_frozen
             && tokio::task::try_id().is_none()
             && let Some(bytes) = self.fs.try_read_local_cache(
                 io.file_handle,
@@ -475,6 +491,11 @@ impl MountState {
         }
         let arrived_at = Instant::now();
         self.continue_request_async(call, reply, async move |s, reply| {
+            if is_frozen {
+                let read =
+                    Box::pin(s.fs.read(io.file_handle, io.offset, io.size_bytes.into())).await;
+                return reply.send_result("read", s.refuse_if_outdated(node).await.and(read));
+            }
             if let Some(growth) = barrier {
                 wait_at_read_barrier(growth).await;
             }

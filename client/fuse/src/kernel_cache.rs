@@ -15,8 +15,9 @@
 //! In a directory that other clients change, names are not cached at all, so each use is a look-up.
 
 use crate::connection::Connection;
-use crate::nodes::{FuseNodeTable, current_fuse_node_id, fuse_node_ids_used_so_far};
+use crate::nodes::FuseNodeTable;
 use crate::open_files::KernelOpenFiles;
+use crate::passthrough::FileNodeTable;
 use crate::threads::PAGE_THREADS;
 use crate::truncates::begin_attr_change;
 use ebb_client::{Attr, CacheInvalidationCause, FileKind, FileSystem, InodeId};
@@ -180,6 +181,7 @@ pub(crate) struct KernelCache {
     pub(crate) connection: Arc<Connection>,
     pub(crate) open_files: Arc<KernelOpenFiles>,
     fuse_node_table: Arc<FuseNodeTable>,
+    file_nodes: Arc<FileNodeTable>,
     /// Held for reading while a reply is sent, and taken for writing before an invalidation. So no
     /// reply with outdated data reaches the kernel after the invalidation.
     invalidation_barrier: Arc<RwLock<()>>,
@@ -209,6 +211,7 @@ impl KernelCache {
         fs: &FileSystem,
         connection: &Arc<Connection>,
         nodes: &Arc<FuseNodeTable>,
+        file_nodes: &Arc<FileNodeTable>,
     ) -> Self {
         let invalidation_barrier = Arc::<RwLock<()>>::default();
         let dentry_state_by_dir = Arc::<DentryCacheStateByDir>::default();
@@ -258,6 +261,7 @@ impl KernelCache {
             connection,
             open_files,
             fuse_node_table: nodes,
+            file_nodes: Arc::clone(file_nodes),
             invalidation_barrier,
             dentry_state_by_dir,
             recent_attr_replies,
@@ -276,15 +280,16 @@ impl KernelCache {
         }
     }
 
-    /// Prepares a FUSE reply that carries the attributes `a`: computes how long the kernel may
+    /// Prepares a FUSE reply that gives `node` the attributes `a`: computes how long the kernel may
     /// cache them, and blocks invalidations of the kernel's cache. After sending the reply, pass
     /// the returned guard to [`Self::unblock_invalidations_after_reply`].
     pub(crate) fn block_invalidations_and_get_attr_ttl(
         &self,
+        node: u64,
         a: &Attr,
     ) -> AttrTtlWithInvalidationsBlocked<'_> {
         let blocked_invalidations_guard = self.block_invalidations();
-        let (now, attr_ttl) = (Instant::now(), blocked_invalidations_guard.attr_ttl(a));
+        let (now, attr_ttl) = (Instant::now(), blocked_invalidations_guard.attr_ttl(node, a));
         AttrTtlWithInvalidationsBlocked {
             attr_ttl,
             expires_at: (!attr_ttl.is_zero()).then(|| now + attr_ttl + TTL_ROUNDING_MARGIN),
@@ -349,11 +354,9 @@ impl KernelCache {
         invalidate_kernel_attrs(&self.connection, &self.fuse_node_table, &self.open_files, inode);
     }
 
-    /// Makes the kernel drop a file's pages.
-    pub(crate) async fn invalidate_pages(&self, inode: InodeId) {
-        let nodes =
-            fuse_node_ids_used_so_far(inode, self.fs.s3_replacement_count_of_open_file(inode));
-        for node in nodes {
+    /// Makes the kernel drop the pages of `node`, and those of the same file's other open nodes.
+    pub(crate) async fn invalidate_pages(&self, node: u64) {
+        for node in self.open_files.nodes_in_use(node) {
             let (connection, files) = (Arc::clone(&self.connection), Arc::clone(&self.open_files));
             // The kernel may wait for reads and writes that this process must serve first. So a
             // drop needs a thread, and one file gets only one.
@@ -371,13 +374,15 @@ impl KernelCache {
 impl InvalidationsBlockedGuard<'_> {
     /// Returns the cache timeout for the attributes `a` in the FUSE reply that is being built. The
     /// timeout ends before the client's lease on the attributes does, and is at most `ATTR_TTL`.
-    pub(crate) fn attr_ttl(&self, a: &Attr) -> Duration {
+    pub(crate) fn attr_ttl(&self, node: u64, a: &Attr) -> Duration {
         // The kernel may know one inode under several FUSE node ids: a directory that was moved, or
-        // a file whose S3 object was replaced. Don't let the kernel cache the attributes of such an
+        // a file that was replaced or frozen. Don't let the kernel cache the attributes of such an
         // inode, because an invalidation or a change may reach only one of the node ids.
         let has_one_node = match a.kind {
             FileKind::Directory => !self.kernel_cache.fuse_node_table.has_several_node_ids(a.inode),
-            _ => current_fuse_node_id(a) == a.inode.to_st_ino(),
+            _ => {
+                node == a.inode.to_st_ino() && node == self.kernel_cache.file_nodes.current_node(a)
+            }
         };
         let may_cache =
             has_one_node && !self.kernel_cache.open_files.has_grown(a.inode.to_st_ino());

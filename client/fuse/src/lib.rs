@@ -15,6 +15,8 @@
 //!    kernel may cache the reply. For an open, `pages.rs` may also fill the page cache. If an open
 //!    file (`open_files.rs`) has grown, `coherence.rs` first brings its pages up to date.
 //!
+//! With the option `passthrough`, `passthrough.rs` lets the kernel read cached files by itself.
+//!
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.
 //!
@@ -23,10 +25,12 @@
 //! messages through `link.rs`, and `processes.rs` finds them.
 
 mod answer;
+mod backing;
 mod coherence;
 mod connection;
 mod convert;
 mod directory;
+mod file_nodes;
 mod filesystem;
 mod kernel;
 mod kernel_cache;
@@ -40,9 +44,11 @@ mod notes;
 mod open_files;
 mod options;
 mod pages;
+mod passthrough;
 mod privileges;
 mod processes;
 mod readers;
+mod registrar;
 mod session;
 mod shim;
 mod stale;
@@ -59,7 +65,9 @@ pub use mount::{
     remount, stop_signal, unmount,
 };
 pub use options::{GenericMountOptions, join_quoted_values};
-pub use stats::{FuseRequestMeter, FuseRequestStats, LATENCY_BUCKET_BOUNDS_US, MountStats};
+pub use stats::{
+    FuseRequestMeter, FuseRequestStats, LATENCY_BUCKET_BOUNDS_US, MountStats, PassthroughStats,
+};
 pub use supervisor::{
     MountHandover, MountProcessRole, SupervisorLink, exec_as_mount_supervisor,
     run_mount_supervisor, upgrade_mount_server,

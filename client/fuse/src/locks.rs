@@ -2,7 +2,7 @@
 //! needs current data.
 
 use crate::shim::MountState;
-use ebb_client::{FileHandle, InodeId, RangeLockRequest, Result};
+use ebb_client::{FileHandle, LockMode, RangeLockRequest, Result};
 
 impl MountState {
     /// Handles the close of a descriptor: flushes its writes, and ends all POSIX locks of the
@@ -21,21 +21,27 @@ impl MountState {
     }
 
     /// Takes or releases a file lock. After a lock, drops the kernel's pages of the file if the
-    /// file has changed.
+    /// file has changed. A frozen node can't follow a change, so its lock fails with ESTALE (R276).
     pub(crate) async fn set_file_lock(
         &self,
-        inode: InodeId,
+        node: u64,
         handle: FileHandle,
         wanted: RangeLockRequest,
         waits: bool,
     ) -> Result<()> {
-        let attr = self.fs.lock(handle, wanted, waits).await?;
-        if let Some(attr) = attr
-            && !self.kernel_file_versions.record_open(&attr, None, false).keep_cache
-        {
+        let Some(attr) = self.fs.lock(handle, wanted, waits).await? else { return Ok(()) };
+        if self.file_nodes.is_frozen(node) {
+            let checked = self.check_frozen_lock(node, &attr);
+            if checked.is_err() {
+                let unlock = RangeLockRequest { mode: LockMode::Unlock, ..wanted };
+                Box::pin(self.fs.lock(handle, unlock, false)).await?;
+            }
+            return checked;
+        }
+        if !self.kernel_file_versions.record_open(&attr, None, false).keep_cache {
             // The previous owner of the lock may have written to the file.
-            self.preloader.stop_preload(inode).await;
-            self.kernel_cache.invalidate_pages(inode).await;
+            self.preloader.stop_preload(attr.inode).await;
+            self.kernel_cache.invalidate_pages(node).await;
             self.kernel_file_versions.confirm_page_drop_by_lock(&attr);
         }
         Ok(())

@@ -55,6 +55,9 @@ pub struct MountConfig {
     pub allow_other: bool,
     /// File locks hold on this machine only: programs on other mounts don't see them.
     pub local_locks: bool,
+    /// The kernel reads files that the local cache has whole by itself. Such a reader keeps the
+    /// bytes that it has opened. Must not be combined with `local_locks`.
+    pub passthrough: bool,
     /// Number of threads that read requests from the kernel. Default: a quarter of the processors,
     /// from 4 to 16.
     pub request_thread_count: usize,
@@ -74,6 +77,7 @@ impl MountConfig {
             security_options: Vec::new(),
             allow_other: nix::unistd::geteuid().is_root(),
             local_locks: false,
+            passthrough: false,
             request_thread_count: (processors / 4).clamp(4, REQUEST_THREADS_MAX),
             request_meter: Arc::default(),
         }

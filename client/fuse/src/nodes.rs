@@ -6,8 +6,8 @@
 //!    which fails with ESTALE while a rename runs. Programs still see the same inode number, and
 //!    files that are open below the old id stay valid.
 //! 2. A file gets a new node id when another writer has replaced its S3 object, because the kernel
-//!    has one page cache for each node id. No table is needed for files: the id is computed from
-//!    `object_lineage`, an attribute that rises with each replacement.
+//!    has one page cache for each node id. `file_nodes.rs` chooses among a file's nodes, and
+//!    begins with the one of [`home_node_id`].
 
 use crate::notes::{FuseDirNode, MountJournalRecord, MountJournalWriter};
 use ebb_client::{Attr, DelegatedInodeAttrs, FileKind, InodeId, TakeoverNote};
@@ -48,32 +48,22 @@ pub(crate) struct FuseNodeTable {
 /// number. An alias makes the kernel treat the inode as a new one. So a directory that another
 /// client has moved can get a new parent, and a file whose S3 object was replaced gets an empty
 /// page cache.
-fn possible_fuse_node_ids(inode: InodeId) -> impl Iterator<Item = u64> {
+pub(crate) fn possible_fuse_node_ids(inode: InodeId) -> impl Iterator<Item = u64> {
     [inode.to_st_ino()]
         .into_iter()
         .chain(inode.noncanonical_st_ino_encodings())
         .take(FUSE_NODE_IDS_PER_INODE_MAX)
 }
 
-/// Returns the FUSE node id of an inode that is not a directory. The id changes each time another
-/// writer replaces the file's S3 object, so that the kernel doesn't mix cached pages of the old and
-/// the new object.
-pub(crate) fn current_fuse_node_id(a: &Attr) -> u64 {
-    let replaced = a.object_lineage.0.saturating_sub(1) as usize;
-    possible_fuse_node_ids(a.inode)
-        .nth(replaced % FUSE_NODE_IDS_PER_INODE_MAX)
-        .unwrap_or(a.inode.to_st_ino())
-}
-
-/// Returns the FUSE node ids that a file has had so far. The file gets a new id each time another
-/// writer replaces its S3 object. `lineage` is the number of the file's current object, and rises
-/// with each replacement. If `lineage` is `None`, returns all node ids that the file can have.
-pub(crate) fn fuse_node_ids_used_so_far(
-    inode: InodeId,
-    lineage: Option<Lineage>,
-) -> impl Iterator<Item = u64> {
+/// Returns a file's *home node*: the one that it has unless `file_nodes.rs` has chosen another.
+///
+/// It changes with each lineage, so that the kernel doesn't mix the pages of two objects. It needs
+/// no record in the journal, and release 0.1.0, which may take the mount over, computes the same.
+pub(crate) fn home_node_id(inode: InodeId, lineage: Lineage) -> u64 {
+    let replaced = lineage.0.saturating_sub(1) as usize;
     possible_fuse_node_ids(inode)
-        .take(lineage.map_or(FUSE_NODE_IDS_PER_INODE_MAX, |lineage| lineage.0.max(1) as usize))
+        .nth(replaced % FUSE_NODE_IDS_PER_INODE_MAX)
+        .unwrap_or(inode.to_st_ino())
 }
 
 /// Returns the index of the hash bucket that holds a directory's FUSE node ids. The hash has no

@@ -2,7 +2,9 @@
 //! dies, the process that replaces it restores its state from these records.
 
 use ebb_client::{DelegatedInodeAttrs, InodeId, Journal, TakeoverNote};
-use ebb_dataplane_protocol::{VolumeId, codec};
+use ebb_dataplane_protocol::codec::{self, Needs};
+use ebb_dataplane_protocol::{ContentId, Lineage, VolumeId};
+use ebb_metaplane_protocol::object::Etag;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -26,6 +28,33 @@ pub(crate) struct FuseDirNode {
     pub(crate) volume: VolumeId,
 }
 
+/// A node that the kernel reads from a backing file ([`crate::file_nodes`]).
+#[derive(Clone, Debug, Archive, Serialize, Deserialize)]
+pub(crate) struct FrozenNode {
+    pub(crate) node: u64,
+    pub(crate) backing_id: u32,
+    /// The file handles of its opens. There is at least one.
+    pub(crate) handles: Vec<u64>,
+    /// This and the next three fields are the file's attributes at the first open.
+    pub(crate) lineage: Lineage,
+    pub(crate) etag: Etag,
+    pub(crate) size: u64,
+    pub(crate) content_id: ContentId,
+    /// Whether this mount has written to the file since then.
+    pub(crate) was_written: bool,
+}
+
+/// The state of [`crate::file_nodes::FileNodes`] that the client's own records don't have.
+#[derive(Debug, Archive, Serialize, Deserialize)]
+pub(crate) struct SavedFileNodes {
+    pub(crate) inode: InodeId,
+    pub(crate) lineage: Lineage,
+    pub(crate) current: u64,
+    pub(crate) frozen: Vec<FrozenNode>,
+    /// The handle and the node of each ordinary open that doesn't have the current node.
+    pub(crate) opens_of_replaced_objects: Vec<(u64, u64)>,
+}
+
 #[derive(Debug, Archive, Serialize, Deserialize)]
 pub(crate) enum MountJournalRecord {
     /// The page of entries that a program is currently reading from the open directory `stream`.
@@ -40,6 +69,10 @@ pub(crate) enum MountJournalRecord {
     /// ids of the earlier requests that had no reply yet. After a crash, the mount's next server
     /// process fails these requests with EIO.
     UnansweredRequests { recent: u64, unanswered: Vec<u64> },
+    /// The nodes of a file that is frozen, or was so recently.
+    FileNodes(#[rkyv(with = Needs<2>)] SavedFileNodes),
+    /// A backing id that this mount has registered, and has not closed yet.
+    BackingId(#[rkyv(with = Needs<2>)] u32),
 }
 
 /// Writes the FUSE layer's records to the mount's journal, which survives a crash of the mount's

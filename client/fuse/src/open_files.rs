@@ -4,9 +4,10 @@
 //! (docs/change/PROTOCOL.md, R256). The table is keyed by FUSE node id, because the kernel
 //! has one page cache and one size for each node. It does no I/O.
 
+use crate::nodes::possible_fuse_node_ids;
 use crate::processes::ThreadWatch;
 use bytes::Bytes;
-use ebb_client::FileHandle;
+use ebb_client::{FileHandle, InodeId};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -92,6 +93,8 @@ struct KernelOpenFile {
     size_max: u64,
     /// Whether an earlier server process may have given the kernel a larger size.
     is_size_inherited: bool,
+    /// Whether an earlier server process has answered an open, which may have had another node.
+    has_inherited_open: bool,
     /// When the mount last made the kernel change or drop the file's attributes.
     attrs_changed_at: Option<Instant>,
     /// The ranges of the reads that were refused since then. The kernel had locked their pages, so
@@ -259,7 +262,20 @@ impl KernelOpenFiles {
 
     /// Records that an earlier server process has given the kernel its size.
     pub(crate) fn mark_size_as_inherited(&self, node: u64) {
-        self.with_file(node, |file| file.is_size_inherited = true);
+        self.with_file(node, |file| {
+            (file.is_size_inherited, file.has_inherited_open) = (true, true)
+        });
+    }
+
+    /// Returns `node`, and the other nodes of its file whose pages a program may be using. Pages of
+    /// the remaining nodes are dropped at their next open.
+    pub(crate) fn nodes_in_use(&self, node: u64) -> Vec<u64> {
+        let mut nodes = Vec::from_iter(possible_fuse_node_ids(InodeId::from_st_ino(node)));
+        let files = self.lock();
+        if !nodes.iter().any(|node| files.get(node).is_some_and(|file| file.has_inherited_open)) {
+            nodes.retain(|other| *other == node || files.contains_key(other));
+        }
+        nodes
     }
 
     /// Records that such a size is at least `size` bytes. `false`: the size isn't inherited.

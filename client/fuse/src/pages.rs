@@ -1,7 +1,6 @@
 //! Saves a request for a small file: its first open for reading stores it in the kernel's page
 //! cache (docs/change/PROTOCOL.md, R135).
 
-use crate::nodes::current_fuse_node_id;
 use crate::shim::MountState;
 use crate::threads::PAGE_THREADS;
 use ebb_client::{Attr, FileHandle};
@@ -10,7 +9,7 @@ use std::sync::Arc;
 impl MountState {
     /// Stores a small file in the page cache, if the client has its bytes or is fetching them. Must
     /// be called before the reply to the open of `file`. Returns whether the pages are current now.
-    pub(crate) async fn store_small_file(&self, a: &Attr, file: FileHandle) -> bool {
+    pub(crate) async fn store_small_file(&self, node: u64, a: &Attr, file: FileHandle) -> bool {
         let Some(bytes) = self.fs.prefetched_content(file, a).await else { return false };
         // A later open or truncate waits for this guard. The checks find an earlier one.
         let _storing = self.preloader.begin_page_cache_write(a.inode).await;
@@ -20,8 +19,7 @@ impl MountState {
         {
             return false;
         }
-        let (connection, node) =
-            (Arc::clone(&self.kernel_cache.connection), current_fuse_node_id(a));
+        let connection = Arc::clone(&self.kernel_cache.connection);
         let store = move || connection.device.try_store_in_page_cache(node, 0, &bytes);
         // After a lost journal, the kernel may have opens that this process doesn't know. The store
         // would wait for their reads, which need a tokio worker.

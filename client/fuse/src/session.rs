@@ -10,6 +10,7 @@ use crate::connection::{Connection, Reply};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use crate::mount::{MountConfig, REQUEST_THREADS_MAX};
 use crate::notes::{MountJournalRecord, MountJournalWriter};
+use crate::passthrough;
 use crate::readers::DeviceReaders;
 use crate::shim::MountState;
 use ebb_client::{FileSystem, InodeId, Syscall, TakeoverNote};
@@ -59,6 +60,8 @@ struct RequestDispatcher {
     mount_state: SetOnce<Arc<MountState>>,
     mount_journal: MountJournalWriter,
     is_client_session_in_journal: bool,
+    /// Whether this process is the mount's first server, or has the previous one's journal.
+    knows_all_opens: AtomicBool,
     can_kernel_resend_requests: AtomicBool,
     /// The id of the newest FUSE request at the time when the list of unanswered requests was last
     /// saved in the mount's crash-recovery journal.
@@ -94,6 +97,7 @@ impl FuseSession {
             mount_state: SetOnce::new(),
             mount_journal,
             is_client_session_in_journal,
+            knows_all_opens: is_client_session_in_journal.into(),
             can_kernel_resend_requests: can_resend.into(),
             last_journaled_request_id: 0.into(),
             unanswered_requests_takeover_note: Mutex::new(note),
@@ -138,9 +142,18 @@ impl FuseSession {
     pub(crate) fn attach_file_system(&mut self, fs: &FileSystem) {
         let RequestDispatcher { connection, config, runtime, mount_journal, .. } =
             &*self.dispatcher;
-        let shared = MountState::new(fs, connection, config, runtime, mount_journal);
-        shared.restore_from_journal(std::mem::take(&mut self.inherited_takeover_notes));
-        let shared = Arc::new(shared);
+        let mut config = config.clone();
+        let knows_all_opens = self.dispatcher.knows_all_opens.load(Relaxed);
+        if config.passthrough
+            && let Some(obstacle) = passthrough::obstacle(mount_journal, knows_all_opens)
+        {
+            config.passthrough = false;
+            config.request_meter.passthrough.report_problem(obstacle.to_owned());
+        }
+        let records = std::mem::take(&mut self.inherited_takeover_notes);
+        let shared =
+            Arc::new(MountState::new(fs, connection, &config, runtime, mount_journal, records));
+        shared.spawn_background_task(async |s| s.probe_passthrough().await);
         shared.register_page_cache_invalidator();
         let _ = self.dispatcher.mount_state.set(shared);
     }
@@ -230,6 +243,7 @@ impl RequestDispatcher {
         }
         match &request.operation {
             Operation::Init(init) => {
+                self.knows_all_opens.store(true, Relaxed);
                 self.can_kernel_resend_requests.store(
                     init.can_resend_unanswered_requests()
                         && std::env::var_os(NO_KERNEL_RESEND_ENV_VAR).is_none(),
@@ -238,7 +252,8 @@ impl RequestDispatcher {
                 self.connection
                     .has_coherent_direct_io
                     .store(init.has_coherent_direct_io(), Relaxed);
-                let reply = init.negotiate_init_reply(!self.config.local_locks);
+                let reply =
+                    init.negotiate_init_reply(!self.config.local_locks, self.config.passthrough);
                 if reply.is_none() {
                     tracing::error!(version = ?init.version, "this kernel's FUSE is too old: a mount needs Linux 4.20");
                 }

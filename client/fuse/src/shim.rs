@@ -1,14 +1,17 @@
 //! The state that all FUSE requests of a mount share, and the functions that start a request's
 //! async handler.
 
+use crate::backing::BackingIds;
 use crate::connection::{Connection, Reply};
 use crate::directory::DirStream;
 use crate::kernel_cache::KernelCache;
 use crate::models::PageCachePreloader;
 use crate::mount::MountConfig;
-use crate::nodes::{FuseNodeTable, current_fuse_node_id};
+use crate::nodes::FuseNodeTable;
 use crate::notes::{MountJournalRecord, MountJournalWriter};
 use crate::open_files::KernelOpen;
+use crate::passthrough::FileNodeTable;
+use crate::registrar::Registrar;
 use crate::stats::{FuseRequestMeter, FuseRequestTimer, RequestKind};
 use crate::truncates::RecentTruncates;
 use crate::versions::KernelFileVersionTable;
@@ -32,6 +35,10 @@ pub(crate) struct MountState {
     pub(crate) preloader: PageCachePreloader,
     pub(crate) truncates: RecentTruncates,
     pub(crate) fuse_nodes: Arc<FuseNodeTable>,
+    pub(crate) file_nodes: Arc<FileNodeTable>,
+    pub(crate) backing_ids: BackingIds,
+    /// Whether the option `passthrough` is in effect.
+    pub(crate) may_freeze: bool,
     /// For each thread id, the inode whose open or truncate the mount has just failed with ESTALE.
     ///
     /// The mount returns ESTALE if the kernel may have used an outdated cached name. The kernel
@@ -52,15 +59,27 @@ pub(crate) struct MountState {
 }
 
 impl MountState {
+    /// `records` are those that the mount's previous server process has left in the journal.
     pub(crate) fn new(
         fs: &FileSystem,
         connection: &Arc<Connection>,
         config: &MountConfig,
         runtime: &Handle,
         mount_journal: &MountJournalWriter,
+        records: Vec<(MountJournalRecord, TakeoverNote)>,
     ) -> Self {
+        let (mut saved_files, mut other_records) = (Vec::new(), Vec::new());
+        for record in records {
+            match record {
+                (MountJournalRecord::FileNodes(saved), note) => saved_files.push((saved, note)),
+                other => other_records.push(other),
+            }
+        }
+        let file_nodes =
+            Arc::new(FileNodeTable::new(config.passthrough, saved_files, mount_journal));
         let fuse_nodes = Arc::new(FuseNodeTable::new(mount_journal.clone()));
-        Self {
+        let registrar = Registrar::new(connection, config);
+        let mut state = Self {
             fs: fs.clone(),
             kernel_file_versions: KernelFileVersionTable::default(),
             preloader: PageCachePreloader::new(fs),
@@ -68,26 +87,32 @@ impl MountState {
             last_estale_inode_by_thread: Mutex::default(),
             dir_streams: Mutex::default(),
             next_dir_handle: AtomicU64::new(ebb_client::first_unused_id_since_boot()),
-            kernel_cache: KernelCache::new(fs, connection, &fuse_nodes),
+            kernel_cache: KernelCache::new(fs, connection, &fuse_nodes, &file_nodes),
             fuse_nodes,
+            file_nodes,
+            backing_ids: BackingIds::new(registrar, mount_journal, &config.request_meter),
+            may_freeze: config.passthrough,
             request_meter: Arc::clone(&config.request_meter),
             mount_journal: mount_journal.clone(),
             file_reopen_lock: tokio::sync::Mutex::default(),
             runtime: runtime.clone(),
             has_local_locks: config.local_locks,
-        }
+        };
+        state.restore_from_journal(other_records);
+        state
     }
 
     /// Restores the table of open files, the directories' FUSE node ids, and the read positions of
     /// open directories, from the records that the mount's previous server process wrote to the
     /// journal.
-    pub(crate) fn restore_from_journal(
-        &self,
-        mount_records: Vec<(MountJournalRecord, TakeoverNote)>,
-    ) {
-        for (handle, attr) in self.fs.open_files() {
+    fn restore_from_journal(&mut self, mount_records: Vec<(MountJournalRecord, TakeoverNote)>) {
+        let mut open_files = self.fs.open_files();
+        // The open of a file's newest object decides which node is current.
+        open_files.sort_by_key(|(_, attr)| std::cmp::Reverse(attr.object_lineage.0));
+        for (handle, attr) in open_files {
             self.record_inherited_open(handle, &attr);
         }
+        let used_backing_ids = self.file_nodes.backing_ids();
         for (record, note) in mount_records {
             match record {
                 MountJournalRecord::DirNodes(nodes) => {
@@ -97,21 +122,21 @@ impl MountState {
                     let inherited = DirStream::resume_from_previous_server(first, &names, note);
                     self.lock_dir_streams().insert(stream, Arc::new(inherited.into()));
                 }
-                MountJournalRecord::UnansweredRequests { .. } => {}
+                MountJournalRecord::BackingId(id) => {
+                    self.backing_ids.restore(id, note, used_backing_ids.contains(&id))
+                }
+                MountJournalRecord::UnansweredRequests { .. }
+                | MountJournalRecord::FileNodes(_) => {}
             }
         }
     }
 
     /// Records an open that the mount's previous server process has answered.
     pub(crate) fn record_inherited_open(&self, handle: FileHandle, attr: &Attr) {
+        let Some(node) = self.file_nodes.inherit(handle, attr) else { return };
         let open = KernelOpen::inherited(handle);
-        self.kernel_cache.open_files.record_open(
-            current_fuse_node_id(attr),
-            handle,
-            open,
-            attr.size,
-        );
-        self.kernel_cache.open_files.mark_size_as_inherited(current_fuse_node_id(attr));
+        self.kernel_cache.open_files.record_open(node, handle, open, attr.size);
+        self.kernel_cache.open_files.mark_size_as_inherited(node);
     }
 
     pub(crate) fn lock_dir_streams(&self) -> std::sync::MutexGuard<'_, DirStreamsByHandle> {

@@ -1,6 +1,7 @@
 //! Handles inodes that other clients have changed or removed while the kernel still uses them.
 
-use crate::nodes::current_fuse_node_id;
+use crate::file_nodes::NewOpen;
+use crate::passthrough::Reservation;
 use crate::shim::MountState;
 use ebb_client::{
     Attr, ClientError, FileKind, InodeId, OpenFlags, OpenResult, Result, SetAttr, TimeChange,
@@ -30,62 +31,76 @@ impl MountState {
             let mount = mount.upgrade();
             Box::pin(async move {
                 let Some(mount) = mount else { return };
-                let node = current_fuse_node_id(&attr);
+                let node = mount.file_nodes.current_node(&attr);
                 mount.kernel_cache.open_files.lower_size(node, attr.size);
                 mount.preloader.stop_preload(attr.inode).await;
                 // A page fault asks for no size. So the size comes first, or a mapping that has
                 // seen the file's new start would get SIGBUS at its new end.
                 mount.grow_in_kernel(node, attr.size).await;
-                mount.kernel_cache.invalidate_pages(attr.inode).await;
+                mount.kernel_cache.invalidate_pages(node).await;
             })
         }));
     }
 
-    /// Opens the file with the FUSE node id `node`.
+    /// Opens the file with the FUSE node id `node`. Also returns the backing id, if the open is
+    /// frozen.
     ///
     /// If another writer has replaced the file's S3 object, the kernel may have pages of the old
     /// object cached under this node id. The open then fails once with ESTALE. That makes the
-    /// kernel look the path up again, and get a new node id with an empty page cache (R134).
+    /// kernel look the path up again, and get a new node id with an empty page cache (R134). So it
+    /// does if the node is frozen, and can't serve the open (R276).
     pub(crate) async fn open_file(
         &self,
         node: u64,
         thread: u32,
         flags: OpenFlags,
         append: bool,
-    ) -> Result<OpenResult> {
+    ) -> Result<(OpenResult, Option<u32>)> {
         let inode = InodeId::from_st_ino(node);
-        let is_again = self.consume_pending_estale_retry(inode, thread);
-        if (flags.write || flags.truncate) && !is_again {
-            self.force_relookup_if_unlinked(inode, thread).await?;
-        }
+        let is_repeat = self.consume_pending_estale_retry(inode, thread);
+        let only_reads = !flags.write && !flags.truncate;
+        let _reservation =
+            if only_reads { None } else { self.admit_change(node, thread, is_repeat).await? };
         let file = match append && flags.write && !flags.truncate {
             true => self.fs.open_to_append(inode).await?,
             false => self.fs.open(inode, flags).await?,
         };
-        if is_again || node == current_fuse_node_id(&file.attr) {
-            return Ok(file);
+        let open = NewOpen { node, handle: file.handle, only_reads, is_repeat };
+        if let Ok(backing_id) = self.admit_open(open, &file.attr).await {
+            return Ok((file, backing_id));
         }
         self.close_file_if_reply_rejected(false, node, file.handle).await;
         Err(self.force_relookup_with_estale(inode, thread))
     }
 
-    /// Handles truncate(2). The kernel may have resolved the path from a cached name that another
-    /// client has removed. So if the file is unlinked, the call fails once with ESTALE, which makes
-    /// the kernel look the path up again.
-    pub(crate) async fn truncate(&self, inode: InodeId, thread: u32, set: SetAttr) -> Result<Attr> {
-        if !self.consume_pending_estale_retry(inode, thread) {
-            self.force_relookup_if_unlinked(inode, thread).await?;
-        }
-        self.fs.setattr(inode, set).await
+    /// Admits truncate(2), which names a path. Keep the result until the call has its reply.
+    pub(crate) async fn admit_truncate(
+        &self,
+        node: u64,
+        thread: u32,
+    ) -> Result<Option<Reservation<'_>>> {
+        let is_repeat = self.consume_pending_estale_retry(InodeId::from_st_ino(node), thread);
+        self.admit_change(node, thread, is_repeat).await
     }
 
-    /// Fails with ESTALE if the file has been unlinked, because data written to it would be lost
-    /// (docs/change/PROTOCOL.md, R72). The kernel may have found the file by a cached name
-    /// that another client has just removed.
-    async fn force_relookup_if_unlinked(&self, inode: InodeId, thread: u32) -> Result<()> {
-        match self.fs.getattr(inode).await?.nlink {
-            0 => Err(self.force_relookup_with_estale(inode, thread)),
-            _ => Ok(()),
+    /// Admits an open for writing or a truncate, before it has any effect.
+    ///
+    /// Fails once with ESTALE if the file has been unlinked, because data written to it would be
+    /// lost (docs/change/PROTOCOL.md, R72). The kernel may have found the file by a cached name
+    /// that another client has just removed. Also fails if the node can't serve a writer (R276).
+    async fn admit_change(
+        &self,
+        node: u64,
+        thread: u32,
+        is_repeat: bool,
+    ) -> Result<Option<Reservation<'_>>> {
+        if is_repeat && !self.file_nodes.is_active() {
+            return Ok(None);
+        }
+        let attr = self.fs.getattr(InodeId::from_st_ino(node)).await?;
+        match self.reserve_node(node, is_repeat, &attr) {
+            Ok(reservation) if is_repeat || attr.nlink > 0 => Ok(Some(reservation)),
+            _ => Err(self.force_relookup_with_estale(attr.inode, thread)),
         }
     }
 

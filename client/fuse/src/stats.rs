@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 /// The name of the extended attribute from which `ebb stats` reads a mount's stats.
@@ -80,6 +81,48 @@ impl FuseRequestStats {
     }
 }
 
+/// What the option `passthrough` has done.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PassthroughStats {
+    /// Number of opens that the kernel reads from the local cache by itself.
+    pub frozen_opens: u64,
+    /// Number of calls that got ESTALE, because of a frozen open. The kernel repeats most of them.
+    pub refusals: u64,
+    /// Number of the cache's files that are registered with the kernel now.
+    pub backing_ids: u64,
+    /// Why the option has last had no effect.
+    pub problem: Option<String>,
+}
+
+/// The counters behind [`PassthroughStats`].
+#[derive(Debug, Default)]
+pub(crate) struct PassthroughCounters {
+    pub(crate) frozen_opens: AtomicU64,
+    pub(crate) refusals: AtomicU64,
+    pub(crate) backing_ids: AtomicU64,
+    problem: Mutex<Option<String>>,
+}
+
+impl PassthroughCounters {
+    /// Records why the option has no effect, and logs it unless that was the last reason, too.
+    pub(crate) fn report_problem(&self, problem: String) {
+        let mut last = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.as_ref() != Some(&problem) {
+            tracing::error!("passthrough has no effect: {problem}");
+            *last = Some(problem);
+        }
+    }
+
+    fn stats(&self) -> PassthroughStats {
+        PassthroughStats {
+            frozen_opens: self.frozen_opens.load(Relaxed),
+            refusals: self.refusals.load(Relaxed),
+            backing_ids: self.backing_ids.load(Relaxed),
+            problem: self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+        }
+    }
+}
+
 /// The stats of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountStats {
@@ -96,6 +139,9 @@ pub struct MountStats {
     /// The hits and misses of the local cache, if the mount has one.
     #[serde(default)]
     pub local_cache: Option<LocalCacheStats>,
+    /// All zero on a mount without that option.
+    #[serde(default)]
+    pub passthrough: PassthroughStats,
     /// The resident memory of the mount's server process, in bytes.
     pub resident_bytes: u64,
     /// The peak resident memory of the mount's server process, in bytes.
@@ -128,6 +174,7 @@ impl MountStats {
                 calls.delta_since(earlier.calls.get(name).unwrap_or(&FuseRequestStats::default())),
             )
         });
+        let (now, before) = (&self.passthrough, &earlier.passthrough);
         Self {
             elapsed_ms: self.elapsed_ms.saturating_sub(earlier.elapsed_ms),
             calls: calls.filter(|(_, calls)| *calls != FuseRequestStats::default()).collect(),
@@ -136,6 +183,11 @@ impl MountStats {
                 .local_cache
                 .as_ref()
                 .map(|cache| cache.delta_since(&earlier.local_cache.clone().unwrap_or_default())),
+            passthrough: PassthroughStats {
+                frozen_opens: now.frozen_opens.saturating_sub(before.frozen_opens),
+                refusals: now.refusals.saturating_sub(before.refusals),
+                ..now.clone()
+            },
             ..*self
         }
     }
@@ -153,6 +205,7 @@ struct FuseRequestCounters {
 pub struct FuseRequestMeter {
     mounted_at: Instant,
     counters_by_kind: [FuseRequestCounters; REQUEST_KINDS.len()],
+    pub(crate) passthrough: PassthroughCounters,
 }
 
 impl Default for FuseRequestMeter {
@@ -160,6 +213,7 @@ impl Default for FuseRequestMeter {
         Self {
             mounted_at: Instant::now(),
             counters_by_kind: std::array::from_fn(|_| FuseRequestCounters::default()),
+            passthrough: PassthroughCounters::default(),
         }
     }
 }
@@ -207,6 +261,7 @@ impl FuseRequestMeter {
             calls: calls.collect(),
             client: fs.stats(),
             local_cache: fs.cluster().local_cache_stats(),
+            passthrough: self.passthrough.stats(),
             resident_bytes,
             resident_bytes_max,
         }

@@ -44,6 +44,8 @@ struct KernelCachedFileVersions {
     /// The kernel drops the pages only after it gets the reply to such an open. Until that is
     /// confirmed, no other open may tell the kernel to keep its pages.
     version_awaiting_page_drop: Option<(FileVersion, Vec<FileHandle>)>,
+    /// The FUSE node whose pages the two fields above describe, if files change their nodes.
+    node: u64,
     /// Whether an open has used the page cache.
     may_have_pages: bool,
     /// The kernel's size of the file in bytes, while the file isn't open.
@@ -107,6 +109,16 @@ impl KernelFileVersionTable {
     pub(crate) fn record_write(&self, inode: InodeId) {
         self.with_inode_entry(inode, |e| {
             (e.cached_pages_version, e.version_awaiting_page_drop) = (None, None)
+        });
+    }
+
+    /// Must be called before [`Self::record_open`] if files change their nodes without a change of
+    /// version. Another node than the last one may have pages of any age (R276).
+    pub(crate) fn record_node(&self, node: u64) {
+        self.with_inode_entry(InodeId::from_st_ino(node), |e| {
+            if std::mem::replace(&mut e.node, node) != node {
+                (e.cached_pages_version, e.version_awaiting_page_drop) = (None, None);
+            }
         });
     }
 

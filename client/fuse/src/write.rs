@@ -35,6 +35,7 @@ impl MountState {
     /// For an append, `io.offset` is the file size that the kernel knows, which may be out of date.
     pub(crate) fn write(self: &Arc<Self>, node: u64, io: ReadWriteArgs, data: &[u8], reply: Reply) {
         let call = self.request_meter.begin_request(RequestKind::Write);
+        self.file_nodes.record_write(node);
         let files = &self.kernel_cache.open_files;
         let pages = io.is_mmap_writeback.then(|| files.apply_overwrites(node, io.offset, data));
         let data = pages.as_deref().unwrap_or(data);
@@ -141,9 +142,7 @@ impl MountState {
         if was_elsewhere && !self.kernel_cache.open_files.swap_page_drop_queued(node, true) {
             // The append has landed at another offset than the kernel assumed, so the kernel's size
             // and pages may be wrong. A task drops them, because that may wait for other requests.
-            self.spawn_background_task(async move |s| {
-                s.kernel_cache.invalidate_pages(InodeId::from_st_ino(node)).await
-            });
+            self.spawn_background_task(async move |s| s.kernel_cache.invalidate_pages(node).await);
         }
     }
 }

@@ -8,11 +8,11 @@ use crate::base::scale::ScaledSemaphore;
 use crate::base::stats::ClientStats;
 use crate::connection::cluster::Cluster;
 use crate::open::file::{FileHandle, FileOwner};
-use crate::open::inode::OpenInode;
+use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::{FileSystemState, missing_attr_error};
 use crate::open::unsent::Resize;
 use crate::queue::delegations::{NewInodeSpec, QueuedContentKind};
-use ebb_dataplane_protocol::{InodeId, Lineage, NAME_BYTES_MAX};
+use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, format_device_number};
 use ebb_metaplane_protocol::query::{DirEntry, StatFs};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
@@ -193,19 +193,14 @@ impl FileSystem {
         self.file(handle).is_ok_and(|file| file.inode.state().is_backing_object_replaced(attr))
     }
 
-    /// Returns the handle and the attributes of each open file.
+    /// Returns the handle and the attributes of each open file, with the lineage of its open.
     pub fn open_files(&self) -> Vec<(FileHandle, Attr)> {
         let files = Vec::from_iter(self.state.open_files_by_handle().values().cloned());
-        files
-            .iter()
-            .map(|file| (FileHandle(file.id), file.inode.state().effective_attr()))
-            .collect()
-    }
-
-    /// Returns the object lineage of an open file: a number that rises whenever another writer
-    /// replaces the file's S3 object. `None` if this client doesn't have the file open.
-    pub fn s3_replacement_count_of_open_file(&self, inode: InodeId) -> Option<Lineage> {
-        self.state.find_open_inode(inode).map(|open| open.state().object_lineage)
+        let attr = |state: &InodeState| Attr {
+            object_lineage: state.object_lineage,
+            ..state.effective_attr()
+        };
+        files.iter().map(|file| (FileHandle(file.id), attr(&file.inode.state()))).collect()
     }
 
     /// The parent of a directory.

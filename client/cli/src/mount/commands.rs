@@ -43,8 +43,8 @@ pub(crate) struct MountArgs {
     #[arg(long, value_name = "DEVICE[,JOURNAL]", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(3..))]
     pub fd: Vec<i32>,
     /// Mount options, separated by commas: ro, allow_other, local_locks, wsync, metrics=IP:PORT,
-    /// cache_dir=DIR, cache_size=SIZE, warm=PATH, memory=SIZE, token_file=FILE, and generic ones
-    /// such as noexec and sync
+    /// cache_dir=DIR, cache_size=SIZE, warm=PATH, passthrough, memory=SIZE, token_file=FILE, and
+    /// generic ones such as noexec and sync
     #[arg(short = 'o', value_name = "OPTIONS", value_delimiter = ',')]
     pub options: Vec<String>,
     /// Run COMMAND while DIR is mounted, then unmount. Fails if COMMAND fails, or if anything that
@@ -110,6 +110,11 @@ pub(crate) async fn mount_command(cli: &GlobalOptions, args: &MountArgs) -> Resu
                 "ebb: warning: cannot cache data in {}: {e}",
                 cache.dir.display()
             ));
+        }
+        if options.passthrough
+            && let Some(problem) = MountStats::read(&dir).ok().and_then(|s| s.passthrough.problem)
+        {
+            output::print_note(&format!("ebb: warning: passthrough has no effect: {problem}"));
         }
         Ok::<_, CliError>(process)
     };

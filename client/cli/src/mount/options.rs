@@ -17,6 +17,8 @@ pub(crate) struct MountOptions {
     pub allow_other: bool,
     /// flock and fcntl locks hold on this machine only.
     pub local_locks: bool,
+    /// The kernel reads wholly cached files by itself.
+    pub passthrough: bool,
     /// Queue nothing: each close, rename and other change is durable when it returns.
     pub wsync: bool,
     /// The address for `/metrics`, `/livez` and `/readyz`.
@@ -33,11 +35,12 @@ pub(crate) struct MountOptions {
 type OptionNameAndSetter = (&'static str, fn(&mut MountOptions));
 
 /// The options that `ebb mount -o` accepts beside the generic ones of mount(8).
-const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 12] = [
+const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 13] = [
     ("ro", |o| o.read_only = true),
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
     ("local_locks", |o| o.local_locks = true),
+    ("passthrough", |o| o.passthrough = true),
     ("wsync", |o| o.wsync = true),
     // `Cli::normalize_global_options` has already turned `token_file` and `key_file` into global
     // options. They are listed only so that the error for an unknown option names them.
@@ -129,6 +132,15 @@ impl MountOptions {
             LocalCacheConfig::from_options(cache_dir, cache_size).map_err(CliError::usage)?;
         if all.local_cache.is_none() && !all.warm_paths.is_empty() {
             return Err(CliError::usage("warm needs cache_dir"));
+        }
+        if all.passthrough && all.local_cache.is_none() {
+            return Err(CliError::usage("passthrough needs a local cache: add cache_dir=DIR"));
+        }
+        if all.passthrough && all.local_locks {
+            // The kernel keeps its own locks for each node, and a frozen file has several.
+            return Err(CliError::usage(
+                "with passthrough, local_locks would let two programs hold one lock: leave one out",
+            ));
         }
         Ok(all)
     }

@@ -134,6 +134,7 @@ pub(crate) async fn run_fuse_server(
         read_only,
         allow_other,
         local_locks,
+        passthrough,
         wsync,
         metrics_address,
         local_cache,
@@ -151,6 +152,7 @@ pub(crate) async fn run_fuse_server(
     (config.read_only, config.local_locks) = (read_only, local_locks);
     (config.flags, config.security_options) = (generic.flags, generic.security_options);
     config.allow_other |= allow_other;
+    config.passthrough = passthrough;
     let metrics_server = match MetricsServer::start("mount", metrics_address).await {
         // The previous FUSE server may keep the metrics port until its last thread has ended. That
         // is no error: `serve_metrics` opens the port later.

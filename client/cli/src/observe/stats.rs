@@ -4,7 +4,7 @@ use ebb_cli::child::{CaughtSignals, exit_code};
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
 use ebb_cli::target::GlobalOptions;
-use ebb_fuse::{LATENCY_BUCKET_BOUNDS_US, MountStats};
+use ebb_fuse::{LATENCY_BUCKET_BOUNDS_US, MountStats, PassthroughStats};
 use nix::sys::signal::{Signal, kill};
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -314,6 +314,13 @@ fn format_stats_table(
         if let Some(problem) = &cache.last_problem {
             let _ = write!(text, "\nlast problem    {problem}");
         }
+    }
+    let PassthroughStats { frozen_opens, backing_ids, problem, .. } = &stats.passthrough;
+    if frozen_opens + backing_ids > 0 {
+        let _ = write!(text, "\npassthrough     {frozen_opens} opens, {backing_ids} files now");
+    }
+    if let Some(problem) = problem {
+        let _ = write!(text, "\nno passthrough  {problem}");
     }
     let log = std::fs::read_link(format!("/proc/{}/fd/2", stats.pid)).ok();
     if let Some(log) = log.filter(|log| log.extension().is_some_and(|ending| ending == "log")) {

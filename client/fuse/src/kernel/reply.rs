@@ -14,6 +14,8 @@ pub(crate) mod open {
     pub(crate) const KEEP_CACHE: u32 = 2;
     /// FOPEN_NOFLUSH: a close sends no FLUSH. Kernels before Linux 5.16 ignore it.
     pub(crate) const NOFLUSH: u32 = 32;
+    /// FOPEN_PASSTHROUGH: the kernel reads and maps a backing file in place of this one.
+    pub(super) const PASSTHROUGH: u32 = 128;
 }
 
 /// The oldest supported minor version of the protocol, that of Linux 4.20.
@@ -60,6 +62,7 @@ const WANTED_FEATURE_BITS: [u32; 12] = [
 /// the mount.
 const LOCK_FEATURE_BITS: u64 = 1 << 1 | 1 << 10;
 const FUSE_DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
+const FUSE_PASSTHROUGH: u64 = 1 << 37;
 const FUSE_HAS_RESEND: u64 = 1 << 39;
 
 /// The body of a reply.
@@ -86,11 +89,19 @@ pub(crate) struct FuseEntryOut<'a> {
 
 impl FuseInitRequest {
     /// The reply to INIT, with the features that both sides support. `None`: the kernel is too old.
-    pub(crate) fn negotiate_init_reply(&self, with_locks: bool) -> Option<ReplyBody> {
+    pub(crate) fn negotiate_init_reply(
+        &self,
+        with_locks: bool,
+        with_passthrough: bool,
+    ) -> Option<ReplyBody> {
         let wanted = WANTED_FEATURE_BITS
             .iter()
             .fold(if with_locks { LOCK_FEATURE_BITS } else { 0 }, |all, bit| all | 1 << bit);
+        let wanted = wanted | if with_passthrough { FUSE_PASSTHROUGH } else { 0 };
         let features = wanted & self.features;
+        // The kernel allows two levels of stacked file systems. One is left for an overlayfs above
+        // the mount, so a backing file can't be on one.
+        let stack_depth = u32::from(features & FUSE_PASSTHROUGH != 0);
         let pages = (IO_BYTES_MAX as usize / rustix::param::page_size()) as u16;
         let body = ReplyBody::default()
             .put_u32(7)
@@ -102,8 +113,8 @@ impl FuseInitRequest {
             .put_u16(CONGESTION_THRESHOLD)
             .put_u32(IO_BYTES_MAX)
             .put_u32(1);
-        let body =
-            body.put_u16(pages).put_u16(0).put_u32((features >> 32) as u32).put_bytes(&[0; 28]);
+        let body = body.put_u16(pages).put_u16(0).put_u32((features >> 32) as u32);
+        let body = body.put_u32(stack_depth).put_bytes(&[0; 24]);
         (self.version >= (7, PROTOCOL_MINOR_MIN)).then_some(body)
     }
 
@@ -195,6 +206,11 @@ impl ReplyBody {
     pub(crate) fn put_open_out(self, handle: u64, flags: u32) -> Self {
         let direct = if flags & open::DIRECT_IO != 0 { DIRECT_IO_HANDLE_BIT } else { 0 };
         self.put_u64(handle | direct).put_u32(flags).put_u32(0)
+    }
+
+    /// Builds the `fuse_open_out` of an open that uses a backing file.
+    pub(crate) fn from_frozen_open(handle: u64, backing_id: u32) -> Self {
+        Self::default().put_u64(handle).put_u32(open::PASSTHROUGH).put_u32(backing_id)
     }
 
     /// Builds a reply that has only a byte count: `fuse_write_out` or `fuse_getxattr_out`.

@@ -1,0 +1,308 @@
+//! The option `passthrough`: the kernel reads a file that the local cache has whole, without
+//! requests (docs/change/PROTOCOL.md, R276 and R277).
+//!
+//! An open for reading asks the client library for the cache's file, and `backing.rs` registers
+//! it. `file_nodes.rs` decides whether the open is frozen, ordinary or refused. This module keeps
+//! those decisions for all files, and writes them to the journal before the kernel learns of them.
+
+use crate::file_nodes::{FileNodes, NewOpen, Refused};
+use crate::nodes::home_node_id;
+use crate::notes::{MountJournalRecord, MountJournalWriter, SavedFileNodes};
+use crate::shim::MountState;
+use ebb_client::{Attr, ClientError, FileHandle, InodeId, OpenResult, Result, TakeoverNote};
+use ebb_dataplane_protocol::ProtocolVersion;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Interval at which the table is searched for files whose pause is over.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Says why a server process with the option must freeze nothing, if so. `knows_all_opens`: it is
+/// the mount's first one, or has the previous one's journal.
+pub(crate) fn obstacle(
+    journal: &MountJournalWriter,
+    knows_all_opens: bool,
+) -> Option<&'static str> {
+    if journal.0.as_ref().is_some_and(|journal| journal.version() < ProtocolVersion(2)) {
+        // Release 0.1.0 could take the mount over, and would fail opens of frozen nodes.
+        return Some("the cluster's upgrade isn't finished; after it, run `ebb mount --upgrade`");
+    }
+    (!knows_all_opens).then_some("the mount's journal was lost; mount again")
+}
+
+fn describe_failure(e: &io::Error) -> String {
+    match e.raw_os_error() {
+        Some(libc::ENOTTY | libc::EOPNOTSUPP) => "it needs Linux 6.9 with FUSE_PASSTHROUGH".into(),
+        Some(libc::EPERM) => "it needs CAP_SYS_ADMIN, and a mount made with the option".into(),
+        Some(libc::ELOOP) => "cache_dir is on overlayfs or the like; choose another".into(),
+        _ => e.to_string(),
+    }
+}
+
+struct TrackedFile {
+    nodes: FileNodes,
+    note: Option<TakeoverNote>,
+}
+
+impl TrackedFile {
+    /// Brings the journal up to date. Returns whether the table must keep the file.
+    fn save(&mut self, journal: &MountJournalWriter, now: Instant) -> bool {
+        let is_idle = self.nodes.expire(now);
+        if std::mem::take(&mut self.nodes.is_unsaved) && !is_idle {
+            match self.nodes.to_saved() {
+                Some(saved) => {
+                    journal.write_record(&mut self.note, || MountJournalRecord::FileNodes(saved))
+                }
+                None => self.note = None,
+            }
+        }
+        !is_idle
+    }
+}
+
+#[derive(Default)]
+struct TrackedFiles {
+    by_inode: HashMap<InodeId, TrackedFile>,
+    expired_at: Option<Instant>,
+}
+
+/// The nodes of the files that are open or paused. Each other file has its home node.
+///
+/// The table is inactive, and costs nothing, on a mount that has no frozen node and gets none.
+pub(crate) struct FileNodeTable {
+    files: Option<Mutex<TrackedFiles>>,
+    journal: MountJournalWriter,
+}
+
+impl FileNodeTable {
+    /// `saved` has the previous server process' records, which count also without the option.
+    pub(crate) fn new(
+        may_freeze: bool,
+        saved: Vec<(SavedFileNodes, TakeoverNote)>,
+        journal: &MountJournalWriter,
+    ) -> Self {
+        let restore = |(saved, note): (SavedFileNodes, TakeoverNote)| {
+            let inode = saved.inode;
+            let nodes = FileNodes::from_saved(saved, Instant::now());
+            (inode, TrackedFile { nodes, note: Some(note) })
+        };
+        let by_inode = HashMap::from_iter(saved.into_iter().map(restore));
+        let is_active = may_freeze || !by_inode.is_empty();
+        let files = is_active.then(|| Mutex::new(TrackedFiles { by_inode, expired_at: None }));
+        Self { files, journal: journal.clone() }
+    }
+
+    pub(crate) fn is_active(&self) -> bool {
+        self.files.is_some()
+    }
+
+    fn lock(&self) -> Option<MutexGuard<'_, TrackedFiles>> {
+        Some(self.files.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Calls `f` with a file's nodes, if the table has the file or gets it from `new`.
+    fn update<T>(
+        &self,
+        inode: InodeId,
+        new: Option<&Attr>,
+        f: impl FnOnce(&mut FileNodes, Instant) -> T,
+    ) -> Option<T> {
+        let (mut files, now) = (self.lock()?, Instant::now());
+        if files.expired_at.is_none_or(|at| at + EXPIRY_INTERVAL <= now) {
+            files.expired_at = Some(now);
+            files.by_inode.retain(|_, file| file.save(&self.journal, now));
+        }
+        if let Some(attr) = new {
+            let new = || TrackedFile { nodes: FileNodes::new(attr), note: None };
+            files.by_inode.entry(inode).or_insert_with(new);
+        }
+        let file = files.by_inode.get_mut(&inode)?;
+        let result = f(&mut file.nodes, now);
+        if !file.save(&self.journal, now) {
+            files.by_inode.remove(&inode);
+        }
+        Some(result)
+    }
+
+    /// The node that lookups of a file return now.
+    pub(crate) fn current_node(&self, a: &Attr) -> u64 {
+        self.update(a.inode, None, |nodes, now| nodes.current_node(a, now))
+            .unwrap_or_else(|| home_node_id(a.inode, a.object_lineage))
+    }
+
+    pub(crate) fn is_frozen(&self, node: u64) -> bool {
+        self.update(InodeId::from_st_ino(node), None, |nodes, _| nodes.is_frozen(node))
+            .unwrap_or(false)
+    }
+
+    /// The backing ids of all frozen nodes.
+    pub(crate) fn backing_ids(&self) -> Vec<u32> {
+        let Some(files) = self.lock() else { return Vec::new() };
+        files.by_inode.values().flat_map(|file| file.nodes.backing_ids()).collect()
+    }
+
+    /// See [`FileNodes::inherit`].
+    pub(crate) fn inherit(&self, handle: FileHandle, a: &Attr) -> Option<u64> {
+        self.update(a.inode, Some(a), |nodes, _| nodes.inherit(handle, a.object_lineage))
+            .unwrap_or_else(|| Some(home_node_id(a.inode, a.object_lineage)))
+    }
+
+    /// See [`FileNodes::record_write`].
+    pub(crate) fn record_write(&self, node: u64) {
+        self.update(InodeId::from_st_ino(node), None, |nodes, _| nodes.record_write());
+    }
+
+    /// See [`FileNodes::node_of`].
+    pub(crate) fn node_of(&self, inode: InodeId, handle: FileHandle) -> Option<u64> {
+        self.update(inode, None, |nodes, _| nodes.node_of(handle))?
+    }
+
+    /// See [`FileNodes::close`].
+    pub(crate) fn close(&self, inode: InodeId, handle: FileHandle) -> Option<u32> {
+        self.update(inode, None, |nodes, _| nodes.close(handle))?
+    }
+}
+
+/// While this exists, the file of a node isn't frozen.
+pub(crate) struct Reservation<'a>(&'a FileNodeTable, u64);
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        let Self(table, node) = *self;
+        table.update(InodeId::from_st_ino(node), None, |nodes, _| nodes.end_reservation(node));
+    }
+}
+
+impl MountState {
+    /// Finds out at the start whether passthrough works, and closes the backing ids that earlier
+    /// server processes have left.
+    pub(crate) async fn probe_passthrough(&self) {
+        let mut id = None;
+        if self.may_freeze {
+            let probe = async {
+                let file = memfd_create("ebb-probe", MFdFlags::MFD_CLOEXEC)?;
+                self.backing_ids.register(file.as_fd()).await
+            };
+            id = self.report_failure(probe.await);
+        }
+        self.backing_ids.close(id).await;
+    }
+
+    fn report_failure(&self, registered: io::Result<u32>) -> Option<u32> {
+        let counters = &self.request_meter.passthrough;
+        registered.inspect_err(|e| counters.report_problem(describe_failure(e))).ok()
+    }
+
+    /// Makes a decision that may lead to a change of the file through another node than before.
+    /// `None`: the table is inactive.
+    fn decide<T>(&self, a: &Attr, f: impl FnOnce(&mut FileNodes, Instant) -> T) -> Option<T> {
+        let decide = |nodes: &mut FileNodes, now| (f(nodes, now), nodes.current_node(a, now));
+        let (decision, current) = self.file_nodes.update(a.inode, Some(a), decide)?;
+        // Only the node with the inode's number has cached attributes, and may still have a name.
+        if current != a.inode.to_st_ino() {
+            self.kernel_cache.invalidate_attrs(a.inode);
+        }
+        Some(decision)
+    }
+
+    fn count_refusal(&self, _: Refused) -> ClientError {
+        self.request_meter.passthrough.refusals.fetch_add(1, Relaxed);
+        ClientError::Stale
+    }
+
+    /// Returns `a`, or ESTALE if `node` is frozen with other bytes.
+    pub(crate) fn check_frozen_node(&self, node: u64, a: Attr) -> Result<Attr> {
+        let checked =
+            self.file_nodes.update(a.inode, None, |nodes, now| nodes.check(node, &a, now));
+        checked.transpose().map_err(|refused| self.count_refusal(refused))?;
+        Ok(a)
+    }
+
+    /// Fails with ESTALE if `node` is frozen, and its file has changed.
+    pub(crate) async fn refuse_if_outdated(&self, node: u64) -> Result<()> {
+        if self.file_nodes.is_frozen(node) {
+            let attr = Box::pin(self.fs.getattr(InodeId::from_st_ino(node))).await?;
+            self.check_frozen_node(node, attr)?;
+        }
+        Ok(())
+    }
+
+    /// See [`FileNodes::check_lock`].
+    pub(crate) fn check_frozen_lock(&self, node: u64, a: &Attr) -> Result<()> {
+        let checked =
+            self.file_nodes.update(a.inode, None, |nodes, now| nodes.check_lock(node, a, now));
+        checked.unwrap_or(Ok(())).map_err(|refused| self.count_refusal(refused))
+    }
+
+    /// Admits an open for writing or a truncate, before it has any effect. The only error is
+    /// ESTALE.
+    pub(crate) fn reserve_node(
+        &self,
+        node: u64,
+        is_repeat: bool,
+        a: &Attr,
+    ) -> Result<Reservation<'_>> {
+        let reserved = self.decide(a, |nodes, now| nodes.reserve(node, is_repeat, a, now));
+        reserved.transpose().map_err(|refused| self.count_refusal(refused))?;
+        Ok(Reservation(&self.file_nodes, node))
+    }
+
+    /// Records the open of a CREATE, and returns the node for its reply.
+    pub(crate) fn admit_created_file(&self, file: &OpenResult) -> u64 {
+        self.decide(&file.attr, |nodes, now| nodes.create(file.handle, &file.attr, now))
+            .unwrap_or_else(|| self.file_nodes.current_node(&file.attr))
+    }
+
+    /// Decides an open of a file with the attributes `a`. Returns the backing id if the open is
+    /// frozen. The only error is ESTALE.
+    pub(crate) async fn admit_open(&self, open: NewOpen, a: &Attr) -> Result<Option<u32>> {
+        let may_freeze = |nodes: &mut FileNodes, now| nodes.may_freeze(open.node, now);
+        let mut offer = None;
+        if self.may_freeze
+            && open.only_reads
+            && a.size >= ebb_client::WHOLE_FILE_BYTES_MIN
+            && self.file_nodes.update(a.inode, Some(a), may_freeze) == Some(true)
+        {
+            offer = Box::pin(self.register_whole_file(open.handle, a)).await;
+        }
+        let Some(decision) = self.decide(a, |nodes, now| nodes.open(open, a, offer, now)) else {
+            let is_current = open.node == self.file_nodes.current_node(a);
+            return if is_current || open.is_repeat { Ok(None) } else { Err(ClientError::Stale) };
+        };
+        if offer.is_some() && decision != Ok(offer) {
+            self.backing_ids.close(offer).await;
+        }
+        let backing_id = decision.map_err(|refused| self.count_refusal(refused))?;
+        if backing_id.is_some() {
+            self.request_meter.passthrough.frozen_opens.fetch_add(1, Relaxed);
+            // The kernel may have got its size before the version of this open.
+            self.kernel_cache.invalidate_attrs(a.inode);
+        }
+        Ok(backing_id)
+    }
+
+    /// Returns a new backing id with the bytes of the version `a`, if the local cache has them.
+    async fn register_whole_file(&self, handle: FileHandle, a: &Attr) -> Option<u32> {
+        // The next server process must learn of the open.
+        if self.mount_journal.0.as_ref().is_some_and(|journal| journal.is_read_only()) {
+            return None;
+        }
+        let file = self.fs.whole_file(handle).await?;
+        // The file has had that version before the call above, and after it.
+        let version = |a: &Attr| (a.object_lineage, a.etag, a.content_id);
+        self.fs.getattr(a.inode).await.ok().filter(|after| version(after) == version(a))?;
+        let register = async {
+            // The kernel opens the backing file with the program's flags, or fails with EIO.
+            fcntl(&file, FcntlArg::F_SETFL(OFlag::O_DIRECT))
+                .map_err(|_| io::Error::other("cache_dir lacks O_DIRECT; choose another"))?;
+            self.backing_ids.register(file.as_fd()).await
+        };
+        self.report_failure(register.await)
+    }
+}
