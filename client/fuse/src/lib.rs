@@ -31,6 +31,8 @@ mod connection;
 mod convert;
 mod directory;
 mod file_nodes;
+#[cfg(test)]
+mod file_nodes_tests;
 mod filesystem;
 mod kernel;
 mod kernel_cache;
