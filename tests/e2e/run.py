@@ -100,6 +100,7 @@ MODULES = [
     "locked_reads",
     "local_cache",
     "whole_files",
+    "passthrough",
     "xattrs",
     "suites",
     "disaster",
