@@ -1,11 +1,19 @@
 """`ebb bench`: all results and ratios are there, or a message says what is missing. No file stays
-behind."""
+behind. The same for `scripts/compare`."""
 
 import json
 import shutil
+import sys
+import tempfile
+from pathlib import Path
 
-from harness import alone, check, cluster, slow, wait_for
+import buckets
+import harness
+from compare_sides import shell
+from harness import HANG_SECONDS, Skipped, alone, check, cluster, slow, wait_for
 from python import LARGE, need
+
+COMPARE = f"{sys.executable} {Path(__file__).parents[2] / 'scripts/compare'}"
 
 
 @slow
@@ -46,7 +54,7 @@ def test_engines_are_compared_or_the_build_command_is_printed():
 @alone
 def test_a_chunk_bench_tells_how_writes_were_grouped():
     """Ratios of writes come with the writes per journal batch, next to fio where it is installed.
-    No file stays behind."""
+    No file stays behind. The same for `scripts/compare`."""
     with cluster(nodes=1) as c:
         tools = [t for t in ("fio", "iperf3") if shutil.which(t)]
         p = c.ebb(
@@ -145,7 +153,7 @@ def test_two_clusters_are_measured_in_turn():
 @alone
 def test_a_meta_bench_compares_and_leaves_nothing():
     """Each operation has a row, next to the local file system and Redis where it is installed.
-    Nothing stays behind."""
+    Nothing stays behind. The same for `scripts/compare`."""
     with cluster(nodes=1) as c:
         p = c.ebb(
             "--json",
@@ -257,3 +265,27 @@ t.GPT2LMHeadModel(config).save_pretrained(sys.argv[1], max_shard_size="30MB")
         said = c.ebb(*bench, "--python", "false", ok=False).stderr
         check("it needs torch" in said, said)
         check(not (c.dir / "bench-model").exists(), "the copy is removed")
+
+
+@slow
+def test_compare_ranks_memory_against_memory_and_disk_against_disk():
+    """The sides of a real run get made-up rates, and a peer whose cache is in memory."""
+    if not buckets.is_installed("minio"):
+        raise Skipped("minio is not installed")
+    with tempfile.TemporaryDirectory() as scratch:
+        saved = Path(scratch) / "results.json"
+        options = f"--rows append --sides ebb,ebb-disk,disk,tmpfs --runs 1 --json {saved}"
+        shell(f"{COMPARE} {shutil.which(harness.EBB)} {options}", ".", 3 * HANG_SECONDS)
+        results = json.loads(saved.read_text())
+        samples = {sample["side"]: sample for sample in results["samples"]}
+        check(list(samples) == ["Ebbtide", "the local disk", "tmpfs"], samples)
+        ours = samples["Ebbtide"]
+        check(ours["counts"]["calls.write"] >= ours["counts"]["records"], ours)
+        results["sides"]["Peer"] = results["sides"]["tmpfs"] | {"role": "peer", "name": "peer"}
+        rates = {"Ebbtide": 1, "Ebbtide, cache on disk": 2, "Peer": 3, "the local disk": 4}
+        results["samples"] = [ours | {"side": s, "value": rate} for s, rate in rates.items()]
+        saved.write_text(json.dumps(results))
+        tables = shell(f"{COMPARE} --show {saved}", ".", HANG_SECONDS).split("\n## ")
+    disk, memory = tables[2:4]
+    check("| 1/s | **2/s** | 4/s |" in disk and "RAM" not in disk, disk)
+    check("| 1/s | | **3/s** |" in memory and "RAM" in memory, memory)

@@ -6,9 +6,14 @@ The results are what `--json` saves: `sides` by their titles, a list of `samples
 
 import math
 
-from compare_sides import REQUESTS
+from compare_sides import DEFAULTS, DISK, MEMORY, REQUESTS
 
 CALLS_SHOWN = 4
+GROUPS = {
+    DEFAULTS: "With the defaults",
+    DISK: "With the best settings, and caches on the local disk",
+    MEMORY: "With the best settings, and caches in memory",
+}
 
 
 def cost(sample):
@@ -23,7 +28,7 @@ def figure(sample):
     if isinstance(value, str):
         return value
     if unit == "s":
-        return f"{value:.{2 if value < 10 else 1}f} s"
+        return f"{value:.{3 if value < 0.2 else 2 if value < 10 else 1}f} s"
     return f"{float(f'{value:.3g}'):,.0f}{'' if unit == '/s' else ' '}{unit}"
 
 
@@ -55,31 +60,72 @@ def print_table(title, head, lines):
         print(f"## {title}\n", text[0], "|---" * len(head) + "|", *text[1:], "", sep="\n")
 
 
-def print_figures(sides, rows):
-    ours, peers, disks = (
-        [title for title, side in sides.items() if side["role"] == role]
-        for role in ("ours", "peer", "disk")
-    )
-    with_best_peer, with_all = [], []
+def columns_of(group, sides):
+    """The sides of a group. Ours with its defaults is in each, because it has no other settings
+    for writes. The local disk is also the floor of the defaults."""
+
+    def is_shown(side):
+        if side["role"] == "local":
+            return (side["group"] == MEMORY) == (group == MEMORY)
+        return side["group"] == group or side["name"] == "ebb"
+
+    return {title: side for title, side in sides.items() if is_shown(side)}
+
+
+def print_figures(title, sides, rows):
+    lines = []
     for row, samples in rows.items():
-        cells = dict.fromkeys(sides, "") | {side: figure(s) for side, s in samples.items()}
-        ranking = sorted((s for s in samples if s not in disks), key=lambda s: cost(samples[s]))
+        cells = {side: figure(samples[side]) if side in samples else "" for side in sides}
+        mounts = [side for side in sides if side in samples and sides[side]["role"] != "local"]
+        ranking = sorted(mounts, key=lambda side: cost(samples[side]))
         if len(ranking) > 1 and cost(samples[ranking[0]]) < math.inf:
             best = cells[ranking[0]]
             cells |= {side: f"**{best}**" for side in ranking if cells[side] == best}
-        peer = next((f"{cells[side]}, {side}" for side in ranking if side in peers), "")
-        with_best_peer.append([row, *map(cells.get, ours), peer, *map(cells.get, disks)])
-        with_all.append([row, *cells.values()])
-    if peers:
-        print_table("Beside the best peer", ["", *ours, "the best peer", *disks], with_best_peer)
-    titles = [f"{s} {sides[s]['version'] or ''}".strip() if s in peers else s for s in sides]
-    print_table("All sides", ["", *titles], with_all)
+        if any(cells.values()):
+            lines.append([row, *cells.values()])
+    sources = ["*reads again from*", *(f"*{side['source']}*" for side in sides.values())]
+    print_table(title, ["", *sides], lines and [sources, *lines])
+
+
+def print_groups(sides, rows):
+    # The local file systems need a table of their own only if no mount is measured.
+    mounts = [side for side in sides.values() if side["role"] != "local"]
+    groups = {side["group"] for side in mounts or sides.values()}
+    if any(side["name"] == "tmpfs" for side in sides.values()):
+        groups.add(MEMORY)
+    for group, title in GROUPS.items():
+        if group in groups:
+            print_figures(title, columns_of(group, sides), rows)
+
+
+def command_of(row, counts):
+    """What the counts of a row are for. If a command gives several rows, its first one has them."""
+    if row.startswith(("`juicefs bench`", "DLIO")):
+        return row.partition(":")[0]
+    return f"{row}: {counts['records']:,} times" if "records" in counts else row
+
+
+def print_usage(rows):
+    """Busy processors limit a row. With idle ones it waits: for S3, a disk, or round trips."""
+    lines = []
+    for row, samples in rows.items():
+        for side, sample in samples.items():
+            if "seconds" not in (counts := sample["counts"]):
+                continue
+            names = "seconds", "cpu.machine", "cpu.mount", "cpu.servers", "cpu.s3"
+            seconds = [f"{counts.get(name, 0):.2f}" for name in names]
+            lines.append(
+                [command_of(row, counts), side, *seconds, f"{counts.get('s3_requests', 0):,}"]
+            )
+    head = ["", "side", "seconds", "processor seconds", "of the mount", "of its servers", "of S3"]
+    print_table("What each command has used", [*head, "requests to S3"], lines)
 
 
 def print_counts(side, rows):
     lines = []
     for row, samples in rows.items():
-        if not (counts := samples.get(side, {}).get("counts")):
+        counts = samples.get(side, {}).get("counts", {})
+        if not any(name.startswith("calls.") for name in counts):
             continue
         calls, us = (
             {name.removeprefix(kind): n for name, n in counts.items() if name.startswith(kind)}
@@ -91,8 +137,7 @@ def print_counts(side, rows):
         longest = sorted(us, key=us.get, reverse=True)[:CALLS_SHOWN]
         cells.append(", ".join(f"{call} {calls[call]:,}" for call in frequent))
         cells.append(", ".join(f"{call} {us[call] / 1e6:.2f}" for call in longest))
-        is_bench = row.startswith("`juicefs bench`")
-        lines.append([row.partition(":")[0] if is_bench else row, *cells])
+        lines.append([command_of(row, counts), *cells])
     head = [name.replace("_", " ") for name in REQUESTS]
     head += ["synced writes", "FUSE requests", "the most frequent", "the most seconds"]
     print_table(f"Requests of {side}", ["", *head], lines)
@@ -104,10 +149,17 @@ def print_tables(results):
         runs.setdefault(sample["workload"], set()).add(sample["run"])
     counted = ", ".join(f"{workload} {len(numbers)}" for workload, numbers in runs.items())
     print(f"{results['machine']}. Medians. Runs: {counted or 'none'}.\n")
-    print_figures(sides, rows)
+    print_groups(sides, rows)
+    lines = [
+        [title, side["version"] or "", side["options"] and f"`{side['options']}`"]
+        for title, side in sides.items()
+        if side["role"] != "local"
+    ]
+    print_table("Settings", ["", "version", "options of the mount"], lines)
     head = ["where the data is", "after `close` or `rename`", "after `fsync`"]
     lines = [[title, *side["durability"]] for title, side in sides.items()]
     print_table("What is durable when a row ends", head, lines)
+    print_usage(rows)
     for side in sides:
         print_counts(side, rows)
     for failure in results["failures"]:

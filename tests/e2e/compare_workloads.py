@@ -1,28 +1,15 @@
-"""The workloads of scripts/compare. Each is a function that gives a few rows of the table.
+"""The general workloads of scripts/compare: large files, source trees, and installers."""
 
-A workload gets a `Turn`: an empty directory on a new side. Its inputs, such as an archive or
-wheels, are made once on the local disk, and commands find them in `$INPUTS`. So no measured command
-uses a package registry.
-"""
-
-import collections
-import collections.abc
-import contextlib
-import dataclasses
 import json
 import os
 import re
-import shlex
-import subprocess
-import sys
 import time
-from pathlib import Path
 
 import harness
 from compare_sides import shell
+from compare_turns import PREPARE_SECONDS_MAX, PYTHON, Workload, size_text
 from small_files import source_tree
 
-PYTHON = shlex.quote(sys.executable)
 PIP = f"{PYTHON} -m pip --disable-pip-version-check -q"
 # uv would make hard links on the disk that has its cache, and copy to all other sides.
 UV = (
@@ -36,59 +23,9 @@ PNPM = (
 GIT = "git --git-dir=$INPUTS/git --work-tree=. -c user.name=a -c user.email=a@b"
 GREP = "grep -r no-such-line tree || test $? = 1"
 FIO = "fio --name=a --filename=large --readonly --thread --group_reporting --output-format=json"
-# A read of the large file is short, and leaves no trace. So each turn repeats it.
-READ_REPEATS = 3
-PREPARE_SECONDS_MAX = 600
-
-
-class Turn:
-    """One workload on one side. `record` gets each row's name, unit, value and counts."""
-
-    def __init__(self, side, options, record):
-        self.side, self.options, self.record = side, options, record
-        side.run("mkdir work")
-        self.flush()
-
-    def run(self, command, mount=None):
-        return shell(command, (mount or self.side.dir) / "work", self.options.limit)
-
-    def flush(self):
-        self.side.flush()
-        shell("sync -f .", self.side.base, self.side.limit_seconds)
-
-    def drop_caches(self):
-        Path("/proc/sys/vm/drop_caches").write_text("3")
-        # The next row should not include the time to load its program.
-        shell("ls --version; grep --version", "/", self.options.limit)
-
-    @contextlib.contextmanager
-    def counting(self, mount):
-        """Yields a table, which gets the growth of the mount's counters when the block ends."""
-        growth, before = {}, collections.Counter(self.side.counts(mount))
-        try:
-            yield growth
-        finally:
-            growth.update(collections.Counter(self.side.counts(mount)) - before)
-
-    def time(self, row, command, mount=None):
-        """Records the seconds of a command, and returns the time at which it began."""
-        with self.counting(mount or self.side.dir) as counts:
-            began = time.monotonic()
-            try:
-                self.run(command, mount)
-            except subprocess.TimeoutExpired:
-                self.record(row, "s", f"over {self.options.limit:g} s", counts)
-                raise
-            seconds = time.monotonic() - began
-        self.record(row, "s", seconds, counts)
-        return began
-
-    def fio(self, row, unit, options):
-        for _ in range(READ_REPEATS):
-            self.drop_caches()
-            with self.counting(self.side.dir) as counts:
-                read = json.loads(self.run(f"{FIO} {options}"))["jobs"][0]["read"]
-            self.record(row, unit, read["runtime"] / 1000 if unit == "s" else read["iops"], counts)
+# A read of the large file is short, and leaves no trace. So a turn repeats it, unless its reads of
+# that kind have taken this long already.
+READ_REPEATS, REPEAT_SECONDS_MAX = 3, 3
 
 
 # -- inputs ----------------------------------------------------------------
@@ -97,6 +34,11 @@ class Turn:
 def make_large(inputs, options):
     with open(inputs / "large", "wb") as file:
         file.writelines([os.urandom(1 << 20)] * options.mib)
+
+
+def make_large_data(inputs, options):
+    (inputs / "data").mkdir()
+    make_large(inputs / "data", options)
 
 
 def make_archive(inputs, options):
@@ -134,27 +76,51 @@ def fill_pnpm_store(inputs, _):
 
 
 def large(turn):
-    """write a large file; read it in order and at random"""
-    mib = turn.options.mib
-    size = f"{mib} MiB" if mib % 1024 else f"{mib // 1024} GiB"
-    began = turn.time(f"write {size}, fsync", "dd if=$INPUTS/large of=large bs=1M conv=fsync")
-    turn.side.flush()
-    if turn.side.s3 == "minio":
-        turn.record("the same, until it is in S3", "s", time.monotonic() - began, {})
-    turn.side.fill_cache(f"cd work; {FIO} --rw=read --bs=1m")
-    turn.flush()
-    turn.fio(f"read {size}", "s", "--rw=read --bs=1m")
+    """write a large file"""
+    row = f"write {size_text(turn.options.mib)}, fsync"
+    with turn.until_in_s3(f"write {size_text(turn.options.mib)}, until it is in S3"):
+        turn.time(row, "dd if=$INPUTS/large of=large bs=1M conv=fsync")
+
+
+def repeats():
+    deadline = time.monotonic() + REPEAT_SECONDS_MAX
+    return (n for n in range(READ_REPEATS) if time.monotonic() < deadline)
+
+
+def fio(turn, row, unit, options):
+    for _ in repeats():
+        turn.drop_caches()
+        with turn.counting(row) as counts:
+            read = json.loads(turn.run(f"{FIO} {options}"))["jobs"][0]["read"]
+        turn.record(row, unit, read["runtime"] / 1000 if unit == "s" else read["iops"], counts)
+
+
+def cached(turn):
+    """read a large file that each cache has: in order, at random, and mapped on a new mount"""
+    mib, side = turn.options.mib, turn.side
+    side.fill_cache("data/large")
+    side.drop_local_pages()
+    fio(turn, f"read {size_text(mib)}", "s", "--rw=read --bs=1m")
     for threads, name in (1, "1 thread"), (32, "32 threads"):
-        # Each thread has a part of the file, so no block is read twice.
+        # Each thread has a part of the file, so a block is read twice only at the speed of RAM.
         part = (mib << 20) // threads
         parts = f"--numjobs={threads} --size={part} --offset_increment={part}"
-        options = f"--rw=randread --bs=4k --direct=1 --runtime=700ms {parts}"
-        turn.fio(f"random 4 KiB reads, {name}", "/s", options)
+        # All threads end together. fio would add up the rates of threads that ran one by one.
+        options = f"--rw=randread --bs=4k --direct=1 --runtime=700ms --time_based --exitall {parts}"
+        fio(turn, f"random 4 KiB reads, {name}", "/s", options)
+    row, touch = f"a new mount maps and touches {size_text(mib)}", turn.program("map_and_touch")
+    for _ in repeats():
+        side.unmount()
+        side.drop_local_pages()
+        side.mount()
+        with turn.counting(row) as counts:
+            seconds = touch("large")
+        turn.record(row, "s", seconds, counts)
 
 
 def juicefs_bench(turn, title, big_mib):
     sizes = f"--big-file-size {big_mib} --small-file-count {min(turn.options.files, 800) // 4}"
-    with turn.counting(turn.side.dir) as counts:
+    with turn.counting(f"{title}: write files of 128 KiB") as counts:
         report = turn.run(f"juicefs bench . -p 4 {sizes}")
     items = [
         ("Write small file", "write files of 128 KiB", "/s"),
@@ -241,31 +207,22 @@ def shared(turn):
     """a second mount reads and removes the tree; two mounts write in one directory"""
     turn.run("mkdir both; tar xf $INPUTS/tree.tar")
     turn.flush()
-    other = turn.side.other
+    other = turn.side.mount("other")
     turn.drop_caches()
-    turn.time("`grep -r` from a second mount", GREP, other)
-    turn.time("`rm -rf` from a second mount", "rm -rf tree", other)
+    turn.time("`grep -r` from a second mount", GREP, "other")
+    turn.time("`rm -rf` from a second mount", "rm -rf tree", "other")
     turn.flush()
     fill = "sh -ec 'for n in $(seq 500); do echo $n >$1/both/$0$n; done'"
     both = f"{fill} a . & {fill} b {other / 'work'}; wait $!"
     turn.time("two mounts make 1,000 files in one directory", both)
 
 
-@dataclasses.dataclass
-class Workload:
-    run: collections.abc.Callable
-    make_inputs: collections.abc.Callable = lambda inputs, options: None
-    # The programs that must be on the PATH.
-    needs: tuple = ()
-    # Whether it has rows that a local cache could speed up.
-    reads: bool = False
-
-
 WORKLOADS = {
-    "large": Workload(large, make_large, ("fio",), reads=True),
-    "bench": Workload(bench, needs=("juicefs",), reads=True),
-    "bench-small": Workload(bench_small, needs=("juicefs",), reads=True),
-    "tree": Workload(tree, make_archive, reads=True),
+    "cached": Workload(cached, make_large_data, ("fio",), reads=True),
+    "large": Workload(large, make_large),
+    "bench": Workload(bench, needs=("juicefs",), fills_node=True),
+    "bench-small": Workload(bench_small, needs=("juicefs",)),
+    "tree": Workload(tree, make_archive),
     "copy": Workload(copy, make_tree_to_copy, ("rsync",)),
     "pip": Workload(pip, download_wheels),
     "uv": Workload(uv, fill_uv_cache, ("uv",)),
