@@ -51,6 +51,7 @@ mod privileges;
 mod processes;
 mod readers;
 mod registrar;
+mod remote_registrar;
 mod session;
 mod shim;
 mod stale;
@@ -82,5 +83,6 @@ pub mod driver {
     pub use crate::link::SeqpacketSocket;
     pub use crate::mount::{mount_dev_fuse, mount_table, set_page_cache_limits};
     pub use crate::mountinfo::MountTableEntry;
+    pub use crate::remote_registrar::{REGISTRAR_ENV_VAR, RegistrarRequest};
     pub use crate::supervisor::{UNSEEN_SERVER_IS_DEAD_ENV_VAR, is_fuse_device_mounted};
 }

@@ -73,6 +73,18 @@ pub(crate) enum SupervisorMessage {
 #[derive(Debug)]
 pub struct SeqpacketSocket(pub(crate) OwnedFd);
 
+impl From<OwnedFd> for SeqpacketSocket {
+    fn from(socket: OwnedFd) -> Self {
+        Self(socket)
+    }
+}
+
+impl AsFd for SeqpacketSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
 impl SeqpacketSocket {
     pub(crate) fn pair() -> io::Result<(Self, Self)> {
         let (a, b) = net::socketpair(
@@ -103,7 +115,7 @@ impl SeqpacketSocket {
     pub fn listen(address: &SocketAddrUnix) -> io::Result<Self> {
         let socket = Self::new_unconnected()?;
         net::bind(&socket.0, address)?;
-        net::listen(&socket.0, 8)?;
+        net::listen(&socket.0, 128)?;
         Ok(socket)
     }
 
@@ -148,7 +160,7 @@ impl SeqpacketSocket {
     }
 
     /// The user id of the process at the other end of the socket.
-    pub(crate) fn peer_uid(&self) -> io::Result<u32> {
+    pub fn peer_uid(&self) -> io::Result<u32> {
         Ok(net::sockopt::socket_peercred(&self.0)?.uid.as_raw())
     }
 

@@ -40,7 +40,6 @@ fn describe_failure(e: &io::Error) -> String {
     match e.raw_os_error() {
         Some(libc::ENOTTY | libc::EOPNOTSUPP) => "it needs Linux 6.9 with FUSE_PASSTHROUGH".into(),
         Some(libc::EPERM) => "it needs CAP_SYS_ADMIN, and a mount made with the option".into(),
-        Some(libc::ELOOP) => "cache_dir is on overlayfs or the like; choose another".into(),
         _ => e.to_string(),
     }
 }

@@ -78,7 +78,7 @@ impl MountState {
         let file_nodes =
             Arc::new(FileNodeTable::new(config.passthrough, saved_files, mount_journal));
         let fuse_nodes = Arc::new(FuseNodeTable::new(mount_journal.clone()));
-        let registrar = Registrar::new(connection, config);
+        let registrar = Registrar::new(connection);
         let mut state = Self {
             fs: fs.clone(),
             kernel_file_versions: KernelFileVersionTable::default(),

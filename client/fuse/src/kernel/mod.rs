@@ -16,3 +16,5 @@ pub(crate) use request::{Operation, RESENT_BIT, ReadWriteArgs, Request};
 
 /// Maximum number of bytes in one read or write request from the kernel.
 pub(crate) const IO_BYTES_MAX: u32 = 1 << 20;
+/// The number of the device /dev/fuse.
+pub(crate) const FUSE_DEVICE_NUMBER: u64 = nix::sys::stat::makedev(10, 229);

@@ -25,7 +25,7 @@ mod server;
 
 pub use server::{MountHandover, SupervisorLink, UNSEEN_SERVER_IS_DEAD_ENV_VAR};
 
-use crate::kernel::Device;
+use crate::kernel::{Device, FUSE_DEVICE_NUMBER};
 use crate::link::{
     MountFdOrigin, NOTIFY_SOCKET_ENV_VAR, SeqpacketSocket, SupervisorMessage, notify_systemd,
     take_inherited_fd,
@@ -34,7 +34,7 @@ use crate::mountinfo::MountIdentity;
 use crate::processes::{bind_supervisor_socket, find_supervisor, has_process_died};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
-use nix::sys::stat::{major, makedev, minor};
+use nix::sys::stat::{major, minor};
 use nix::unistd::{Pid, geteuid, getppid};
 use std::fs::File;
 use std::io::{self, Read};
@@ -69,8 +69,6 @@ const SERVER_LIVENESS_POLL_MS: u8 = 100;
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The names under which /dev/fuse and the journal are kept in systemd's file descriptor store.
 const SYSTEMD_FD_NAMES: [&str; 2] = ["fuse", "journal"];
-/// The number of the device /dev/fuse.
-const FUSE_DEVICE_NUMBER: u64 = makedev(10, 229);
 
 /// The role of a process that runs `ebb mount --foreground`. A mount has two such processes, with
 /// the same command line. The server answers the kernel's FUSE requests, and the supervisor
