@@ -15,8 +15,9 @@
 //! 4. [`node`] makes a FUSE mount, or reuses one, and bind-mounts the volume into the pod.
 //! 5. [`supervisor`] keeps the mount's file descriptors open, and sends them to [`mounter`] with an
 //!    access token.
-//! 6. [`mounter`] starts an `ebb mount` process that serves the mount ([`servers`]). The mounter
-//!    doesn't have the cluster key.
+//! 6. [`mounter`] starts an `ebb mount` process that serves the mount ([`servers`]), with the
+//!    options of [`server_options`]. The mounter doesn't have the cluster key.
+//! 7. For passthrough, that process has [`supervisor`] register the files of its local cache.
 
 mod cluster;
 mod controller;
@@ -25,6 +26,7 @@ mod messages;
 mod mounter;
 mod node;
 mod rights;
+mod server_options;
 mod servers;
 mod settings;
 mod supervisor;
@@ -68,9 +70,8 @@ enum Command {
         /// File with the shared secret that authenticates this mounter to the node plugin
         #[arg(long)]
         secret_file: PathBuf,
-        /// Further options of `ebb mount -o` for each mount, such as cache_dir=DIR
-        #[arg(long)]
-        mount_options: Option<String>,
+        #[command(flatten)]
+        server_options: server_options::ServerOptions,
     },
 }
 
@@ -123,9 +124,9 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
     let runtime =
         || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     match command {
-        Command::Mounter { directory, secret_file, mount_options } => {
+        Command::Mounter { directory, secret_file, server_options } => {
             let secret = read_secret_file(&secret_file)?;
-            Ok(mounter::run_mounter(&directory, &secret, mount_options.as_deref(), &is_stopping)?)
+            Ok(mounter::run_mounter(&directory, &secret, server_options, &is_stopping)?)
         }
         Command::Controller(common) => runtime()?.block_on(async {
             let service = grpc::CsiService::Controller(Box::new(
@@ -156,6 +157,8 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
                 common.name.clone(),
                 grpc::CsiService::Node(node),
             )?;
+            let registrar = Arc::clone(&supervisor);
+            std::thread::Builder::new().spawn(move || registrar.run_registrar())?;
             supervisor.run(&kubelet.join("pods"), &read_secret_file(&secret_file)?, &is_stopping)
         }
     }

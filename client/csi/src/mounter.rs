@@ -5,14 +5,25 @@
 //! plugin is not running (R139). The mounter never closes its socket to the plugin, because the
 //! plugin would conclude that the mounter has died.
 
+use crate::server_options::ServerOptions;
 use crate::servers::{
     MOUNTER_SOCKET_NAME, MOUNTER_SOCKET_POLL_INTERVAL_MS, MountServerTable, MounterIpcMessage,
 };
 use ebb_fuse::driver::SeqpacketSocket;
 use rustix::net::SocketAddrUnix;
 use std::io;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The name of the socket on which the node plugin registers backing files for the FUSE servers.
+const REGISTRAR_SOCKET_NAME: &str = "registrar";
+
+/// Listens on a new socket in the current directory.
+fn listen(name: &str) -> io::Result<SeqpacketSocket> {
+    let _ = std::fs::remove_file(name);
+    SeqpacketSocket::listen(&SocketAddrUnix::new(name)?)
+}
 
 /// Runs the main loop of the CSI mounter process, which starts a FUSE server for each mount that
 /// the CSI node plugin makes.
@@ -23,19 +34,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(crate) fn run_mounter(
     directory: &Path,
     secret: &str,
-    mount_options: Option<&str>,
+    mut options: ServerOptions,
     is_stopping: &AtomicBool,
 ) -> io::Result<()> {
+    if options.passthrough {
+        options.registrar_socket =
+            Some(std::path::absolute(directory.join(REGISTRAR_SOCKET_NAME))?);
+    }
     std::env::set_current_dir(directory)?;
-    let _ = std::fs::remove_file(MOUNTER_SOCKET_NAME);
-    let listener = SeqpacketSocket::listen(&SocketAddrUnix::new(MOUNTER_SOCKET_NAME)?)?;
+    let listener = listen(MOUNTER_SOCKET_NAME)?;
     let (mut servers, mut plugin) = (MountServerTable::default(), None::<SeqpacketSocket>);
     loop {
         let is_stopping = is_stopping.load(Ordering::Relaxed);
         if is_stopping && servers.is_empty() {
             return Ok(());
         }
-        let failed = servers.reap_and_restart_servers(true, mount_options);
+        let failed = servers.reap_and_restart_servers(true, &options);
         let Some(link) = &plugin else {
             plugin = listener
                 .poll_readable(MOUNTER_SOCKET_POLL_INTERVAL_MS)
@@ -45,7 +59,12 @@ pub(crate) fn run_mounter(
                 // Ignore errors: if the plugin has died, the next `receive` reports it.
                 let _ = link.send(&MounterIpcMessage::Hello(secret.to_owned()), &[]);
                 servers.send_mounts_to_peer(&servers.connected_mount_ids(), link);
-                let _ = link.send(&MounterIpcMessage::Listed, &[]);
+                // Only the plugin keeps this socket. So while no plugin serves it, a server's
+                // connect fails at once.
+                let registrar =
+                    options.passthrough.then(|| listen(REGISTRAR_SOCKET_NAME).ok()).flatten();
+                let registrar = registrar.as_ref().map(AsFd::as_fd);
+                let _ = link.send(&MounterIpcMessage::Listed, registrar.as_slice());
             }
             continue;
         };

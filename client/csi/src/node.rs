@@ -232,7 +232,12 @@ impl CsiNodeService {
         let open = SetAttr { mode: Some(0o777), ..SetAttr::default() };
         session.0.setattr(job.dir, open).await.map_err(to_grpc_status)?;
         let mounted_dir_path = job.dir_path().trim_start_matches('/').to_owned();
-        Ok(PodVolumeAccess { user, volume_path: JOBS_PATH.to_owned(), mounted_dir_path })
+        Ok(PodVolumeAccess {
+            user,
+            volume_path: JOBS_PATH.to_owned(),
+            mounted_dir_path,
+            warm_paths: Vec::new(),
+        })
     }
 
     /// Finds or makes a FUSE mount with this token and these options, and returns its mount point.
@@ -248,6 +253,11 @@ impl CsiNodeService {
         let mut settings = format!("{token} {options:?}");
         if generic != GenericMountOptions::default() {
             settings += &format!(" {} {:?}", generic.flags.bits(), generic.security_options);
+        }
+        // A server warms only at its start, so other paths need another mount.
+        let warm_paths = access.warm_paths.clone();
+        if !warm_paths.is_empty() {
+            settings += &format!(" {warm_paths:?}");
         }
         let (mut reserved_mount_points, mount_id_prefix) =
             (self.lock_mount_points_being_published(), short_sha256_hex(&settings));
@@ -274,7 +284,7 @@ impl CsiNodeService {
                 let (cluster, options) =
                     (self.cluster.meta_addresses_csv.clone(), options.to_option_string());
                 self.supervisor.add_mount(
-                    FuseMountSpec { id, name, cluster, token, options },
+                    FuseMountSpec { id, name, cluster, token, options, warm_paths },
                     device,
                     journal,
                 );

@@ -50,6 +50,8 @@ pub(crate) struct PodVolumeAccess {
     pub(crate) volume_path: String,
     /// The directory that the pod sees: the volume's top directory, or a directory below it.
     pub(crate) mounted_dir_path: String,
+    /// The paths, from the file system's root, to fetch into the machine's local cache.
+    pub(crate) warm_paths: Vec<String>,
 }
 
 /// Checks that a pod may use a Kubernetes PersistentVolume (PV), which names a directory in the
@@ -64,12 +66,13 @@ pub(crate) async fn authorize_pod(
     context: &StringMap,
     needed: AccessRight,
 ) -> Result<PodVolumeAccess> {
-    let [path, namespaces] = settings::extract_known_settings(
+    let [path, namespaces, warm] = settings::extract_known_settings(
         "attribute of a volume",
         context,
-        ["path", PV_ATTRIBUTE_ALLOWED_NAMESPACES],
+        ["path", PV_ATTRIBUTE_ALLOWED_NAMESPACES, "warm"],
     )?;
     let folder = settings::validate_folder_path(path.unwrap_or(id))?.to_owned();
+    let warm_paths = settings::parse_warm_paths(&folder, warm.unwrap_or_default())?;
     let found =
         cluster.fetch_volumes().await?.into_iter().find(|v| is_path_within(&folder, &v.path));
     let owner = found.as_ref().and_then(|volume| volume.owner.clone());
@@ -91,7 +94,12 @@ pub(crate) async fn authorize_pod(
         }
         _ if has >= Some(needed) => {
             cluster.add_user_if_missing(&user).await?;
-            return Ok(PodVolumeAccess { user, volume_path: volume, mounted_dir_path: folder });
+            return Ok(PodVolumeAccess {
+                user,
+                volume_path: volume,
+                mounted_dir_path: folder,
+                warm_paths,
+            });
         }
         (Some(_), Some(_)) => {}
         _ => {
@@ -127,7 +135,7 @@ pub(crate) async fn authorize_pod(
     cluster
         .change_user_table(UserTableChange::Share { path, user: user.clone(), right: Some(needed) })
         .await?;
-    Ok(PodVolumeAccess { user, volume_path: volume, mounted_dir_path: folder })
+    Ok(PodVolumeAccess { user, volume_path: volume, mounted_dir_path: folder, warm_paths })
 }
 
 #[cfg(test)]

@@ -6,12 +6,16 @@
 //! descriptors open, so that the mounts survive a restart of either process
 //! (docs/change/PROTOCOL.md, R139).
 
-use ebb_fuse::driver::{SeqpacketSocket, UNSEEN_SERVER_IS_DEAD_ENV_VAR, is_fuse_device_mounted};
+use crate::server_options::ServerOptions;
+use ebb_fuse::driver::{
+    REGISTRAR_ENV_VAR, RegistrarRequest, SeqpacketSocket, UNSEEN_SERVER_IS_DEAD_ENV_VAR,
+    is_fuse_device_mounted,
+};
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
@@ -47,7 +51,12 @@ pub(crate) struct FuseMountSpec {
     pub(crate) name: String,
     pub(crate) cluster: String,
     pub(crate) token: String,
+    /// Only options that the previous release's `ebb mount` knows, because it may get them.
     pub(crate) options: String,
+    /// The paths that the server fetches into the local cache at its start. Release 0.1.0 ignores
+    /// and forgets them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warm_paths: Vec<String>,
 }
 
 /// A message between the CSI node plugin and the mounter, the process that runs the FUSE servers.
@@ -66,6 +75,9 @@ pub(crate) enum MounterIpcMessage {
     /// Tells the CSI node plugin that the list of existing mounts is complete. The mounter process,
     /// which runs the FUSE servers, begins each connection with `Hello`, one `Mount` for each of
     /// its mounts, and then this message.
+    ///
+    /// If the mounter offers passthrough, a listening socket comes with the message. The plugin
+    /// answers the servers' requests for backing files there. Release 0.1.0 closes the socket.
     Listed,
     /// Tells the CSI node plugin that the mount with this id was aborted, because its FUSE server
     /// kept failing. The sender is the mounter process, which runs the FUSE servers.
@@ -89,6 +101,8 @@ struct ServedMount {
     server_pid: Option<Pid>,
     server_started_at: Instant,
     consecutive_failure_count: u32,
+    /// The backing ids that this process has made for the mount's passthrough, and not yet closed.
+    backing_ids: BTreeSet<u32>,
 }
 
 /// The mounts of this machine, by id.
@@ -110,6 +124,7 @@ impl MountServerTable {
             server_pid: None,
             server_started_at,
             consecutive_failure_count: 0,
+            backing_ids: BTreeSet::new(),
         });
     }
 
@@ -146,17 +161,25 @@ impl MountServerTable {
         }
     }
 
+    /// Answers a server's request to register or close backing files.
+    pub(crate) fn answer_registrar_request(
+        &mut self,
+        request: RegistrarRequest,
+        socket: &SeqpacketSocket,
+    ) {
+        if let Some(served) = self.0.get_mut(&request.mount_id) {
+            request.answer(socket, served.fuse_device_fd.as_fd(), &mut served.backing_ids);
+        }
+    }
+
     /// Reaps FUSE servers that have exited, and drops the mounts that were unmounted. If
     /// `should_start_servers` is set, starts a server for each mount that has none; after a
     /// failure, no sooner than `FUSE_SERVER_RESTART_DELAY` after the last start. Returns the ids of
     /// the mounts that were aborted after too many failures.
-    ///
-    /// Each new server also gets `own_options`. They name paths of this container, so they are not
-    /// passed on with a mount.
     pub(crate) fn reap_and_restart_servers(
         &mut self,
         should_start_servers: bool,
-        own_options: Option<&str>,
+        own_options: &ServerOptions,
     ) -> Vec<String> {
         // Wait for any child, not only for FUSE servers: this process is pid 1 of its container, so
         // it must reap orphans, too.
@@ -192,9 +215,10 @@ impl MountServerTable {
                 && (h.consecutive_failure_count == 0
                     || h.server_started_at.elapsed() >= FUSE_SERVER_RESTART_DELAY)
         };
+        let mount_count = self.0.len();
         for served in self.0.values_mut().filter(is_due) {
             served.server_started_at = Instant::now();
-            match served.spawn_fuse_server(own_options) {
+            match served.spawn_fuse_server(own_options, mount_count) {
                 Ok(pid) => served.server_pid = Some(pid),
                 Err(error) => {
                     tracing::error!(%error, "cannot start `ebb mount`");
@@ -215,19 +239,26 @@ impl MountServerTable {
 }
 
 impl ServedMount {
-    fn spawn_fuse_server(&self, own_options: Option<&str>) -> io::Result<Pid> {
+    fn spawn_fuse_server(
+        &self,
+        own_options: &ServerOptions,
+        mount_count: usize,
+    ) -> io::Result<Pid> {
         // Duplicate the descriptors without close-on-exec, so that `ebb mount` inherits them. Only
         // one thread starts processes, so no other child gets the duplicates.
         let (device, journal) =
             (rustix::io::dup(&self.fuse_device_fd)?, rustix::io::dup(&self.takeover_journal_fd)?);
-        let FuseMountSpec { name, cluster, token, options, .. } = &self.spec;
+        let FuseMountSpec { id, name, cluster, token, options, warm_paths } = &self.spec;
+        let options = own_options.added_to(options, warm_paths, mount_count);
         let mut command = Command::new(std::env::current_exe()?.with_file_name("ebb"));
         let descriptors = format!("--fd={},{}", device.as_raw_fd(), journal.as_raw_fd());
-        command.args(["mount", "--foreground", &descriptors, "-o", options]);
-        command.args(own_options.into_iter().flat_map(|own| ["-o", own])).arg("--").arg(name);
+        command.args(["mount", "--foreground", &descriptors, "-o", &options, "--", name]);
         command.env_clear().envs([("EBB_CLUSTER", cluster), ("EBB_TOKEN", token)]);
         let log = std::env::var("EBB_LOG").unwrap_or("warn".into());
         command.envs([("HOME", "/"), ("EBB_LOG", &log), (UNSEEN_SERVER_IS_DEAD_ENV_VAR, "1")]);
+        if let Some(socket) = &own_options.registrar_socket {
+            command.env(REGISTRAR_ENV_VAR, format!("{id}:{}", socket.display()));
+        }
         if nix::unistd::geteuid().is_root() {
             command.uid(NOBODY_UID_AND_GID).gid(NOBODY_UID_AND_GID);
         }

@@ -12,6 +12,9 @@ use tonic::Status;
 /// The prefixes of the keys that Kubernetes itself adds to a CSI request's parameters and volume
 /// attributes.
 const KUBERNETES_KEY_PREFIXES: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
+/// Maximum length of all paths of the attribute `warm`, each with its folder. They must fit into
+/// one message to the mounter.
+const WARM_PATHS_BYTES_MAX: usize = 8 << 10;
 
 /// Looks up each name of `known` in the settings `given`, and returns an array with one optional
 /// value for each name. Fails if `given` has a name that is not in `known`, unless Kubernetes
@@ -47,6 +50,32 @@ pub(crate) fn validate_folder_path(path: &str) -> Result<&str> {
     Some(path.trim_matches('/')).filter(|path| is_volume_path(path)).ok_or_else(|| {
         Status::invalid_argument(format!("{path:?} is no folder below the root, such as /models"))
     })
+}
+
+/// Parses a PersistentVolume's attribute `warm`: paths in the volume's `folder`, separated by
+/// commas. Returns them as paths from the file system's root.
+pub(crate) fn parse_warm_paths(folder: &str, list: &str) -> Result<Vec<String>> {
+    let wrong = |why: String| Err(Status::invalid_argument(format!("the attribute warm {why}")));
+    let mut paths = Vec::new();
+    for given in list.split(',').map(str::trim).filter(|given| !given.is_empty()) {
+        let path = format!("{folder}/{}", given.trim_matches('/'));
+        let path = path.trim_end_matches('/');
+        if !is_volume_path(path) {
+            return wrong(format!(
+                "has {given:?}: write paths in the volume, such as /bert/model.safetensors, or / \
+                 for all of it"
+            ));
+        }
+        // In `ebb mount -o`, these characters would begin another option, or swallow the next.
+        if path.contains([',', '"']) {
+            return wrong(format!("can't name /{path}, which has a comma or a double quote"));
+        }
+        paths.push(format!("/{path}"));
+    }
+    if paths.iter().map(String::len).sum::<usize>() > WARM_PATHS_BYTES_MAX {
+        return wrong("has too many paths: name their directories".to_owned());
+    }
+    Ok(paths)
 }
 
 /// A hash of a text, as 32 hexadecimal digits.
@@ -175,6 +204,17 @@ mod tests {
             GenericMountOptions::default()
         );
         assert!(parse("cache_dir=/etc").expect_err("a path").message().contains("unknown"));
+    }
+
+    #[test]
+    fn warm_paths_stay_in_their_folder_and_add_no_option() {
+        let parsed = parse_warm_paths("m", "/, a/b/ ,/c").expect("paths");
+        assert_eq!(parsed, ["/m", "/m/a/b", "/m/c"]);
+        assert!(parse_warm_paths("a,b", "").expect("no paths").is_empty());
+        let many = "a,".repeat(WARM_PATHS_BYTES_MAX);
+        for (folder, list) in [("m", "../x"), ("m", "a\""), ("m,allow_other", "/"), ("m", &many)] {
+            assert!(parse_warm_paths(folder, list).expect_err(list).message().contains("warm"));
+        }
     }
 
     #[test]

@@ -7,13 +7,17 @@
 //! The plugin can't just wait for a new mounter, for two reasons. The kubelet may wait minutes
 //! before it restarts a container. And the kubelet never restarts a container whose last thread is
 //! blocked in a FUSE request.
+//!
+//! The plugin is also the registrar of the mounter's servers: it registers their backing files for
+//! passthrough, which takes a privilege. It accepts only files of the mounter's user (R278).
 
+use crate::server_options::ServerOptions;
 use crate::servers::{
     FuseMountSpec, MOUNTER_POD_EMPTYDIR_NAME, MOUNTER_SOCKET_NAME, MOUNTER_SOCKET_POLL_INTERVAL_MS,
     MountServerTable, MounterIpcMessage,
 };
 use crate::settings::short_sha256_hex;
-use ebb_fuse::driver::SeqpacketSocket;
+use ebb_fuse::driver::{RegistrarRequest, SeqpacketSocket};
 use rustix::fs::{Mode, OFlags};
 use rustix::net::SocketAddrUnix;
 use std::collections::HashMap;
@@ -40,6 +44,8 @@ struct MountsState {
     /// mounts since this node plugin started. Until then, `servers` may lack mounts that were made
     /// before the plugin's restart.
     has_received_mount_list: bool,
+    /// The socket on which the mounter's servers ask for backing files, and the mounter's user.
+    registrar_listener_and_uid: Option<(Arc<SeqpacketSocket>, u32)>,
 }
 
 #[derive(Default)]
@@ -84,7 +90,7 @@ impl FuseMountSupervisor {
         loop {
             let mut state = self.state();
             let link = state.socket_to_csi_mounter_process.clone();
-            state.servers.reap_and_restart_servers(link.is_none(), None);
+            state.servers.reap_and_restart_servers(link.is_none(), &ServerOptions::default());
             let may_exit = state.servers.is_empty() || link.is_some() && !is_mounter_stopping;
             if is_stopping.load(Ordering::Relaxed) && may_exit {
                 // Exit while holding the `state` lock, so that no gRPC call can add a mount between
@@ -110,9 +116,33 @@ impl FuseMountSupervisor {
                 }
                 Some(None) => {
                     tracing::warn!("the mounter has ended: this process serves its mounts");
-                    self.state().socket_to_csi_mounter_process = None;
+                    let mut state = self.state();
+                    state.socket_to_csi_mounter_process = None;
+                    state.registrar_listener_and_uid = None;
                 }
                 _ => {}
+            }
+        }
+    }
+
+    /// Answers the servers' requests for backing files, one at a time. Never returns. It has a
+    /// thread of its own, so a slow sender delays nothing but passthrough.
+    pub(crate) fn run_registrar(&self) -> ! {
+        loop {
+            let registrar = self.state().registrar_listener_and_uid.clone();
+            let Some((listener, uid)) = registrar else {
+                std::thread::sleep(SOCKET_DISCOVERY_RETRY_DELAY);
+                continue;
+            };
+            if !listener.poll_readable(MOUNTER_SOCKET_POLL_INTERVAL_MS) {
+                continue;
+            }
+            let Ok(socket) = listener.accept() else {
+                std::thread::sleep(SOCKET_DISCOVERY_RETRY_DELAY);
+                continue;
+            };
+            if let Some(request) = RegistrarRequest::receive(&socket, uid) {
+                self.state().servers.answer_registrar_request(request, &socket);
             }
         }
     }
@@ -125,17 +155,21 @@ impl FuseMountSupervisor {
     /// 3. Sends the mounter the mounts that it lacks.
     fn hand_over_fuse_mounts_to_peer(&self, link: SeqpacketSocket) {
         let mut theirs = Vec::new();
-        loop {
+        let listener = loop {
             match link.receive() {
                 Some((MounterIpcMessage::Mount(mount), descriptors)) => {
                     theirs.push(mount.id.clone());
                     self.state().servers.add_mount(mount, descriptors);
                 }
-                Some((MounterIpcMessage::Listed, _)) => break,
+                Some((MounterIpcMessage::Listed, mut descriptors)) => break descriptors.pop(),
                 _ => return,
             }
-        }
+        };
+        // The kernel names the mounter's user. Root's files are never registered.
+        let uid = link.peer_uid().ok().filter(|uid| *uid != 0);
+        let registrar = listener.map(|socket| Arc::new(socket.into())).zip(uid);
         let mut state = self.state();
+        state.registrar_listener_and_uid = registrar;
         state.servers.kill_all_servers();
         let mut ids = state.servers.connected_mount_ids();
         ids.retain(|id| !theirs.contains(id));
