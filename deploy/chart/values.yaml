@@ -104,9 +104,14 @@ driver:
   sidecars: {provisioner: "", resizer: "", registrar: ""}
   # A cache of clean file data on each machine (docs/use/CACHE.md). A size in Gi or Ti, such as
   # 100Gi, turns it on. Without a hostPath it is an emptyDir, and ends with the mounter's pod.
-  cache: {size: "", hostPath: ""}
-  # For the plugin and the mounter. The resources are the mounter's: up to 256 MiB for each mount.
-  # A limit would also count the pages of models that it reads ahead.
+  # With `passthrough`, the kernel reads wholly cached files by itself, and all pods of a machine
+  # share their pages. Such a reader keeps the bytes that it opened.
+  cache: {size: "", hostPath: "", passthrough: false}
+  # The number of mounts that share the mounter's memory request. Each may take its part, but at
+  # least 256Mi. A mount with more memory, up to 4Gi, has more data in flight.
+  mountsPerMachine: 4
+  # For the plugin and the mounter. The resources are the mounter's. A memory limit would also count
+  # the pages of models that it reads ahead.
   pod:
     resources: {requests: {cpu: 50m, memory: 256Mi}}
     tolerations: [{operator: Exists}]

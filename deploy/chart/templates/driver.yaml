@@ -1,6 +1,9 @@
 {{- $driver := .Values.driver }}
 {{- $unique := printf "%s-%s" .Release.Namespace .Release.Name }}
 {{- $account := print .Release.Name "-provisioner" }}
+{{- if and $driver.cache.passthrough (not $driver.cache.size) }}
+{{- fail "driver.cache.passthrough needs a cache: set driver.cache.size" }}
+{{- end }}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
@@ -132,6 +135,11 @@ spec:
         {{- with $driver.cache.size }}
         - --mount-options=cache_dir=/cache,cache_size={{ . }}B
         {{- end }}
+        # These are no arguments, because an image of the previous release would refuse them.
+        env:
+        - {name: EBB_MOUNTER_MEMORY, valueFrom: {resourceFieldRef: {resource: requests.memory}}}
+        - {name: EBB_MOUNTER_MOUNTS, value: "{{ int ($driver.mountsPerMachine | default 4) }}"}
+        - {name: EBB_MOUNTER_PASSTHROUGH, value: "{{ $driver.cache.passthrough | default false }}"}
         resources: {{ toJson $driver.pod.resources }}
         volumeMounts:
         - {name: secret, mountPath: /secret}
