@@ -441,6 +441,24 @@ def wrong_volumes_are_refused_in_words():
     wait_for("the mounts of node3 to end", lambda: not kube.processes("node3", "ebb", "mount"))
 
 
+def two_accounts_map_the_cached_model():
+    """kubernetes_driver.py counts the pages. Here the driver has the chart's own settings."""
+    kube.upgrade({"driver.cache.size": "1Gi", "driver.cache.passthrough": "true"})
+    kubectl("-n", "ebb", "rollout", "status", "daemonset/ebb-mounter")
+    sh("a1", "dd if=/dev/urandom of=/a/model bs=1M count=8 conv=fsync")
+    ebb("flush", "/", "--wait")
+    apply(*volume("warm", "warm", path=path_of("a"), namespaces="*", warm="/model"))
+    look = """import json, os
+with open("/m/model", "rb") as file:
+    print(json.loads(os.getxattr("/m", "system.ebb.stats"))["passthrough"]["backing_ids"])"""
+    for name in "ada", "bob":
+        start(of_kind("ServiceAccount", name), pod(name, {"m": "warm"}, serviceAccountName=name))
+        wait_for(
+            "passthrough", lambda n=name: sh(n, f"python -c {shlex.quote(look)}") == "1\n", pause=1
+        )
+    kubectl("delete", "pod", "ada", "bob")
+
+
 def a_false_mounter_gets_nothing():
     listen = """import os, socket
 os.chdir("/ebb-mounter"); s = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -543,9 +561,9 @@ def test_pods_get_their_volumes_and_no_others():
             "Ebbtide" in sh("a1", "wget -qO- http://ebb-gateway.ebb.svc.cluster.local:9001/"),
             "the page is served",
         )
-        return "; ".join(
-            [starts_of_pods(), reads_beside_a_mount_of_the_host(), first_byte_from_zero()]
-        )
+        times = [starts_of_pods(), reads_beside_a_mount_of_the_host(), first_byte_from_zero()]
+        two_accounts_map_the_cached_model()
+        return "; ".join(times)
 
 
 def kill(part):

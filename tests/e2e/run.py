@@ -139,6 +139,7 @@ MODULES = [
     "benches",
     "many_files",
     "core",
+    "kubernetes_driver",
     "kubernetes_releases",
     "kubernetes",
 ]
