@@ -5,6 +5,7 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::connection::grant::TransferredFile;
 use crate::connection::transfer;
 use crate::local_cache::{
     CacheKey, ClaimOutcome, LocalCache, PART_BYTES, PARTS_IN_FLIGHT_MAX, WholeFile,
@@ -44,7 +45,12 @@ impl OpenInode {
         self: &Arc<Self>,
         cache: &Arc<LocalCache>,
     ) -> Result<Option<CacheKey>> {
-        self.get_or_request_grant(None, None, self.fs_state.cluster.new_call_deadline()).await?;
+        let deadline = self.fs_state.cluster.new_call_deadline();
+        self.get_or_request_grant(None, None, deadline).await?;
+        if self.cache_key_and_grant().is_none() {
+            // A flush recalls no lease, so the open may have seen a file that is clean by now.
+            self.current_read_grant(deadline).await?;
+        }
         let Some((key, grant)) = self.cache_key_and_grant() else { return Ok(None) };
         let is_fetched = Arc::clone(self).fetch_into_local_cache(cache, key).await?;
         let is_current = is_fetched && self.has_content_of(&grant).await;
