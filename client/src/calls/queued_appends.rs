@@ -18,7 +18,10 @@ use crate::open::phase::OpenFileStateAtLeader;
 use crate::queue::delegations::QueuedAppends;
 use ebb_dataplane_protocol::InodeId;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// Pause before the commit of queued appends is repeated.
+const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Whether TensorBoard takes a file of this name for a log. Its writer creates the file without
 /// O_APPEND, and may begin to append much later.
@@ -124,6 +127,15 @@ impl FileSystem {
         report: impl FnOnce(&Result<()>),
     ) {
         let file = self.file(kept);
+        if let Ok(file) = &file {
+            // A release would give up. As for a batch, an outage of the leader only delays this.
+            file.inode.drain_write_buffer().await;
+            while file.inode.commit_size_and_attrs().await.is_err_and(|error| error.is_outage())
+                && !self.state.cluster.session.is_closed()
+            {
+                tokio::time::sleep(COMMIT_RETRY_DELAY).await;
+            }
+        }
         let sent = self.release(kept).await;
         if let Ok(file) = &file {
             file.inode.state().session_epoch_of_queued_appends = None;

@@ -249,6 +249,20 @@ fn the_only_file_of_tensorboard_is_queued_after_the_pauses_of_a_training() {
     });
 }
 
+#[test]
+fn queued_appends_outlast_an_outage_of_the_leader() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let fs = cluster.queueing_fs("writer").await;
+        Log::new(&fs, "d").await.queue(&fs, b"c").await;
+        cluster.server().pause();
+        sleep(Duration::from_secs(300)).await;
+        cluster.server().resume();
+        fs.sync_queued_changes().await.expect("nothing is lost");
+        assert_eq!(read(&cluster.fs("other").await, "d/log").await, b"abc");
+    });
+}
+
 /// Pauses a client with the queued record `c` beyond its session's end, and runs `meanwhile`.
 /// Returns the result of that client's next sync.
 async fn sync_after_pause(cluster: &TestCluster, meanwhile: impl AsyncFnOnce(Log)) -> Result<()> {
