@@ -1,11 +1,12 @@
 //! Lets one client of a machine fetch a range, while the others wait for it (R274).
 //!
-//! Both kinds of locks here are open file description locks (fcntl(2)). They exclude the tasks of
+//! All locks here are open file description locks (fcntl(2)). They exclude the tasks of
 //! one process as they exclude processes, and end with a process that dies. They only save work: no
 //! byte depends on them. So ranges may collide, and a lock that fails is left out.
 //!
 //! - A *claim* is a write lock on a range of the file `usage`, at an offset that follows from the
 //!   key.
+//! - A client that waits for a claim has a read lock on the same range of the directory.
 //! - A running *warm* has a read lock on one byte of the directory. Its offset follows from the
 //!   inode, so an open can wait before it knows the file's version.
 
@@ -22,6 +23,9 @@ use tokio::time::{Instant, sleep};
 
 /// Maximum number of a client's claims. Each takes a descriptor.
 pub(super) const CLAIMS_MAX: usize = 128;
+/// The same while another client waits for the file. The fill queue has room for this many
+/// readahead blocks, so the holder skips none that the others would have to fetch again.
+pub(super) const CLAIMS_WITH_WAITERS_MAX: usize = 48;
 /// Maximum number of a client's claims for the pieces around small misses.
 pub(super) const PIECE_CLAIMS_MAX: usize = 16;
 /// A small miss fetches the aligned *piece* of this size around it. A data node fetches the same
@@ -39,30 +43,48 @@ const WARM_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The shortest and the longest pause between two looks at a lock.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(100)];
 
-/// A lock on a byte range. Its descriptor is used for nothing else.
-pub(crate) struct RangeLock(File);
+/// A lock on a byte range.
+pub(crate) struct RangeLock(Arc<File>, Range<u64>);
 
 impl RangeLock {
-    fn take(file: File, kind: i32, range: Range<u64>) -> nix::Result<Self> {
-        fcntl(&file, FcntlArg::F_OFD_SETLK(&lock_request(kind, range)))?;
-        Ok(Self(file))
+    fn take(file: Arc<File>, kind: i32, range: Range<u64>) -> nix::Result<Self> {
+        fcntl(&file, FcntlArg::F_OFD_SETLK(&lock_request(kind, range.clone())))?;
+        Ok(Self(file, range))
     }
 }
 
 impl Drop for RangeLock {
     fn drop(&mut self) {
         // A close wouldn't end the lock if a forked child has the descriptor, too.
-        let _ = fcntl(&self.0, FcntlArg::F_OFD_SETLK(&lock_request(libc::F_UNLCK, 0..0)));
+        let _ = fcntl(&self.0, FcntlArg::F_OFD_SETLK(&lock_request(libc::F_UNLCK, self.1.clone())));
     }
 }
 
-/// An empty range reaches to the end of the file.
+impl CacheDirectory {
+    /// Whether a part of `range` is locked, other than through this directory's own descriptor.
+    fn has_lock_in(&self, range: Range<u64>) -> bool {
+        let mut lock = lock_request(libc::F_WRLCK, range);
+        fcntl(&self.handle, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok()
+            && i32::from(lock.l_type) != libc::F_UNLCK
+    }
+
+    /// Shows other clients that this one waits for `range` of the object.
+    pub(super) fn announce_wait(&self, key: CacheKey, range: &Range<u64>) -> Option<RangeLock> {
+        RangeLock::take(Arc::clone(&self.handle), libc::F_RDLCK, lock_range(key, 0, range)).ok()
+    }
+}
+
 fn lock_request(kind: i32, range: Range<u64>) -> libc::flock {
     let (l_start, l_len) = (range.start as i64, (range.end - range.start) as i64);
     libc::flock { l_type: kind as i16, l_whence: libc::SEEK_SET as i16, l_start, l_len, l_pid: 0 }
 }
 
-/// Offsets of locks are below 2^62, so that a file's range still fits behind them.
+/// Where a range of an object is locked. Its start is below 2^62, so its end is valid, too.
+fn lock_range(key: CacheKey, round: u32, range: &Range<u64>) -> Range<u64> {
+    let base = key.hash.rotate_right(64 * round) as u64 >> 2;
+    base + range.start..base + range.end
+}
+
 fn warm_lock_range(cluster: ClusterId, inode: InodeId) -> Range<u64> {
     let offset = (cluster.0 as u64 ^ inode.0) % (1 << 62);
     offset..offset + 1
@@ -139,29 +161,42 @@ impl LocalCache {
         wait: Duration,
         is_done: impl Fn(&Self, &CacheDirectory) -> bool + Clone + Send + 'static,
     ) -> ClaimOutcome {
+        let mut waiting = None;
         for round in 0..CLAIM_ROUNDS_MAX {
-            let (began, base) = (Instant::now(), key.hash.rotate_right(64 * round) as u64 >> 2);
+            let began = Instant::now();
             while began.elapsed() < wait {
-                let (range, is_done) = (base + range.start..base + range.end, is_done.clone());
+                let (locked, is_done) = (lock_range(key, round, &range), is_done.clone());
                 let attempt = move |cache: &Self, directory: &CacheDirectory| {
-                    let outcome = cache.try_claim(directory, range);
+                    let outcome = cache.try_claim(directory, key, locked);
                     // This check comes second, because a holder may finish just before the attempt.
                     if is_done(cache, directory) { Some(ClaimOutcome::Done) } else { outcome }
                 };
                 match self.inline_or_on_thread(attempt).await {
                     Some(Some(outcome)) => return outcome,
-                    Some(None) => pause_between_polls(began).await,
+                    Some(None) => {}
                     None => return ClaimOutcome::ToDo(None),
                 }
+                waiting = waiting.or_else(|| self.directory_if_open()?.announce_wait(key, &range));
+                pause_between_polls(began).await;
             }
         }
         ClaimOutcome::ToDo(None)
     }
 
-    /// Returns `None` if somebody else has claimed a part of `range`.
-    fn try_claim(&self, directory: &CacheDirectory, range: Range<u64>) -> Option<ClaimOutcome> {
+    /// Returns `None` if the caller must wait, usually because a part of `locked` is claimed.
+    pub(super) fn try_claim(
+        &self,
+        directory: &CacheDirectory,
+        key: CacheKey,
+        locked: Range<u64>,
+    ) -> Option<ClaimOutcome> {
+        if CLAIMS_MAX - self.claim_permits.available_permits() >= CLAIMS_WITH_WAITERS_MAX
+            && directory.has_lock_in(lock_range(key, 0, &(0..key.size)))
+        {
+            return None;
+        }
         let Ok(file) = directory.open_usage_file() else { return Some(ClaimOutcome::ToDo(None)) };
-        let lock = match RangeLock::take(file, libc::F_WRLCK, range) {
+        let lock = match RangeLock::take(Arc::new(file), libc::F_WRLCK, locked) {
             Err(nix::Error::EAGAIN | nix::Error::EACCES) => return None,
             lock => lock.ok(),
         };
@@ -178,20 +213,15 @@ impl LocalCache {
     ) -> Option<RangeLock> {
         self.open_directory_on_thread().await;
         let file = self.directory_if_open()?.reopen().ok()?;
-        RangeLock::take(file, libc::F_RDLCK, warm_lock_range(cluster, inode)).ok()
+        RangeLock::take(Arc::new(file), libc::F_RDLCK, warm_lock_range(cluster, inode)).ok()
     }
 
     /// Waits until no client of this cache warms the file, but at most for [`WARM_WAIT_MAX`].
     pub(crate) async fn wait_for_warm(self: &Arc<Self>, cluster: ClusterId, inode: InodeId) {
         self.open_directory_on_thread().await;
         let Some(directory) = self.directory_if_open() else { return };
-        let is_running = || {
-            let mut lock = lock_request(libc::F_WRLCK, warm_lock_range(cluster, inode));
-            fcntl(&directory.handle, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok()
-                && i32::from(lock.l_type) != libc::F_UNLCK
-        };
-        let began = Instant::now();
-        while is_running() && began.elapsed() < WARM_WAIT_MAX {
+        let (began, range) = (Instant::now(), warm_lock_range(cluster, inode));
+        while directory.has_lock_in(range.clone()) && began.elapsed() < WARM_WAIT_MAX {
             pause_between_polls(began).await;
         }
     }

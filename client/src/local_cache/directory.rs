@@ -22,6 +22,7 @@ use std::fs::{DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 /// Maximum number of files. It keeps a scan short, and the directory within the limits of ext4.
@@ -84,7 +85,7 @@ fn remove_old_directory(path: &Path) -> io::Result<u64> {
 
 /// The open directory. All files are opened through it, so its path is checked only once.
 pub(super) struct CacheDirectory {
-    pub(super) handle: File,
+    pub(super) handle: Arc<File>,
     /// Differs from boot to boot. `usage` and the marks may be outdated after a loss of power.
     pub(super) boot_id: Vec<u8>,
     old_directory: PathBuf,
@@ -120,7 +121,7 @@ impl CacheDirectory {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
         let boot_id = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        Ok(Self { handle, boot_id, old_directory: old_user_directory(dir) })
+        Ok(Self { handle: Arc::new(handle), boot_id, old_directory: old_user_directory(dir) })
     }
 
     fn open_name(&self, name: &str, flags: OFlags) -> io::Result<File> {

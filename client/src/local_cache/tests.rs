@@ -309,3 +309,15 @@ async fn the_directory_of_the_first_release_is_removed_by_a_clear_and_by_a_scan(
         assert!(!old.exists());
     }
 }
+
+#[test]
+fn a_client_for_which_others_wait_claims_no_more_than_its_queue_holds() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (cache, key) = (cache_in(dir.path(), 16 * MIB), CacheKey { hash: 7, size: 200 * MIB });
+    let [own, other] = [(); 2].map(|()| CacheDirectory::open(dir.path()).expect("opened"));
+    let claim_all = || Vec::from_iter(key.parts().map_while(|p| cache.try_claim(&own, key, p)));
+    let waiting = other.announce_wait(key, &(0..MIB));
+    assert_eq!(claim_all().len(), claim::CLAIMS_WITH_WAITERS_MAX);
+    drop(waiting);
+    assert_eq!(claim_all().len(), 200, "a single reader waits for no disk");
+}
