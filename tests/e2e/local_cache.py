@@ -19,7 +19,6 @@ from harness import check, cluster, free_port, mount_stats, slow, wait_for
 from kernel_requests import traced
 from metrics import scrape
 from models import model
-from suites import FSX, suite
 from supervisor import replace_server, work_under_kills
 
 MIB = 1 << 20
@@ -233,32 +232,6 @@ def test_a_gateway_shares_the_cache_of_a_mount_and_the_page_shows_its_hits():
             series = 'ebb_local_cache_reads_total{result="%s"}'
             hits, misses = (scrape(port)[series % result] for result in ("hit", "miss"))
             check(hits and not misses, f"{hits} hits, {misses} misses")
-
-
-@slow
-def test_fsx_on_two_mounts_with_a_local_cache():
-    """A file that fsx has open is dirty. So the hits come between its runs."""
-    with cluster(flush_after_ms=200) as c:
-        plain, mounts, base = c.mount("plain"), [mount(c, "a"), mount(c, "b")], c.dir.parent
-        config = base / "fsx.toml"
-        config.write_text(FSX)
-        for seed in range(10):
-            options = "-q", "-N", "200", "-S", str(seed), "-f", config, "-P", base
-            suite(["fsx", *options, mounts[seed % 2] / "shared"], base)
-            # With one size, only the content tells the versions apart.
-            os.truncate(plain / "shared", 2 * MIB)
-            expected = read(plain / "shared")
-            check(all(read(m / "shared") == expected for m in mounts), f"seed {seed}: old bytes")
-            c.ebb("flush", "--wait")
-            for m in mounts:
-
-                def is_hit(m=m, expected=expected, seed=seed):
-                    before = stats(m)["misses"]
-                    check(read(m / "shared") == expected, f"seed {seed}: wrong bytes in {m.name}")
-                    return stats(m)["misses"] == before
-
-                wait_for("a read without a miss", is_hit)
-        return f"hits: {[stats(m)['hits'] for m in mounts]}"
 
 
 @slow

@@ -98,6 +98,7 @@ MODULES = [
     "links",
     "locks",
     "locked_reads",
+    "cached_histories",
     "local_cache",
     "whole_files",
     "passthrough",
