@@ -205,6 +205,10 @@ impl OpenInode {
             {
                 return Ok(r);
             }
+            // The lease of a replaced object's open has ended without a handle.
+            if state.is_stale && state.registrations_by_file_handle.is_empty() {
+                return Err(ClientError::Stale);
+            }
             state.registrations_by_file_handle.keys().next_back().copied()
         };
         let Some(file_handle) = old else { return Err(ClientError::BadHandle) };
