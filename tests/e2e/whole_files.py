@@ -12,6 +12,7 @@ from pathlib import Path
 
 from full import small_disk
 from harness import (
+    alone,
     calls_begun,
     check,
     cluster,
@@ -92,7 +93,9 @@ def test_an_open_waits_for_the_warm_of_its_mount_also_after_a_kill():
 
 
 @slow
+@alone
 def test_eight_mounts_with_one_cache_fetch_one_copy_also_if_a_holder_is_killed_or_stopped():
+    """A client that gets no processor for a second counts as stopped, so this test runs alone."""
     data, copies = os.urandom(48 * MIB), {}
     with cluster(nodes=1) as c, ThreadPoolExecutor(9) as pool:
         store(c, dict.fromkeys(["no fault", "killed", "stopped"], data))

@@ -15,7 +15,7 @@ use super::{CacheKey, LocalCache};
 use ebb_dataplane_protocol::{ClusterId, InodeId};
 use nix::fcntl::{FcntlArg, fcntl};
 use std::fs::File;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
@@ -33,11 +33,15 @@ pub(super) const PIECE_CLAIMS_MAX: usize = 16;
 pub(super) const PIECE_BYTES: u64 = 256 << 10;
 /// Maximum size of a miss that fetches its piece.
 const SMALL_MISS_BYTES_MAX: u64 = 32 << 10;
-/// How long a miss waits for the holder of a claim, who may have been stopped.
+/// How long a miss waits for the holder of a claim while nothing of the file is stored. The holder
+/// may have been stopped.
 pub(super) const CLAIM_WAIT: Duration = Duration::from_secs(1);
-/// After that wait, the waiters compete for the same range in a new round. Otherwise all of them
-/// would fetch it. After the last round they do.
-const CLAIM_ROUNDS_MAX: u32 = 2;
+/// Stores of other ranges prolong that wait by at most this time. The holder is probably just slow,
+/// and a second fetch would make the data nodes slower still.
+const CLAIM_WAIT_EXTENSION_MAX: Duration = Duration::from_secs(10);
+/// After the wait, the waiters compete for the same range in a new round, with twice the wait.
+/// Otherwise all of them would fetch it. After the last round they do.
+const CLAIM_ROUNDS_MAX: u32 = 3;
 /// How long an open waits for a running warm of its file.
 const WARM_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The shortest and the longest pause between two looks at a lock.
@@ -81,7 +85,7 @@ fn lock_request(kind: i32, range: Range<u64>) -> libc::flock {
 
 /// Where a range of an object is locked. Its start is below 2^62, so its end is valid, too.
 fn lock_range(key: CacheKey, round: u32, range: &Range<u64>) -> Range<u64> {
-    let base = key.hash.rotate_right(64 * round) as u64 >> 2;
+    let base = key.hash.rotate_right(32 * round) as u64 >> 2;
     base + range.start..base + range.end
 }
 
@@ -153,7 +157,7 @@ impl LocalCache {
         self.claim(key, claimed, CLAIM_WAIT, is_stored).await
     }
 
-    /// Waits until `is_done`, or until the caller has a claim for `range`. Each round takes `wait`.
+    /// Waits until `is_done`, or until the caller has a claim for `range`. `wait` is for round 0.
     pub(super) async fn claim(
         self: &Arc<Self>,
         key: CacheKey,
@@ -163,18 +167,31 @@ impl LocalCache {
     ) -> ClaimOutcome {
         let mut waiting = None;
         for round in 0..CLAIM_ROUNDS_MAX {
-            let began = Instant::now();
-            while began.elapsed() < wait {
+            let (began, wait) = (Instant::now(), wait * (1 << round));
+            let (mut quiet_since, mut last_store) = (began, None);
+            loop {
+                let looked_at = Instant::now();
                 let (locked, is_done) = (lock_range(key, round, &range), is_done.clone());
                 let attempt = move |cache: &Self, directory: &CacheDirectory| {
                     let outcome = cache.try_claim(directory, key, locked);
                     // This check comes second, because a holder may finish just before the attempt.
-                    if is_done(cache, directory) { Some(ClaimOutcome::Done) } else { outcome }
+                    if is_done(cache, directory) {
+                        return ControlFlow::Break(ClaimOutcome::Done);
+                    }
+                    let stored_at = || cache.open_file(directory, key).ok()?.last_store_time();
+                    outcome.map_or_else(|| ControlFlow::Continue(stored_at()), ControlFlow::Break)
                 };
                 match self.inline_or_on_thread(attempt).await {
-                    Some(Some(outcome)) => return outcome,
-                    Some(None) => {}
+                    Some(ControlFlow::Break(outcome)) => return outcome,
+                    Some(ControlFlow::Continue(stored_at)) if stored_at != last_store => {
+                        (quiet_since, last_store) = (Instant::now(), stored_at);
+                    }
+                    Some(ControlFlow::Continue(_)) => {}
                     None => return ClaimOutcome::ToDo(None),
+                }
+                // The times are those of the look, because this client may be the slow one.
+                if looked_at >= (quiet_since + wait).min(began + wait + CLAIM_WAIT_EXTENSION_MAX) {
+                    break;
                 }
                 waiting = waiting.or_else(|| self.directory_if_open()?.announce_wait(key, &range));
                 pause_between_polls(began).await;

@@ -31,6 +31,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::time::SystemTime;
 
 pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
 const CHECKSUM_BYTES: usize = 8;
@@ -187,6 +188,11 @@ impl CacheFile {
         let zeros = vec![0; (blocks.end - blocks.start) as usize * CHECKSUM_BYTES];
         self.checksum_file().write_all_at(&zeros, self.key.checksum_offset(blocks.start))?;
         Ok(false)
+    }
+
+    /// When any client has last stored blocks in this file.
+    pub(super) fn last_store_time(&self) -> Option<SystemTime> {
+        self.buffered.metadata().and_then(|stat| stat.modified()).ok()
     }
 
     /// The disk space of both files.

@@ -310,6 +310,31 @@ async fn the_directory_of_the_first_release_is_removed_by_a_clear_and_by_a_scan(
     }
 }
 
+#[tokio::test]
+async fn a_miss_waits_for_a_slow_holder_while_the_file_gets_blocks() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [holder, waiter] = [(); 2].map(|()| cache_in(dir.path(), 16 * MIB));
+    let (key, bytes) = object(1, 4 * MIB);
+    let last = 3 * MIB..4 * MIB;
+    let _claim = holder.claim_range(key, last.clone(), last.clone()).await;
+    let directory = holder.open_directory().expect("opened");
+    let store = |offset: usize, length: usize| {
+        let (locked, blocks) = (directory.lock().expect("locked"), &bytes[offset..offset + length]);
+        locked.store(key, offset as u64, blocks, 16 * MIB).expect("stored");
+    };
+    // The passing of time is the workload. One task polls both, so a stall stops the waiter too.
+    let store_slowly = async {
+        for block in 0..150 {
+            store(block * 4_096, 4_096);
+            tokio::time::sleep(claim::CLAIM_WAIT / 100).await;
+        }
+        store(last.start as usize, MIB as usize);
+    };
+    let wait = waiter.claim_range(key, last.clone(), last.clone());
+    let ((), outcome) = futures::future::join(store_slowly, wait).await;
+    assert!(matches!(outcome, ClaimOutcome::Done), "the range is fetched twice");
+}
+
 #[test]
 fn a_client_for_which_others_wait_claims_no_more_than_its_queue_holds() {
     let dir = tempfile::tempdir().expect("a directory");
