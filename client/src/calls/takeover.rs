@@ -723,23 +723,23 @@ async fn fetch_session_state_from_leader(
         }
         // The metadata leader doesn't know that a file is open if this client created the file
         // locally, in a delegated directory. Only the delegation kept other clients from deleting
-        // the file's data, and the delegation will be returned. So give each such open a handle
-        // now. Buffered bytes may be appends, so the first handle takes the append lock (R271).
-        let opens = journal_records.records_by_open_inode.values().flat_map(|records| {
-            let delegated = records.open_file_records.iter().filter(|(o, _)| o.is_under_delegation);
-            let has_bytes = !records.buffered_write_segments.is_empty();
-            delegated.enumerate().map(move |(index, (saved, _))| (saved.inode, index, has_bytes))
-        });
-        for (inode, index, has_bytes) in Vec::from_iter(opens) {
+        // the file's data, and the delegation will be returned. So open each such file at the
+        // leader now. Buffered bytes may be appends, so they need the append lock (R271).
+        for records in journal_records.records_by_open_inode.values() {
+            let opens = &records.open_file_records;
+            let Some((saved, _)) = opens.iter().find(|(saved, _)| saved.is_under_delegation) else {
+                continue;
+            };
+            let inode = saved.inode;
             let own = (inode, HandleId(0))..=(inode, HandleId(u64::MAX));
-            if leader.handles.range(own).count() > index {
+            if leader.handles.range(own).next().is_some() {
                 continue;
             }
             let send = |op| shared.mutate_metadata(op, Some(epoch));
             // If the leader refuses that lock, it refuses the buffered writes, too.
-            let locked = match has_bytes && index == 0 {
-                true => send(Op::Append { inode, handle: None }).await.ok(),
-                false => None,
+            let locked = match records.buffered_write_segments.is_empty() {
+                true => None,
+                false => send(Op::Append { inode, handle: None }).await.ok(),
             };
             let has_had_write_grant = locked.is_some();
             let reply = match locked {
