@@ -47,22 +47,18 @@ impl FileSystem {
             return false;
         }
         let queued = cluster.queue().with_possible_log(inode.id, |delegations, dir| {
-            let now = Instant::now();
             if delegations.queued_appends.is_some() {
                 inode.state().session_epoch_of_queued_appends?;
-                delegations.appends_to_join(inode.id)?.last_close_at = now;
-                return Some(());
+                return delegations.appends_to_join(inode.id).map(drop);
             }
             let kept = self.share_handle_of(file, epoch)?;
             self.record_open_in_journal(&kept, Some(KEPT_OPEN_SYSCALL_ID));
             inode.state().session_epoch_of_queued_appends = Some(epoch);
-            delegations.record_use_of_log_in(dir, now);
+            delegations.record_use_of_log_in(dir, Instant::now());
             delegations.queued_appends = Some(QueuedAppends {
                 dir,
                 file: inode.id,
                 kept_open: kept.handle.0,
-                first_close_at: now,
-                last_close_at: now,
                 is_due: false,
             });
             let fs = self.clone();

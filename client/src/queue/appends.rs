@@ -7,11 +7,10 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::queue::delegations::QueuedAppends;
-use crate::queue::sender::{BATCH_SEND_DEBOUNCE_DELAY, BATCH_SEND_DELAY_MAX};
+use crate::queue::sender::BATCH_SEND_DELAY_MAX;
 use crate::queue::state::{ChangeQueue, ClientDelegationTable};
 use ebb_dataplane_protocol::InodeId;
 use ebb_rpc::awake;
-use std::time::Instant;
 
 impl ChangeQueue<'_> {
     /// Calls `with` while the queue is locked, if appends to `file` may be queued. `with` also gets
@@ -30,24 +29,20 @@ impl ChangeQueue<'_> {
         with(&mut state.delegations, dir)
     }
 
-    /// Waits as long as a batch would wait for more changes. Then no further close joins the queued
-    /// appends, and the caller must send them.
+    /// Waits for more closes, as long as a batch with staged files does, or until a call waits for
+    /// the queued appends. Then no further close joins them, and the caller must send them.
     pub(crate) async fn collect_appends(self) {
-        loop {
-            let changed = self.shared.appends_changed_notify.notified();
-            let due_at = {
-                let mut state = self.lock();
-                let Some(appends) = &mut state.delegations.queued_appends else { return };
-                let latest = appends.first_close_at + BATCH_SEND_DELAY_MAX;
-                let due_at = latest.min(appends.last_close_at + BATCH_SEND_DEBOUNCE_DELAY);
-                appends.is_due |= due_at <= Instant::now();
-                if appends.is_due {
+        let awaited = async {
+            loop {
+                let changed = self.shared.appends_changed_notify.notified();
+                if self.lock().delegations.queued_appends.is_none_or(|appends| appends.is_due) {
                     return;
                 }
-                due_at
-            };
-            let _ = tokio::time::timeout_at(due_at.into(), changed).await;
-        }
+                changed.await;
+            }
+        };
+        let _ = tokio::time::timeout(BATCH_SEND_DELAY_MAX, awaited).await;
+        self.lock().delegations.queued_appends.iter_mut().for_each(|all| all.is_due = true);
     }
 
     /// Ends the queued appends, and wakes what waits for them. After an error they count as lost.

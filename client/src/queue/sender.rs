@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 /// A batch of queued metadata changes is sent to the leader after this time without a new change,
 /// unless it has staged files. The batch is sent earlier if it is full or a caller waits for it.
-pub(super) const BATCH_SEND_DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
+const BATCH_SEND_DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
 /// Maximum time from the first change in a batch of queued metadata changes until the batch is
 /// sent, unless an earlier batch is still unanswered. It is long enough for a slow machine to
 /// collect many changes.

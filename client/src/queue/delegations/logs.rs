@@ -22,8 +22,6 @@ pub(crate) struct QueuedAppends {
     pub(crate) file: InodeId,
     /// The number of the open that keeps the file's buffer, handle and append lock.
     pub(crate) kept_open: u64,
-    pub(crate) first_close_at: Instant,
-    pub(crate) last_close_at: Instant,
     /// Whether they are being sent, or are about to be. No further close joins them then.
     pub(crate) is_due: bool,
 }
@@ -66,7 +64,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     }
 
     /// Returns the queued appends to `file`, if more may join them.
-    pub(crate) fn appends_to_join(&mut self, file: InodeId) -> Option<&mut QueuedAppends> {
-        self.queued_appends.as_mut().filter(|appends| appends.file == file && !appends.is_due)
+    pub(crate) fn appends_to_join(&self, file: InodeId) -> Option<QueuedAppends> {
+        self.queued_appends.filter(|appends| appends.file == file && !appends.is_due)
     }
 }

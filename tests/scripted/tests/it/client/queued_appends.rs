@@ -12,7 +12,7 @@ use ebb_sim::os::Machine;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 #[derive(Clone, Copy)]
@@ -91,7 +91,9 @@ fn a_follower_on_another_client_sees_each_closed_record() {
         let (log, mut all) = (Log::new(&fs, "d").await, b"abc".to_vec());
         log.queue(&fs, b"c").await;
         for record in 0..50 {
+            let began = Instant::now();
             assert_eq!(read(&other, "d/log").await, all);
+            assert!(began.elapsed() < Duration::from_millis(100), "a recall sends them at once");
             log.append(&fs, &[record]).await.expect("a record");
             all.push(record);
         }
