@@ -1,13 +1,14 @@
 //! A client dies, and the next one continues with its journal (PROTOCOL R131 to R133). These tests
 //! play the kernel's part: they repeat the call that had not returned.
 
-use super::cluster::{TestCluster, queueing, until};
+use super::cluster::{TestCluster, queueing, random_bytes, until};
 use super::queued::{at_once, filling, make, names};
 use super::staged::held_dir;
 use super::unsent::{TRUNCATE, WRITE, append_line};
 use ebb_client::{
-    FileHandle, FileOwner, FileSystem, InodeId, Journal, LockMode, OpenFlags, RangeLockRequest,
-    Result, SessionTakeoverInput, SetAttr, SetXattrCondition, Syscall, TimeChange, UnixNanos,
+    BufferScaleLimit, ClientConfig, FileHandle, FileOwner, FileSystem, InodeId, Journal, LockMode,
+    OpenFlags, RangeLockRequest, Result, SessionTakeoverInput, SetAttr, SetXattrCondition, Syscall,
+    TimeChange, UnixNanos,
 };
 use ebb_sim::os::Machine;
 use futures::StreamExt;
@@ -122,12 +123,18 @@ pub(super) struct Client {
     address: String,
     key: ebb_client::Credential,
     journal: Arc<OwnedFd>,
+    config: ClientConfig,
 }
 
 impl Client {
     pub(super) fn of(cluster: &TestCluster) -> Self {
         let journal = Arc::new(Journal::create_empty_memfd().expect("a file"));
-        Self { address: cluster.address.clone(), key: cluster.key.clone().into(), journal }
+        Self {
+            address: cluster.address.clone(),
+            key: cluster.key.clone().into(),
+            journal,
+            config: queueing(),
+        }
     }
 
     pub(super) async fn start(
@@ -144,7 +151,7 @@ impl Client {
             vec![self.address.clone()],
             self.key.clone(),
             "test",
-            queueing(),
+            self.config.clone(),
             takeover,
         );
         (fs.await.expect("a session"), journal)
@@ -400,6 +407,39 @@ fn the_next_server_does_not_apply_a_write_again_whose_reply_was_lost() {
         let (fs, _) = client.start(Vec::new()).await;
         fs.fsync(file.handle).await.expect("the write is answered");
         assert_eq!(other.read_file(b"f").await.expect("a read"), "newer");
+    });
+}
+
+#[test]
+fn a_server_with_a_lower_buffer_scale_sends_all_that_the_last_one_had_buffered() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start_behind_proxies(4).await;
+        let (mut client, (tell, told)) = (Client::of(&cluster), mpsc::channel());
+        (client.config.write_buffer_bytes, client.config.writes_in_flight_max) = (4 << 20, 2);
+        client.config.buffer_scale_limit =
+            BufferScaleLimit::of_memory_option(1 << 30).expect("enough");
+        let (rules, data) = (cluster.rules.clone(), random_bytes(1, 8 << 20));
+        let written = data.clone();
+        let work = async move |fs: FileSystem, _| {
+            let create = fs.create(InodeId::ROOT, b"f", 0o644, OWNER, NEW);
+            let create = Syscall::new(1, false).run_as_current_syscall(create);
+            let (file, session) =
+                (create.await.expect("a create").handle, fs.cluster().session_id());
+            rules.lose_next_write_of(session);
+            fs.write(file, 0, &written[..1 << 20]).await.expect("buffered");
+            rules.lost(session).await;
+            fs.write(file, 1 << 20, &written[1 << 20..]).await.expect("buffered");
+            assert_eq!(fs.stats().write_buffer_bytes, 8 << 20);
+            tell.send((file, session)).expect("the test waits");
+        };
+        client.live(work).await;
+        let (file, session) = told.recv().expect("a file");
+        client.config.buffer_scale_limit = BufferScaleLimit::default();
+        let (fs, _) = client.start(Vec::new()).await;
+        assert_eq!((fs.stats().buffer_scale, fs.stats().write_buffer_bytes), (1, 8 << 20));
+        cluster.rules.release(session);
+        fs.fsync(file).await.expect("all writes are answered");
+        assert!(cluster.fs("other").await.read_file(b"f").await.expect("a read") == data);
     });
 }
 
