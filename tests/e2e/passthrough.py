@@ -263,6 +263,33 @@ def test_a_file_with_an_ordinary_open_is_not_frozen_and_a_waiting_lock_sees_a_ch
             check(b"Stale" in waiter.communicate()[1], "a lock was granted over old bytes")
 
 
+def test_a_frozen_descriptor_gets_no_lock_on_a_dirty_file_after_a_takeover():
+    """An open for writing recalls no lease, and an inherited frozen open has no grant."""
+    with cluster(nodes=1) as c:
+        plain, m = whole_files(c, {"f": OLD})
+        with open_frozen(m / "f") as old:
+            # The first lock gets a handle, which after the takeover would bring a grant.
+            fcntl.flock(old, fcntl.LOCK_SH)
+            replace_server(m)
+            fcntl.flock(old, fcntl.LOCK_SH)
+            fcntl.flock(old, fcntl.LOCK_UN)
+            os.fstat(old.fileno())
+            with open(plain / "f", "r+b", 0):
+                expect(errno.ESTALE, lambda: fcntl.flock(old, fcntl.LOCK_SH), "a lock")
+
+
+def test_a_refused_lock_of_a_frozen_descriptor_ends_no_earlier_one():
+    with cluster(nodes=1) as c:
+        plain, m = whole_files(c, {"f": OLD})
+        with open_frozen(m / "f") as old:
+            fcntl.lockf(old, fcntl.LOCK_SH, 100)
+            with open(plain / "f", "r+b", 0) as writer:
+                expect(errno.ESTALE, lambda: fcntl.lockf(old, fcntl.LOCK_SH, 150, 50), "a lock")
+                mode = fcntl.LOCK_EX | fcntl.LOCK_NB
+                expect(errno.EAGAIN, lambda: fcntl.lockf(writer, mode, 50, 50), "the first lock")
+                fcntl.lockf(writer, mode, 100, 100)
+
+
 @slow
 def test_with_the_option_an_ordinary_open_of_a_replaced_object_never_gets_the_new_bytes():
     with cluster(nodes=1) as c:

@@ -2,7 +2,7 @@
 //! needs current data.
 
 use crate::shim::MountState;
-use ebb_client::{FileHandle, LockMode, RangeLockRequest, Result};
+use ebb_client::{FileHandle, InodeId, LockMode, RangeLockRequest, Result};
 
 impl MountState {
     /// Handles the close of a descriptor: flushes its writes, and ends all POSIX locks of the
@@ -29,15 +29,10 @@ impl MountState {
         wanted: RangeLockRequest,
         waits: bool,
     ) -> Result<()> {
-        let Some(attr) = self.fs.lock(handle, wanted, waits).await? else { return Ok(()) };
-        if self.file_nodes.is_frozen(node) {
-            let checked = self.check_frozen_lock(node, &attr);
-            if checked.is_err() {
-                let unlock = RangeLockRequest { mode: LockMode::Unlock, ..wanted };
-                Box::pin(self.fs.lock(handle, unlock, false)).await?;
-            }
-            return checked;
+        if wanted.mode != LockMode::Unlock && self.file_nodes.is_frozen(node) {
+            return Box::pin(self.lock_frozen_node(node, handle, wanted, waits)).await;
         }
+        let Some(attr) = self.fs.lock(handle, wanted, waits).await? else { return Ok(()) };
         if !self.kernel_file_versions.record_open(&attr, None, false).keep_cache {
             // The previous owner of the lock may have written to the file.
             self.preloader.stop_preload(attr.inode).await;
@@ -45,5 +40,31 @@ impl MountState {
             self.kernel_file_versions.confirm_page_drop_by_lock(&attr);
         }
         Ok(())
+    }
+
+    /// Takes a lock through a frozen open. No read follows that could notice a change, so the
+    /// leader must confirm the version after the grant (R276).
+    async fn lock_frozen_node(
+        &self,
+        node: u64,
+        handle: FileHandle,
+        wanted: RangeLockRequest,
+        waits: bool,
+    ) -> Result<()> {
+        let inode = InodeId::from_st_ino(node);
+        // An unlock of the range would also end the owner's earlier locks in it. So such an owner
+        // is checked first, too. After a late refusal it keeps the new lock until its close.
+        let has_other_locks = self.fs.may_hold_locks(inode, wanted.owner);
+        if has_other_locks {
+            self.check_frozen_lock(node, &self.fs.attr_from_leader(inode).await?)?;
+        }
+        self.fs.lock(handle, wanted, waits).await?;
+        let attr = self.fs.attr_from_leader(inode).await;
+        let checked = attr.and_then(|attr| self.check_frozen_lock(node, &attr));
+        if checked.is_err() && !has_other_locks {
+            let unlock = RangeLockRequest { mode: LockMode::Unlock, ..wanted };
+            self.fs.lock(handle, unlock, false).await?;
+        }
+        checked
     }
 }

@@ -15,6 +15,7 @@ use crate::journal::call::Syscall;
 use crate::journal::saved::ClientJournalRecord;
 use crate::open::file::{FileHandle, OpenFile};
 use crate::open::owners::{LockHolder, RecordedLockRequest};
+use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lock::{ConflictingLock, LockMode, RangeLockRequest};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply, RetryAfter, RetryReason};
@@ -30,6 +31,20 @@ fn whole_file_unlock(owner: u64) -> RangeLockRequest {
 }
 
 impl FileSystem {
+    /// Whether `owner` may have locks on the file.
+    pub fn may_hold_locks(&self, inode: InodeId, owner: u64) -> bool {
+        self.state.locks.owner_may_hold_locks(inode, owner)
+    }
+
+    /// Asks the leader for a file's attributes, whatever is cached. Leased attributes may not show
+    /// that the file is dirty, because a write grant recalls no lease (R248).
+    pub async fn attr_from_leader(&self, inode: InodeId) -> Result<Attr> {
+        match self.state.cluster.query(Query::Version(inode)).await? {
+            QueryReply::Attr(attr) => Ok(attr),
+            _ => Err(ClientError::Metadata("no attributes in the reply".into())),
+        }
+    }
+
     /// Locks or unlocks a range of an open file. Without `wait`, returns [`FsError::Locked`] if
     /// another owner has a conflicting lock. With `wait`, an interrupt of the [`crate::Syscall`]
     /// ends the wait with [`ClientError::Interrupted`]. Returns [`FsError::Deadlock`] if
