@@ -25,6 +25,7 @@ from harness import (
 from kernel_requests import traced
 from local_cache import MIB, OWN, mount, read, stats, store
 from models import model
+from passthrough import skip_without_passthrough
 from supervisor import replace_server
 
 
@@ -90,6 +91,18 @@ def test_an_open_waits_for_the_warm_of_its_mount_also_after_a_kill():
         wait_for("two whole files", lambda: stats(m)["whole_files"] == 2)
         before = fetched(m)
         check(read(m / "f") == data == read(m / "g") and fetched(m) == before, "no right hits")
+
+
+def test_the_first_open_after_the_warm_of_a_new_mount_is_frozen():
+    """The warm has the file open while the mount begins to serve."""
+    with cluster(nodes=1) as c:
+        store(c, {"f": os.urandom(2 * MIB)})
+        cache = c.dir.parent / "cache"
+        with paused_process(c.pid("node-1")):
+            m = c.mount("cached", "-o", f"cache_dir={cache},passthrough,warm=f")
+        skip_without_passthrough(m)
+        os.close(os.open(m / "f", os.O_RDONLY))
+        check(mount_stats(m)["passthrough"]["frozen_opens"] == 1, mount_stats(m)["passthrough"])
 
 
 @slow

@@ -107,6 +107,8 @@ impl MountState {
     /// journal.
     fn restore_from_journal(&mut self, mount_records: Vec<(MountJournalRecord, TakeoverNote)>) {
         let mut open_files = self.fs.open_files();
+        // A warm may have opened files by now. The kernel knows nothing of these, and closes none.
+        open_files.retain(|(handle, _)| self.fs.is_in_journal(*handle));
         // The open of a file's newest object decides which node is current.
         open_files.sort_by_key(|(_, attr)| std::cmp::Reverse(attr.object_lineage.0));
         for (handle, attr) in open_files {

@@ -203,6 +203,11 @@ impl FileSystem {
         files.iter().map(|file| (FileHandle(file.id), attr(&file.inode.state()))).collect()
     }
 
+    /// Whether the journal has this open. It has none that the client has made for itself.
+    pub fn is_in_journal(&self, handle: FileHandle) -> bool {
+        self.file(handle).is_ok_and(|file| file.journal_record.get().is_some())
+    }
+
     /// The parent of a directory.
     pub async fn parent(&self, inode: InodeId) -> Result<Attr> {
         self.state.query_attr(Query::Parent(inode)).await
