@@ -34,8 +34,8 @@ impl FileSystem {
         let (file, cache) = (self.file(handle)?, self.state.cluster.local_cache.as_ref());
         let is_large = file.inode.state().size() >= WHOLE_FILE_BYTES_MIN;
         let Some(cache) = cache.filter(|_| is_large) else { return Ok(None) };
-        let _warm = cache.announce_warm(self.cluster_id(), file.inode.id).await;
-        match file.inode.fetch_current_content(cache).await? {
+        let fetch = file.inode.fetch_current_content(cache);
+        match cache.run_as_warm(self.cluster_id(), file.inode.id, None, fetch).await? {
             Some(key) => Ok(cache.whole_file(key).await),
             None => Ok(None),
         }
@@ -58,9 +58,15 @@ impl FileSystem {
             if opened.attr.size == 0 {
                 return Ok(());
             }
-            // A small file gains nothing by being fetched first.
-            let _warm = warm.filter(|_| opened.attr.size >= WHOLE_FILE_BYTES_MIN);
-            let key = self.file(opened.handle)?.inode.fetch_current_content(cache).await?;
+            let file = self.file(opened.handle)?;
+            let fetch = file.inode.fetch_current_content(cache);
+            let key = if opened.attr.size >= WHOLE_FILE_BYTES_MIN {
+                cache.run_as_warm(self.cluster_id(), inode, warm, fetch).await?
+            } else {
+                // The open of a small file gains nothing by a wait.
+                drop(warm);
+                fetch.await?
+            };
             let why = "the bucket doesn't have this version yet: run `ebb flush --wait` first";
             key.map(drop).ok_or_else(|| failure(why))
         };

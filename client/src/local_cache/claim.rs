@@ -7,10 +7,11 @@
 //! - A *claim* is a write lock on a range of the file `usage`, at an offset that follows from the
 //!   key.
 //! - A client that waits for a claim has a read lock on the same range of the directory.
-//! - A running *warm* has a read lock on one byte of the directory. Its offset follows from the
-//!   inode, so an open can wait before it knows the file's version.
+//! - A running *warm* has a read lock on the directory. Its offset follows from the inode, so an
+//!   open can wait before it knows the file's version. Each byte stands for a second of the clock,
+//!   so the lock of a stopped warm soon means nothing.
 
-use super::directory::CacheDirectory;
+use super::directory::{CacheDirectory, now_seconds};
 use super::{CacheKey, LocalCache};
 use ebb_dataplane_protocol::{ClusterId, InodeId};
 use nix::fcntl::{FcntlArg, fcntl};
@@ -19,7 +20,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of a client's claims. Each takes a descriptor.
 pub(super) const CLAIMS_MAX: usize = 128;
@@ -44,6 +45,9 @@ const CLAIM_WAIT_EXTENSION_MAX: Duration = Duration::from_secs(10);
 const CLAIM_ROUNDS_MAX: u32 = 3;
 /// How long an open waits for a running warm of its file.
 const WARM_WAIT_MAX: Duration = Duration::from_secs(60);
+/// A warm that hasn't renewed its lock for this time counts as stopped.
+const WARM_LOCK_SECONDS: u64 = 10;
+const WARM_LOCK_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The shortest and the longest pause between two looks at a lock.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(100)];
 
@@ -89,9 +93,12 @@ fn lock_range(key: CacheKey, round: u32, range: &Range<u64>) -> Range<u64> {
     base + range.start..base + range.end
 }
 
-fn warm_lock_range(cluster: ClusterId, inode: InodeId) -> Range<u64> {
-    let offset = (cluster.0 as u64 ^ inode.0) % (1 << 62);
-    offset..offset + 1
+/// The bytes that stand for a warm of `inode` during the next `seconds`. The factor is that of
+/// Fibonacci hashing, which puts neighbouring inodes far apart.
+fn warm_lock_range(cluster: ClusterId, inode: InodeId, seconds: u64) -> Range<u64> {
+    let base = (cluster.0 as u64 ^ inode.0).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 2;
+    let now = base + now_seconds();
+    now..now + seconds
 }
 
 /// Sleeps for a quarter of the time since `began`. So a long wait needs few polls.
@@ -222,7 +229,8 @@ impl LocalCache {
         Some(ClaimOutcome::ToDo(claim))
     }
 
-    /// Makes the opens of a file wait, in all clients of this cache, until the result is dropped.
+    /// Makes the opens of a file wait, in all clients of this cache, until the result is dropped,
+    /// and for [`WARM_LOCK_SECONDS`] at most.
     pub(crate) async fn announce_warm(
         self: &Arc<Self>,
         cluster: ClusterId,
@@ -230,15 +238,35 @@ impl LocalCache {
     ) -> Option<RangeLock> {
         self.open_directory_on_thread().await;
         let file = self.directory_if_open()?.reopen().ok()?;
-        RangeLock::take(Arc::new(file), libc::F_RDLCK, warm_lock_range(cluster, inode)).ok()
+        let range = warm_lock_range(cluster, inode, WARM_LOCK_SECONDS);
+        RangeLock::take(Arc::new(file), libc::F_RDLCK, range).ok()
+    }
+
+    /// Runs `work`, and makes the opens of a file wait meanwhile. `earlier` is the lock of
+    /// [`Self::announce_warm`], if the caller has one.
+    pub(crate) async fn run_as_warm<T>(
+        self: &Arc<Self>,
+        cluster: ClusterId,
+        inode: InodeId,
+        earlier: Option<RangeLock>,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let (mut work, mut lock) = (std::pin::pin!(work), earlier);
+        loop {
+            // The new lock comes before the end of the old one.
+            drop(std::mem::replace(&mut lock, self.announce_warm(cluster, inode).await));
+            if let Ok(result) = timeout(WARM_LOCK_RENEWAL_INTERVAL, &mut work).await {
+                return result;
+            }
+        }
     }
 
     /// Waits until no client of this cache warms the file, but at most for [`WARM_WAIT_MAX`].
     pub(crate) async fn wait_for_warm(self: &Arc<Self>, cluster: ClusterId, inode: InodeId) {
         self.open_directory_on_thread().await;
         let Some(directory) = self.directory_if_open() else { return };
-        let (began, range) = (Instant::now(), warm_lock_range(cluster, inode));
-        while directory.has_lock_in(range.clone()) && began.elapsed() < WARM_WAIT_MAX {
+        let (began, now) = (Instant::now(), || warm_lock_range(cluster, inode, 1));
+        while directory.has_lock_in(now()) && began.elapsed() < WARM_WAIT_MAX {
             pause_between_polls(began).await;
         }
     }

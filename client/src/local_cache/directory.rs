@@ -44,13 +44,27 @@ const USAGE_FILE: &str = "usage";
 /// Ends the name of a file's second file, which has its checksums.
 const SUMS_SUFFIX: &str = ".sums";
 
-fn now_seconds() -> u64 {
+pub(super) fn now_seconds() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
 }
 
 /// An mtime in the future counts as old, so a clock that was set back keeps no file for ever.
 fn age_seconds(mtime: i64) -> u64 {
     now_seconds().abs_diff(mtime.max(0) as u64)
+}
+
+/// Checks that a cache of `bytes_max` keeps files of these sizes. The error says what to do.
+pub fn check_room_for_warm(
+    sizes: impl ExactSizeIterator<Item = u64>,
+    bytes_max: u64,
+) -> Result<(), String> {
+    // A scan frees a tenth of the cache, and would evict a long warm's first files for its last.
+    let room = if sizes.len() > 1 { bytes_max - bytes_max / 10 } else { bytes_max };
+    let space_for = |size| CacheKey { hash: 0, size }.space_for(&(0..size));
+    let needed = sizes.map(space_for).fold(0, u64::saturating_add);
+    let [needed_mib, room_mib] = [needed.div_ceil(1 << 20), room >> 20];
+    let why = || format!("{needed_mib} MiB don't fit, only {room_mib} MiB do: raise cache_size");
+    if needed <= room { Ok(()) } else { Err(why()) }
 }
 
 pub(super) fn file_name(hash: u128) -> String {

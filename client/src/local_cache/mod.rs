@@ -20,6 +20,7 @@ mod tests;
 mod whole;
 
 pub(crate) use claim::{Claim, ClaimOutcome};
+pub use directory::check_room_for_warm;
 pub(crate) use file::CacheKey;
 pub use file::WHOLE_FILE_BYTES_MIN;
 pub(crate) use whole::PART_BYTES;

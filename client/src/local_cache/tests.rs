@@ -336,6 +336,13 @@ async fn a_miss_waits_for_a_slow_holder_while_the_file_gets_blocks() {
 }
 
 #[test]
+fn a_warm_of_several_files_must_fit_into_the_space_that_a_scan_leaves() {
+    let fits = |sizes: &[u64]| check_room_for_warm(sizes.iter().copied(), 100 * MIB).is_ok();
+    assert!(fits(&[99 * MIB]) && fits(&[44 * MIB, 45 * MIB, 0]));
+    assert!(!fits(&[100 * MIB]) && !fits(&[45 * MIB, 46 * MIB]) && !fits(&[1; 30_000]));
+}
+
+#[test]
 fn a_client_for_which_others_wait_claims_no_more_than_its_queue_holds() {
     let dir = tempfile::tempdir().expect("a directory");
     let (cache, key) = (cache_in(dir.path(), 16 * MIB), CacheKey { hash: 7, size: 200 * MIB });

@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::local_cache::WHOLE_FILE_BYTES_MIN;
+use crate::local_cache::{WHOLE_FILE_BYTES_MIN, check_room_for_warm};
 use crate::paths::path::WalkEntry;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::InodeId;
@@ -35,7 +35,7 @@ impl FileSystem {
     /// Fetches the files at and below `paths` into the local cache. Follows symbolic links to
     /// files. Sends to `begun` when the opens of the first files wait.
     ///
-    /// A failure is logged, and is the cache's last problem. If the files are larger than the
+    /// A failure is logged, and is the cache's last problem. If the files don't fit into the
     /// cache, none is fetched.
     #[boxed]
     pub async fn warm_paths(&self, paths: Vec<String>, begun: oneshot::Sender<()>) {
@@ -51,9 +51,8 @@ impl FileSystem {
         }
         let (mut files, mut seen) = (list.files, BTreeSet::new());
         files.retain(|file| seen.insert(file.inode));
-        let bytes = files.iter().fold(0, |sum: u64, file| sum.saturating_add(file.size));
-        if bytes > cache.config.size_bytes {
-            let why = format!("{} MiB are more than the cache: raise cache_size", bytes >> 20);
+        let sizes = files.iter().map(|file| file.size);
+        if let Err(why) = check_room_for_warm(sizes, cache.config.size_bytes) {
             return report(ErrorKind::FileTooLarge, &paths.join(", "), &why);
         }
         // Only large files make opens wait, so they come first.

@@ -102,9 +102,9 @@ async fn warm_local_cache(root: &Path, is_json: bool) -> Result<(), CliError> {
     let files = list_local_files(root, device)?;
     let total_bytes = files.iter().fold(0, |sum: u64, (_, size)| sum.saturating_add(*size));
     // The server of an older release doesn't tell the size.
-    if (1..total_bytes).contains(&before.size_bytes) {
-        let [total, size] = [total_bytes, before.size_bytes].map(output::format_bytes);
-        return Err(wrong(&format!("{total} are more than the cache's {size}: raise cache_size")));
+    if before.size_bytes > 0 {
+        let sizes = files.iter().map(|(_, size)| *size);
+        ebb_client::check_room_for_warm(sizes, before.size_bytes).map_err(|why| wrong(&why))?;
     }
     let file_count = files.len() as u64;
     let start = WarmProgress { file_count, total_bytes, is_listed: true, ..Default::default() };

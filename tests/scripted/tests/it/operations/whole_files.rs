@@ -3,12 +3,13 @@
 
 use super::client::Client;
 use super::local_cache::{connect, stats};
-use super::rig::{MIB, Rig, plan, random_bytes, run};
+use super::rig::{MIB, Rig, only_if, plan, random_bytes, run};
 use crate::common::SECOND;
 use bytes::Bytes;
+use ebb_bucket::Operation;
 use ebb_client::{Advice, WholeFile};
 use ebb_sim::s3::FaultKind;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
@@ -101,7 +102,7 @@ fn an_open_waits_for_another_clients_warm_and_finds_the_file_whole() {
 }
 
 #[test]
-fn an_open_waits_one_minute_for_a_stopped_warm() {
+fn a_stopped_warm_delays_opens_for_ten_seconds_at_most() {
     run(async |rig| {
         let (dir, bytes) = start(rig).await;
         let (warmer, reader) = (connect(rig, &dir).await, connect(rig, &dir).await);
@@ -110,8 +111,34 @@ fn an_open_waits_one_minute_for_a_stopped_warm() {
         assert!(timeout(SECOND / 10, &mut stopped).await.is_err());
         let began = Instant::now();
         let file = Box::pin(reader.fs.open(inode, Default::default())).await.expect("an open");
-        assert!((60..65).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
+        assert!((8..12).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
         assert!(reader.read_at(file.handle, 0, SIZE).await == bytes, "wrong bytes");
+    });
+}
+
+#[test]
+fn an_open_waits_one_minute_for_a_warm_that_gets_no_bytes() {
+    run(async |rig| {
+        let (dir, _) = start(rig).await;
+        let (warmer, reader) = (connect(rig, &dir).await, connect(rig, &dir).await);
+        let inode = reader.stat("f").await.inode;
+        let open = async {
+            sleep(SECOND / 10).await;
+            let began = Instant::now();
+            reader.fs.open(inode, Default::default()).await.expect("an open");
+            began.elapsed()
+        };
+        // Each warm fails after a minute, and the second one is still running then.
+        let warm_later = async {
+            sleep(30 * SECOND).await;
+            reader.fs.warm_file(inode).await
+        };
+        rig.choose_faults(|request| only_if(request.operation == Operation::Get, FaultKind::Hold));
+        tokio::select! {
+            biased;
+            waited = Box::pin(open) => assert!((60..65).contains(&waited.as_secs()), "{waited:?}"),
+            _ = join(warmer.fs.warm_file(inode), warm_later) => panic!("the open still waits"),
+        }
     });
 }
 
