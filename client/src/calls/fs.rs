@@ -195,7 +195,10 @@ impl FileSystem {
 
     /// Returns the handle and the attributes of each open file, with the lineage of its open.
     pub fn open_files(&self) -> Vec<(FileHandle, Attr)> {
-        let files = Vec::from_iter(self.state.open_files_by_handle().values().cloned());
+        let appends = self.state.cluster.queue().lock().delegations.queued_appends;
+        let mut files = Vec::from_iter(self.state.open_files_by_handle().values().cloned());
+        // No program has the open that keeps queued appends.
+        files.retain(|file| appends.is_none_or(|appends| appends.kept_open != file.id));
         let attr = |state: &InodeState| Attr {
             object_lineage: state.object_lineage,
             ..state.effective_attr()

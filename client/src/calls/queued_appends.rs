@@ -11,14 +11,16 @@
 //! `open/append.rs` has the check that protects other clients' appends after a session's end.
 
 use crate::Result;
+use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::journal::saved::KEPT_OPEN_SYSCALL_ID;
+use crate::journal::saved::{KEPT_OPEN_SYSCALL_ID, OpenFileRecord};
 use crate::open::file::{FileHandle, OpenFile, OpenResult};
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::queue::delegations::QueuedAppends;
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{InodeId, ProtocolVersion};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
 
 /// Pause before the commit of queued appends is repeated.
 const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -43,7 +45,9 @@ impl FileSystem {
         let (inode, cluster) = (&file.inode, &self.state.cluster);
         let (_, epoch) = cluster.session.id_and_epoch();
         let may_queue = self.can_queue_metadata_changes() && inode.state().may_queue_appends(epoch);
-        if !may_queue || !cluster.queue().are_nodes_ready_for(inode.id) {
+        // The server of 0.1.0, which may take over until version 2, never releases a kept open.
+        let is_old = cluster.journal.as_ref().is_some_and(|j| j.version() < ProtocolVersion(2));
+        if !may_queue || is_old || !cluster.queue().are_nodes_ready_for(inode.id) {
             return false;
         }
         let queued = cluster.queue().with_possible_log(inode.id, |delegations, dir| {
@@ -97,6 +101,31 @@ impl FileSystem {
         is_covered
     }
 
+    /// Sends the queued appends that a takeover has restored. Returns the task that does so. Only
+    /// changes and syncs wait for it, because the file's node may be silent.
+    pub(crate) async fn resume_queued_appends(
+        &self,
+        mut kept_opens: Vec<OpenFileRecord>,
+    ) -> Option<JoinHandle<()>> {
+        kept_opens.sort_by_key(|saved| saved.file_handle);
+        let OpenFileRecord { file_handle: kept_open, inode: file, .. } = kept_opens.pop()?;
+        for ended in kept_opens {
+            // Its appends have ended, and only its record was left.
+            let _ = self.release(FileHandle(ended.file_handle)).await;
+        }
+        // The journal doesn't have the directory, so only the file reports a loss again.
+        let appends = QueuedAppends { dir: file, file, kept_open, is_due: true };
+        self.state.cluster.queue().lock().delegations.queued_appends = Some(appends);
+        let fs = self.clone();
+        Some(self.state.runtime.spawn(async move {
+            let queue = fs.state.cluster.queue();
+            fs.release_kept_open(FileHandle(kept_open), |sent| queue.end_queued_appends(sent))
+                .await;
+            // The grant may belong to the released handle, which other opens don't share here.
+            fs.state.find_open_inode(file).inspect(|open| open.state().access_grant = None);
+        }))
+    }
+
     /// Opens `file` once more for writing, under its handle of the session with this `epoch`.
     fn share_handle_of(&self, file: &OpenFile, epoch: u64) -> Option<OpenResult> {
         let remote = {
@@ -117,12 +146,9 @@ impl FileSystem {
 
     /// Sends a file's queued appends, by releasing its kept open. `report` gets the result while
     /// the journal still has that open, so that a crash can't hide a loss.
-    pub(crate) async fn release_kept_open(
-        &self,
-        kept: FileHandle,
-        report: impl FnOnce(&Result<()>),
-    ) {
+    async fn release_kept_open(&self, kept: FileHandle, report: impl FnOnce(&Result<()>)) {
         let file = self.file(kept);
+        let has_changes = file.as_ref().is_ok_and(|f| f.inode.state().has_uncommitted_changes());
         if let Ok(file) = &file {
             // A release would give up. As for a batch, an outage of the leader only delays this.
             file.inode.drain_write_buffer().await;
@@ -132,7 +158,14 @@ impl FileSystem {
                 tokio::time::sleep(COMMIT_RETRY_DELAY).await;
             }
         }
-        let sent = self.release(kept).await;
+        // Another client may have appended over bytes that a node had got, but the leader hadn't
+        // counted, when the session ended. Nothing shows that afterwards, so they count as lost.
+        let (_, epoch) = self.state.cluster.session.id_and_epoch();
+        let is_late = file.as_ref().is_ok_and(|file| file.inode.state().has_late_appends(epoch));
+        let mut sent = self.release(kept).await;
+        if has_changes && is_late {
+            sent = Err(ClientError::UnsyncedLost);
+        }
         if let Ok(file) = &file {
             file.inode.state().session_epoch_of_queued_appends = None;
         }

@@ -254,19 +254,16 @@ impl FileSystem {
         let kept_opens = journal_records.kept_opens();
         fs.restore_state_from_journal(journal_records, leader, &repeated);
         // No delegation is returned, and no change is made, before the queued appends (R272).
-        for OpenFileRecord { file_handle, inode, .. } in kept_opens {
-            let report = |sent: &Result<()>| {
-                if let Err(error) = sent {
-                    cluster.state.queue().lock().record_loss_in([inode], error);
-                }
-            };
-            fs.release_kept_open(FileHandle(file_handle), report).await;
-            // The grant may belong to the released handle, which other opens don't share here.
-            fs.state.find_open_inode(inode).inspect(|open| open.state().access_grant = None);
+        let appends_sent = fs.resume_queued_appends(kept_opens).await;
+        if appends_sent.is_none() {
+            cluster.state.metadata_cache.mark_open_files_restored_after_crash();
         }
-        cluster.state.metadata_cache.mark_open_files_restored_after_crash();
         if session.is_some() {
             tokio::spawn(async move {
+                if let Some(task) = appends_sent {
+                    let _ = task.await;
+                    cluster.state.metadata_cache.mark_open_files_restored_after_crash();
+                }
                 tokio::time::sleep_until(cached_until.into()).await;
                 let shared = &cluster.state;
                 (0..shared.meta_client.shard_count()).for_each(|shard| {

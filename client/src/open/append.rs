@@ -178,7 +178,8 @@ impl OpenInode {
 
     /// Takes the append lock again, before queued appends are written in a new session. Other
     /// clients may have used the file since the old one ended. Unless the file still ends where
-    /// the buffered bytes begin, the inode becomes stale, so that they are never written (R272).
+    /// the buffered bytes begin, the inode becomes stale, so that they are never written (R272). So
+    /// it does if earlier bytes have no commit, because others may have appended over those.
     pub(crate) async fn check_late_appends(&self, deadline: awake::Instant) -> Result<()> {
         let cluster = &self.fs_state.cluster;
         let _guard = cluster.lock_in_call(&self.access_grant_renewal_lock, deadline).await?;
@@ -190,7 +191,8 @@ impl OpenInode {
             self.send_op_on_open_file_to_leader(true, deadline, take_lock).await?;
         let mut state = self.state();
         state.append_lock = Some(AppendLock::from_open_reply(epoch, true));
-        state.is_stale |= state.buffer.start_offset() != Some(opened.attr.size);
+        state.is_stale |= state.buffer.start_offset() != Some(opened.attr.size)
+            || !state.uncommitted_end_offsets.is_empty();
         if state.is_stale {
             return Err(ClientError::Stale);
         }

@@ -79,7 +79,9 @@ impl ChangeQueue<'_> {
                 if !self.lock().delegations.queued_appends.is_some_and(is_awaited) {
                     return Ok(());
                 }
-                if awake::timeout_at_excluding_stalls(deadline, changed).await.is_err() {
+                let limit = self.connection.postponed(deadline);
+                let is_late = awake::timeout_at_excluding_stalls(limit, changed).await.is_err();
+                if is_late && awake::Instant::now() >= self.connection.postponed(deadline) {
                     let why = "no reply for earlier appends, which may wait for a data node";
                     return Err(ClientError::Metadata(why.into()));
                 }

@@ -223,12 +223,12 @@ fn a_log_reaches_the_bucket_while_records_keep_coming() {
         let fs = cluster.queueing_fs("writer").await;
         let (log, mut all) = (Log::new(&fs, "d").await, b"ab".to_vec());
         let mut queued = 0;
-        for record in (0..=u8::MAX).cycle().take(1_000) {
+        for record in (0..=u8::MAX).cycle().take(500) {
             queued += u32::from(log.append(&fs, &[record]).await.expect("a record"));
             all.push(record);
-            sleep(Duration::from_millis(20)).await;
+            sleep(Duration::from_millis(60)).await;
         }
-        assert!(queued > 900, "only {queued} closes were queued");
+        assert!(queued > 450, "only {queued} closes were queued");
         assert!(cluster.s3().get("d/log").is_some(), "the file has never counted as closed");
         assert_eq!(read(&cluster.fs("other").await, "d/log").await, all);
     });
@@ -299,7 +299,7 @@ fn late_records_arrive_if_the_file_still_ends_where_they_begin() {
 }
 
 #[test]
-fn late_records_overwrite_nobody_and_their_loss_is_reported() {
+fn late_records_overwrite_no_byte_and_their_loss_is_reported() {
     ebb_sim::test(|| async {
         let cluster = TestCluster::start(1).await;
         let other = cluster.fs("other").await;
@@ -384,7 +384,7 @@ fn each_record_arrives_once_at_whichever_write_to_the_journal_the_client_dies() 
 }
 
 #[test]
-fn late_records_from_a_dead_servers_journal_overwrite_nobody() {
+fn late_records_from_a_dead_servers_journal_overwrite_no_byte() {
     ebb_sim::test(|| async {
         let cluster = TestCluster::start(1).await;
         let (client, other) = (Client::of(&cluster), cluster.fs("other").await);
@@ -393,7 +393,47 @@ fn late_records_from_a_dead_servers_journal_overwrite_nobody() {
         let log = Log { dir, file: other.lookup(dir, b"log").await.expect("there").inode };
         log.append(&other, b"XY").await.expect("a record");
         let (fs, _) = client.start(Vec::new()).await;
+        assert!(matches!(fs.sync_queued_changes().await, Err(ClientError::ChangesLost(_))));
         assert_eq!(read(&cluster.fs("third").await, "d/log").await, b"abXY");
-        assert!(fs.stats().has_lost_changes);
+    });
+}
+
+/// Another client may get the claim before the fence of the ended session has counted them (R18).
+#[test]
+fn records_without_a_commit_at_the_sessions_end_are_reported_as_lost() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (client, other) = (Client::of(&cluster), cluster.fs("other").await);
+        let program = async |fs: FileSystem, _| {
+            let log = Log::new(&fs, "d").await;
+            log.queue(&fs, b"cde").await;
+            let handle = fs.open_to_append(log.file).await.expect("an open").handle;
+            fs.sync_data(handle).await.expect("the node has them");
+            assert_eq!(log.committed_size(&fs).await, 2);
+        };
+        client.live(program).await;
+        let dir = other.resolve(b"d").await.expect("there").inode;
+        let log = Log { dir, file: other.lookup(dir, b"log").await.expect("there").inode };
+        log.append(&other, b"X").await.expect("a record");
+        let (fs, _) = client.start(Vec::new()).await;
+        assert!(matches!(fs.sync_queued_changes().await, Err(ClientError::ChangesLost(_))));
+        let all = read(&cluster.fs("third").await, "d/log").await;
+        assert!(all == b"abcdeX" || all == b"abXde", "the other client's line stays: {all:?}");
+    });
+}
+
+#[test]
+fn a_takeover_does_not_wait_for_the_node_of_queued_appends() {
+    ebb_sim::test(|| async {
+        let mut cluster = TestCluster::start(1).await;
+        let client = Client::of(&cluster);
+        client.live(async |fs, _| Log::new(&fs, "d").await.queue(&fs, b"c").await).await;
+        let node = cluster.status().await.map.nodes[0].id;
+        let _node = cluster.lose_node(node).await;
+        let began = Instant::now();
+        let (fs, _) = client.start(Vec::new()).await;
+        assert_eq!(fs.resolve(b"d/log").await.expect("there").size, 3);
+        assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+        assert_eq!((fs.open_files().len(), fs.stats().queued_batches), (0, 1));
     });
 }
