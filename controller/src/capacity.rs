@@ -88,6 +88,14 @@ impl MachineCapacity {
         )
     }
 
+    /// The number of data nodes up to which a cluster grows without `--max`: one for each
+    /// processor, within half of the disk.
+    pub(crate) fn default_max_nodes(&self, node_bytes: u64, processors: u32) -> u32 {
+        // The second node is for a second copy.
+        let on_disk = (self.disk_usable_bytes / 2 / node_bytes.max(1)).max(2);
+        u32::try_from(on_disk).map_or(processors, |on_disk| on_disk.min(processors))
+    }
+
     fn share_of_disk(&self, nodes: u32) -> u64 {
         let share = self.disk_usable_bytes / (2 * u64::from(nodes)).max(10);
         (share - share % (1 << 30)).clamp(DEFAULT_NODE_BYTES_MIN, DEFAULT_NODE_BYTES_MAX)
@@ -209,6 +217,13 @@ mod tests {
         };
         assert_eq!([gib(0, 1), gib(29, 1), gib(259, 1), gib(8_000, 1)], [2, 2, 25, 64]);
         assert_eq!([gib(400, 5), gib(400, 20), gib(400, 150)], [40, 10, 2]);
+    }
+
+    #[test]
+    fn automatic_nodes_take_at_most_half_of_the_disk() {
+        let machine = MachineCapacity { disk_usable_bytes: 500 << 30, ..Default::default() };
+        let nodes = |gib: u64, processors| machine.default_max_nodes(gib << 30, processors);
+        assert_eq!([nodes(50, 16), nodes(50, 4), nodes(200, 16), nodes(200, 1)], [5, 4, 2, 1]);
     }
 
     #[test]

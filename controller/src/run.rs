@@ -339,8 +339,8 @@ async fn reconcile_once<L: ServerLauncher>(
             ..ReconcileSummary::default()
         });
     }
-    let machine_max = MachineCapacity::measure(&cluster.cluster_dir)
-        .max_nodes_and_limiting_resource(&cluster.config);
+    let machine = MachineCapacity::measure(&cluster.cluster_dir);
+    let machine_max = machine.max_nodes_and_limiting_resource(&cluster.config);
     if !status.shutting_down {
         let status = status.with_only_medium(StorageMedium::Device);
         let smallest_node_capacity_bytes = status.map.nodes.iter().map(|n| n.capacity_bytes).min();
@@ -349,7 +349,10 @@ async fn reconcile_once<L: ServerLauncher>(
         let provisioning_limits = match &exec {
             None => NodeProvisioningLimits {
                 node_capacity_bytes: cluster.config.node_capacity_bytes,
-                default_max_nodes_and_cause: (processors, NodeLimitCause::Processors),
+                default_max_nodes_and_cause: (
+                    machine.default_max_nodes(cluster.config.node_capacity_bytes, processors),
+                    NodeLimitCause::Processors,
+                ),
                 hard_max_nodes_and_cause: if cluster.config.tuning.nodes_elsewhere {
                     unlimited
                 } else {
