@@ -14,7 +14,8 @@ data:
     resources: {requests: {cpu: 8, memory: 16Gi}, limits: {memory: 16Gi}}
 
 driver:
-  # The cache is an emptyDir, so the kubelet's directory must be on the NVMe disk.
+  # The cache is an emptyDir, so the kubelet's directory must be on the NVMe disk. Keep the size
+  # below 70 % of that disk, or the kubelet evicts pods.
   cache: {size: 1Ti, passthrough: true}
   # 4Gi for each mount, such as of a model, a data set, checkpoints and scratch space.
   mountsPerMachine: 4

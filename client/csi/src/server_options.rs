@@ -38,7 +38,9 @@ impl ServerOptions {
         warm_paths: &[String],
         mount_count: usize,
     ) -> String {
-        let memory = self.memory / self.mounts.max(mount_count).max(1) as u64;
+        // Earlier mounts keep their shares, so nothing is left for those beyond the plan.
+        let is_planned = mount_count <= self.mounts;
+        let memory = if is_planned { self.memory / self.mounts.max(1) as u64 } else { 0 };
         let mut all = vec![options.to_owned()];
         all.push(format!("memory={}", memory.max(MOUNT_MEMORY_BYTES_MIN)));
         all.extend(self.mount_options.clone());
@@ -79,7 +81,7 @@ mod tests {
         );
         assert_eq!(
             mounter.added_to("rw,local_locks", &[], 8),
-            "rw,local_locks,memory=500000000,cache_dir=/c"
+            "rw,local_locks,memory=268435456,cache_dir=/c"
         );
     }
 }
