@@ -213,12 +213,9 @@ impl Journal {
         }
     }
 
-    /// Sets the number of resident slots by the client's buffer scale. It stays as it is while
-    /// release 0.1.0 may take the mount over, which wouldn't free the pages of further slots.
+    /// Sets the number of resident slots by the client's buffer scale.
     pub(crate) fn follow_buffer_scale(&self, scale: usize) {
-        if self.version() >= ProtocolVersion(2) {
-            self.space().used_resident_slots_max = RESIDENT_PAYLOAD_SLOTS_PER_STEP * scale;
-        }
+        self.space().used_resident_slots_max = RESIDENT_PAYLOAD_SLOTS_PER_STEP * scale;
     }
 
     /// Makes the journal ignore all further writes, so that the mount's next server process finds
@@ -647,16 +644,14 @@ pub(crate) mod tests {
     fn resident_slots_follow_the_scale_and_the_next_server_frees_them() {
         let (journal, data) = (empty(), vec![1; PAYLOAD_SLOT_BYTES]);
         let resident_mib = || (journal.file.metadata().expect("its size").blocks() * 512) >> 20;
-        let mib_after_writes = |version, scale| {
-            journal.follow_cluster_version(ProtocolVersion(version));
+        let mib_after_writes = |scale| {
             journal.follow_buffer_scale(scale);
             let slots = Vec::from_iter((0..70).map(|_| journal.allocate_payload_slot(true)));
             slots.iter().for_each(|slot| slot.write_at(0, &data));
             drop(slots);
             resident_mib()
         };
-        assert_eq!(mib_after_writes(1, 2), 32, "release 0.1.0 may take over");
-        assert_eq!([mib_after_writes(2, 1), mib_after_writes(2, 2)], [32, 64]);
+        assert_eq!([1, 2].map(mib_after_writes), [32, 64]);
         let next = again(&journal).journal;
         let used = next.allocate_payload_slot(true);
         used.write_at(0, b"in use");
