@@ -101,6 +101,23 @@ fn a_follower_on_another_client_sees_each_closed_record() {
 }
 
 #[test]
+fn a_recall_waits_for_appends_that_a_node_is_slow_to_take() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start_behind_proxies(1).await;
+        let (fs, other) = (cluster.queueing_fs("writer").await, cluster.fs("other").await);
+        let session = fs.cluster().session_id();
+        Log::new(&fs, "d").await.queue(&fs, b"c").await;
+        cluster.rules.lose_next_write_of(session);
+        let release = async {
+            cluster.rules.lost(session).await;
+            sleep(Duration::from_secs(1)).await;
+            cluster.rules.release(session);
+        };
+        assert_eq!(tokio::join!(read(&other, "d/log"), release).0, b"abc");
+    });
+}
+
+#[test]
 fn each_later_change_and_sync_waits_for_queued_appends() {
     ebb_sim::test(|| async {
         let cluster = TestCluster::start(1).await;
