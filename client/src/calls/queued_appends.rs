@@ -17,7 +17,7 @@ use crate::journal::saved::{KEPT_OPEN_SYSCALL_ID, OpenFileRecord};
 use crate::open::file::{FileHandle, OpenFile, OpenResult};
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::queue::delegations::QueuedAppends;
-use ebb_dataplane_protocol::{InodeId, ProtocolVersion};
+use ebb_dataplane_protocol::InodeId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -46,8 +46,7 @@ impl FileSystem {
         let (_, epoch) = cluster.session.id_and_epoch();
         let may_queue = self.can_queue_metadata_changes() && inode.state().may_queue_appends(epoch);
         // The server of 0.1.0, which may take over until version 2, never releases a kept open.
-        let is_old = cluster.journal.as_ref().is_some_and(|j| j.version() < ProtocolVersion(2));
-        if !may_queue || is_old || !cluster.queue().are_nodes_ready_for(inode.id) {
+        if !may_queue || cluster.may_roll_back() || !cluster.queue().are_nodes_ready_for(inode.id) {
             return false;
         }
         let queued = cluster.queue().with_possible_log(inode.id, |delegations, dir| {

@@ -93,10 +93,15 @@ static CLIENTS_TO_CLOSE_AT_SHUTDOWN: std::sync::Mutex<Vec<Weak<ClusterClientStat
     std::sync::Mutex::new(Vec::new());
 
 impl ClusterClientState {
+    /// Whether this is a mount that the server of release 0.1.0 may still take over.
+    pub(crate) fn may_roll_back(&self) -> bool {
+        self.journal.as_ref().is_some_and(|journal| journal.version() < ProtocolVersion(2))
+    }
+
     /// Lets the buffer scale rise, unless release 0.1.0 may still take the mount over. That release
     /// could stall on a large buffer, and wouldn't free the journal's further pages (R279).
     pub(super) fn start_buffer_scale_if_safe(&self) {
-        if self.journal.as_ref().is_none_or(|journal| journal.version() >= ProtocolVersion(2)) {
+        if !self.may_roll_back() {
             self.cluster_map_cache.attach_buffer_scale(&self.buffer_scale);
         }
     }

@@ -121,7 +121,8 @@ impl OpenInode {
             }));
         }
         let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
-        let is_delegated = self.is_unsent_and_delegated();
+        // The server of 0.1.0 would write the buffered appends without the append lock.
+        let is_delegated = self.is_unsent_and_delegated() && !self.fs_state.cluster.may_roll_back();
         let mut state = self.state();
         if state.is_stale {
             return Err(ClientError::Stale);

@@ -247,7 +247,10 @@ impl OpenInode {
         is_open_for_write: bool,
         deadline: Instant,
     ) -> Result<Option<ServerSideFileHandle>> {
-        let takes_append_lock = self.state().end_unsent();
+        let (was_unsent, takes_append_lock) = {
+            let mut state = self.state();
+            (state.is_unsent, state.end_unsent())
+        };
         let is_open_for_write = is_open_for_write || takes_append_lock;
         let open = OpenMode { write: is_open_for_write, truncate: false };
         let op = match takes_append_lock {
@@ -274,6 +277,9 @@ impl OpenInode {
                     let mut state = self.state();
                     state.append_lock = Some(AppendLock::from_open_reply(epoch, true));
                     state.needs_append_lock = false;
+                    // Another client has written since the delegation ended with its session. The
+                    // buffer is no longer the whole file, and would overwrite those bytes (R271).
+                    state.is_stale |= was_unsent && opened.attr.size > 0;
                 }
                 Ok(Some(remote))
             }

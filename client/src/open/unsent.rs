@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 /// How long the return of a delegation waits for the data nodes to acknowledge a file's appends.
 /// After that, only the append lock keeps other writers from the file.
 const RECALL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long it then waits for the commit, which may be behind another directory's queued appends.
+const RECALL_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A change of a file's size.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +70,7 @@ impl OpenInode {
             Resize::To(size) | Resize::AtLeast(size) => size,
         };
         if size > STAGED_FILE_BYTES_MAX as u64
+            || size > 0 && self.fs_state.cluster.may_roll_back()
             || check_interrupt_before_modifying_fs().is_err()
             || !self.try_reserve_buffer(1)
         {
@@ -91,7 +94,10 @@ impl OpenInode {
             && tokio::time::timeout(RECALL_WRITE_TIMEOUT, self.drain_write_buffer()).await.is_ok()
         {
             // A commit that fails is repeated by the maintenance task, and by the close.
-            let _ = self.commit_size_and_attrs().await;
+            let inode = Arc::clone(self);
+            let commit = async move { inode.commit_size_and_attrs().await };
+            let commit = self.fs_state.runtime.spawn(commit);
+            let _ = tokio::time::timeout(RECALL_COMMIT_TIMEOUT, commit).await;
         }
     }
 }

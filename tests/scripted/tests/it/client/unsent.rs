@@ -358,6 +358,31 @@ fn a_holder_whose_session_has_ended_finds_another_clients_bytes() {
     });
 }
 
+#[test]
+fn appends_and_growths_from_before_a_sessions_end_overwrite_no_other_clients_bytes() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let other = cluster.fs("other").await;
+        for (name, appends) in [("append", true), ("grow", false)] {
+            let fs = cluster.queueing_fs(name).await;
+            let file = make(&fs, held_dir(&fs, name).await.inode, "f").await;
+            fs.sync_queued_changes().await.expect("synced");
+            match appends {
+                true => assert_eq!(append(&fs, &file, b"my").await, 0),
+                false => resize(&fs, &file, 2).await,
+            }
+            cluster.end_session(fs.cluster().session_id()).await;
+            append_line(&other, file.attr.inode, b"theirs").await;
+            assert!(fs.fsync(file.handle).await.is_err(), "{name}: the loss is silent");
+            let _ = fs.release(file.handle).await;
+            append_line(&other, file.attr.inode, b"!").await;
+            let reader = open(&other, &file, OpenFlags::default()).await;
+            assert_eq!(other.read(reader.handle, 0, 99).await.expect("a read"), "theirs!");
+            close(&other, &reader).await;
+        }
+    });
+}
+
 /// Makes random calls on one new file through several opens, and compares it with a model.
 async fn check_random_calls(fs: &FileSystem, other: &FileSystem, seed: u64) {
     let (mut rng, top) = (StdRng::seed_from_u64(seed), format!("d{seed}"));
