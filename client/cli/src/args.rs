@@ -131,7 +131,7 @@ pub(crate) enum Command {
     Revert(files::revert::RevertArgs),
     /// Drop a subtree's clean data from the cache
     Evict(files::flush::SinglePathArg),
-    /// Fetch a subtree's data into the cache, or into a mount's local cache
+    /// Fetch a subtree's data into the nodes, or a mount's local cache
     Warm(files::warm::WarmArgs),
     /// Check a running cluster's namespace, or a stopped node's devices
     #[command(
