@@ -96,9 +96,18 @@ def fio(turn, row, unit, options):
 
 
 def cached(turn):
-    """read a large file that each cache has: in order, at random, and mapped on a new mount"""
+    """read a large file that each cache has: mapped on a new mount, in order, and at random"""
     mib, side = turn.options.mib, turn.side
     side.fill_cache("data/large")
+    # This comes first. After a drop of all caches, Linux maps a file on tmpfs nine times as slowly.
+    row, touch = f"a new mount maps and touches {size_text(mib)}", turn.program("map_and_touch")
+    for _ in repeats():
+        side.unmount()
+        side.drop_local_pages()
+        side.mount()
+        with turn.counting(row) as counts:
+            seconds = touch("large")
+        turn.record(row, "s", seconds, counts)
     side.drop_local_pages()
     fio(turn, f"read {size_text(mib)}", "s", "--rw=read --bs=1m")
     for threads, name in (1, "1 thread"), (32, "32 threads"):
@@ -108,14 +117,6 @@ def cached(turn):
         # All threads end together. fio would add up the rates of threads that ran one by one.
         options = f"--rw=randread --bs=4k --direct=1 --runtime=700ms --time_based --exitall {parts}"
         fio(turn, f"random 4 KiB reads, {name}", "/s", options)
-    row, touch = f"a new mount maps and touches {size_text(mib)}", turn.program("map_and_touch")
-    for _ in repeats():
-        side.unmount()
-        side.drop_local_pages()
-        side.mount()
-        with turn.counting(row) as counts:
-            seconds = touch("large")
-        turn.record(row, "s", seconds, counts)
 
 
 def juicefs_bench(turn, title, big_mib):
