@@ -450,6 +450,7 @@ impl FileSystem {
     /// plane has recorded the file's new size and times.
     pub async fn fsync(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
+        self.state.cluster.queue().lock().report_loss_in_dir(file.inode.id);
         file.inode.try_queue_content(ContentQueuedAt::Fsync).await?;
         file.inode.sync_queued_content().await?;
         let mut committed = Self::sync_file(&file).await;

@@ -435,6 +435,10 @@ impl FileSystem {
             state.journal_record = record;
             state.restore_from_journal(&saved, calls);
             state.open_file_count = files.len();
+            // In a new session the file has no handle yet, so its first one must be checked (R271).
+            if saved.needs_append_lock && leader.replies_to_pre_crash_requests.is_none() {
+                (state.is_unsent, state.needs_append_lock) = (true, true);
+            }
             if is_lost {
                 state.record_write_failure(ClientError::UnsyncedLost);
             }
@@ -461,11 +465,14 @@ impl FileSystem {
         // The dead server process may have held the file's append lock, the cluster-wide exclusive
         // right to append. The journal doesn't say. So assume that the lock is held, which makes
         // this client release it. Otherwise it could block other writers.
-        if handles.range(of_inode.clone()).any(|(_, handle)| handle.has_had_write_grant) {
+        let has_writer = handles.range(of_inode.clone()).any(|(_, h)| h.has_had_write_grant);
+        if has_writer {
             inode.state().append_lock = Some(AppendLock::from_open_reply(session_epoch, true));
-        } else if files.iter().any(|(saved, _)| saved.is_kept_open()) {
-            // The handle of the queued appends has ended with their session.
-            inode.state().session_epoch_of_queued_appends = Some(session_epoch - 1);
+        }
+        if files.iter().any(|(saved, _)| saved.is_kept_open()) {
+            // Without a writer, the handle of the queued appends has ended with their session.
+            let epoch = if has_writer { session_epoch } else { session_epoch - 1 };
+            inode.state().session_epoch_of_queued_appends = Some(epoch);
         }
         let (mut files, mut writers_handle) = (files, None);
         files.sort_by_key(|(saved, _)| !FileHandle(saved.file_handle).is_for_writing());

@@ -1,5 +1,6 @@
 //! The records of the mount's journal ([`crate::journal::file`]).
 
+use ebb_dataplane_protocol::codec::Since;
 use ebb_dataplane_protocol::{Generation, InodeId, Lineage, Sequence, SessionId};
 use ebb_metaplane_protocol::attr::{SetAttr, UnixNanos};
 use ebb_metaplane_protocol::batch::DelegatedChange;
@@ -135,6 +136,9 @@ pub(crate) struct OpenInodeRecord {
     pub(crate) write_failure_count: u64,
     pub(crate) is_stale: bool,
     pub(crate) is_write_through: bool,
+    /// Whether the buffer has appends or a resize of an unsent file (R271).
+    #[rkyv(with = Since<2>)]
+    pub(crate) needs_append_lock: bool,
 }
 
 /// The journal record of a batch of metadata changes that are queued for the leader. The changes

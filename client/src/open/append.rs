@@ -136,8 +136,8 @@ impl OpenInode {
         {
             return Ok(None);
         }
+        state.needs_append_lock |= is_unsent && !data.is_empty();
         let ready = self.buffer_write(&mut state, offset, data)?;
-        state.needs_append_lock |= is_unsent;
         let mut is_shared = false;
         if let Some(append_lock) = &mut state.append_lock {
             append_lock.last_used_at = Instant::now();

@@ -345,6 +345,7 @@ impl InodeState {
             write_failure_count: self.write_failure_count,
             is_stale: self.is_stale,
             is_write_through: self.is_write_through,
+            needs_append_lock: self.needs_append_lock,
         };
         let record = || ClientJournalRecord::Inode(Box::new(now.clone()));
         match &mut self.journal_record {

@@ -83,7 +83,7 @@ impl OpenInode {
         self.release_buffer(freed);
         state.record_write_time(crate::base::now());
         state.deferred_setattr.mtime = None;
-        state.needs_append_lock |= size > 0;
+        state.needs_append_lock = size > 0;
         true
     }
 

@@ -415,6 +415,25 @@ fn late_records_from_a_dead_servers_journal_overwrite_no_byte() {
     });
 }
 
+#[test]
+fn an_fsync_of_a_log_reports_its_lost_records_after_another_program_has_got_the_error() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (client, other) = (Client::of(&cluster), cluster.fs("other").await);
+        client.live(async |fs, _| Log::new(&fs, "d").await.queue(&fs, b"c").await).await;
+        let dir = other.resolve(b"d").await.expect("there").inode;
+        let log = Log { dir, file: other.lookup(dir, b"log").await.expect("there").inode };
+        log.append(&other, b"XY").await.expect("a record");
+        let (fs, _) = client.start(Vec::new()).await;
+        let sync = |id| Syscall::new(id, false).run_as_current_syscall(fs.sync_queued_changes());
+        assert!(sync(1).await.is_err());
+        sleep(Duration::from_secs(6)).await;
+        sync(2).await.expect("the mount goes on");
+        let handle = fs.open(log.file, Default::default()).await.expect("an open").handle;
+        assert!(Syscall::new(3, false).run_as_current_syscall(fs.fsync(handle)).await.is_err());
+    });
+}
+
 /// Another client may get the claim before the fence of the ended session has counted them (R18).
 #[test]
 fn records_without_a_commit_at_the_sessions_end_are_reported_as_lost() {

@@ -359,6 +359,30 @@ fn the_next_server_takes_the_claim_for_the_appends_to_an_unsent_file() {
 }
 
 #[test]
+fn after_the_sessions_end_the_next_server_writes_no_unsent_appends_over_another_clients() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (client, other) = (Client::of(&cluster), cluster.fs("other").await);
+        let (tell, told) = mpsc::channel();
+        let work = async move |fs: FileSystem, _| {
+            let dir = held_dir(&fs, "d").await.inode;
+            let file = Syscall::new(1, false).run_as_current_syscall(make(&fs, dir, "f")).await;
+            fs.sync_queued_changes().await.expect("synced");
+            let append = at_once(fs.append_returning_offset(file.handle, b"mine\n")).await;
+            assert!(matches!(append, (Ok(0), true)), "the file is unsent");
+            tell.send(file).expect("the test waits");
+        };
+        client.live(work).await;
+        let file = told.recv().expect("a file");
+        // This waits for the end of the dead server's session.
+        append_line(&other, file.attr.inode, b"their line\n").await;
+        let (fs, _) = client.start(Vec::new()).await;
+        assert!(fs.fsync(file.handle).await.is_err(), "the loss is silent");
+        assert_eq!(other.read_file(b"d/f").await.expect("a read"), "their line\n");
+    });
+}
+
+#[test]
 fn the_next_server_gives_a_handle_to_each_open_of_an_unsent_file() {
     ebb_sim::test(|| async {
         let cluster = TestCluster::start(1).await;

@@ -383,6 +383,21 @@ fn appends_and_growths_from_before_a_sessions_end_overwrite_no_other_clients_byt
     });
 }
 
+#[test]
+fn a_size_that_the_holder_has_set_at_the_leader_is_not_taken_for_another_clients_bytes() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let fs = cluster.queueing_fs("holder").await;
+        let file = make(&fs, held_dir(&fs, "d").await.inode, "f").await;
+        for size in [4_096, 0, 2 * MIB] {
+            resize(&fs, &file, size).await;
+        }
+        write(&fs, &file, 0, b"kept").await;
+        fs.fsync(file.handle).await.expect("an fsync");
+        assert_eq!(fs.read(file.handle, 0, 4).await.expect("a read"), "kept");
+    });
+}
+
 /// Makes random calls on one new file through several opens, and compares it with a model.
 async fn check_random_calls(fs: &FileSystem, other: &FileSystem, seed: u64) {
     let (mut rng, top) = (StdRng::seed_from_u64(seed), format!("d{seed}"));
