@@ -50,6 +50,9 @@ const TREE_VIEWS_MAX: usize = 4;
 /// the normal delay is longer. The delay isn't zero, because very new data is likely to be
 /// overwritten and uploaded again.
 const SPACE_PRESSURE_FLUSH_DELAY_MS: i64 = 1_000;
+/// The same while no node is much more than half full. It is the default of the normal delay, so a
+/// short burst that fits ends before its uploads compete with it.
+const MILD_PRESSURE_FLUSH_DELAY_MS: i64 = 5_000;
 /// The flush loop measures how long it spends reading the queue of dirty inodes, and then pauses
 /// this many times as long. So a long queue takes at most a third of a processor.
 const PAUSE_TO_QUEUE_READ_TIME_RATIO: u32 = 2;
@@ -335,7 +338,11 @@ impl Flusher {
             {
                 FlushUrgency::All
             } else if self.node_manager.liveness.has_space_pressure() {
-                FlushUrgency::UnderPressure(before(age.min(SPACE_PRESSURE_FLUSH_DELAY_MS)))
+                let delay_ms = match self.node_manager.liveness.is_space_pressure_mild() {
+                    true => MILD_PRESSURE_FLUSH_DELAY_MS,
+                    false => SPACE_PRESSURE_FLUSH_DELAY_MS,
+                };
+                FlushUrgency::UnderPressure(before(age.min(delay_ms)))
             } else {
                 FlushUrgency::Usual(before(age))
             };

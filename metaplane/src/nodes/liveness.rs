@@ -33,6 +33,8 @@ pub(crate) const S3_FAILURE_WARNING_TTL_MS: u64 = 35_000;
 /// When dirty data fills this many thousandths of a core's capacity, dirty files are flushed
 /// earlier than usual.
 const EARLY_FLUSH_SPACE_PRESSURE_PERMILLE: u16 = 500;
+/// From this many thousandths on, even young dirty files are flushed.
+const URGENT_FLUSH_SPACE_PRESSURE_PERMILLE: u16 = 700;
 /// Each heartbeat reports how full of dirty data the data node is. Reports older than this are
 /// ignored.
 const SPACE_PRESSURE_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
@@ -419,6 +421,13 @@ impl DataNodeLiveness {
     pub(crate) fn has_space_pressure(&self) -> bool {
         let is_reported = self.table().has_space_pressure;
         is_reported || self.has_device_filled_to(EARLY_FLUSH_SPACE_PRESSURE_PERMILLE)
+    }
+
+    /// Whether there is space pressure, but young files can wait. Only the first metadata shard
+    /// knows that.
+    pub(crate) fn is_space_pressure_mild(&self) -> bool {
+        self.has_device_filled_to(EARLY_FLUSH_SPACE_PRESSURE_PERMILLE)
+            && !self.has_device_filled_to(URGENT_FLUSH_SPACE_PRESSURE_PERMILLE)
     }
 
     /// Whether dirty data fills at least `permille` thousandths of a core that isn't in RAM.
