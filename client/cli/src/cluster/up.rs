@@ -55,7 +55,7 @@ pub(crate) struct UpArgs {
     /// Nodes that hold each unflushed write; default: 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     pub replicas: Option<u8>,
-    /// Disk space of each data node; default: a tenth of the disk, 2 to 64GiB
+    /// Space of each data node; default: a tenth of the disk, 2 to 64GiB
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub size: Option<u64>,
     /// Listen address (PORT: metadata server's); default: 127.0.0.1
