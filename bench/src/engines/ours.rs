@@ -86,7 +86,7 @@ impl Ours {
             Ok(other) => return Err(unexpected_reply(&other)),
             Err(e) => return Err(failed(e)),
         };
-        let open = OpenMode { write: false, truncate: false };
+        let open = OpenMode::default();
         let request = Request::Mutate {
             session,
             sequence: Sequence(1),

@@ -133,7 +133,7 @@ impl Client {
             uid: 0,
             gid: 0,
             exclusive: true,
-            open: OpenMode { write: true, truncate: false },
+            open: OpenMode { write: true, ..OpenMode::default() },
         };
         match refused(self.mutate(op).await?)? {
             OpReply::Opened(opened) => Ok(opened.handle),

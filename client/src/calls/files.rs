@@ -91,7 +91,7 @@ impl FileSystem {
             uid: owner.uid,
             gid: owner.gid,
             exclusive: flags.exclusive,
-            open: OpenMode { write: flags.write, truncate: false },
+            open: OpenMode { write: flags.write, ..OpenMode::default() },
         };
         let (reply, session_epoch) = self.state.cluster.mutate_metadata(op, None).await?;
         self.finish_open_from_leader_reply(reply, session_epoch, flags)
@@ -203,9 +203,11 @@ impl FileSystem {
             ),
             None => None,
         };
+        // SQLite and DuckDB open a file for writing even if they only read it (R248).
+        let defers_write_grant = write && !truncate && self.state.cluster.local_cache.is_some();
         let op = match append_mutex {
             Some(_) => Op::Append { inode, handle: None },
-            None => Op::Open { inode, open: OpenMode { write, truncate } },
+            None => Op::Open { inode, open: OpenMode { write, truncate, defers_write_grant } },
         };
         if reads && let Some(file) = self.open_read_only_under_lease(inode).await? {
             return Ok(file);

@@ -543,8 +543,10 @@ impl FileSystem {
         if !self.is_unjournaled_handle(file) {
             return Ok(None);
         }
-        let op =
-            Op::Open { inode, open: OpenMode { write: file.is_for_writing(), truncate: false } };
+        let op = Op::Open {
+            inode,
+            open: OpenMode { write: file.is_for_writing(), ..OpenMode::default() },
+        };
         let (reply, epoch) = self.state.cluster.mutate_metadata(op, None).await?;
         let opened = self.finish_open_with_file_handle(file, reply, epoch)?;
         if file.is_for_writing() {

@@ -32,8 +32,7 @@ impl FileHandle {
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpenFlags {
-    /// Open for writing (O_WRONLY, O_RDWR). The reply to the open then includes the signed
-    /// permission to write the file on the data nodes.
+    /// Open for writing (O_WRONLY, O_RDWR).
     pub write: bool,
     /// Truncate the file to size 0 (O_TRUNC).
     pub truncate: bool,

@@ -31,7 +31,7 @@ fn create() -> Op {
         uid: 1,
         gid: 2,
         exclusive: true,
-        open: op::OpenMode { write: true, truncate: false },
+        open: op::OpenMode { write: true, truncate: false, defers_write_grant: false },
     }
 }
 
@@ -209,6 +209,10 @@ fn requests() -> Vec<Vec<u8>> {
             silent_nodes: vec![ebb_dataplane_protocol::NodeId(3)],
             ..batch().stage_request()
         })),
+        mutate(Op::Open {
+            inode: InodeId(2),
+            open: op::OpenMode { write: true, truncate: false, defers_write_grant: true },
+        }),
     ]
     .iter()
     .map(|value| codec::encode(value, ProtocolVersion::NEWEST))

@@ -7,7 +7,7 @@ use crate::job::{JobHints, JobInfo, TmpfileTargetDirKind};
 use crate::lock::RangeLockRequest;
 use crate::object::{DeleteTarget, GatewayPutMetadata};
 use crate::xattr::SetXattrCondition;
-use ebb_dataplane_protocol::codec::Needs;
+use ebb_dataplane_protocol::codec::{Needs, Since};
 use ebb_dataplane_protocol::{Generation, HandleId, InlineData, InodeId, Lineage, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -32,6 +32,11 @@ pub struct OpenMode {
     /// write generation, a number that each write carries. So data nodes can drop the writes from
     /// before the truncate, and keep the later ones.
     pub truncate: bool,
+    /// Whether an open for writing leaves a clean file clean, so that local caches go on serving it
+    /// (R248). The handle counts as a writer's, but its grant allows only reads until an
+    /// [`Op::Regrant`]. A flush leaves each writer's handle in that state, too.
+    #[rkyv(with = Since<2>)]
+    pub defers_write_grant: bool,
 }
 
 /// A client's operation that changes the namespace or its open files.

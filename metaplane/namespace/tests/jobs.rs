@@ -268,7 +268,9 @@ fn a_jobs_file_is_lost_with_its_only_node_and_goes_with_the_job() {
     assert_eq!(w.read().can_replace_member_without_loss(pg, cut_off), Ok(true));
     let lost = w.lookup(job.dir, "f").expect("the name stays").inode;
     assert!(matches!(w.open(s, lost, READ), Err(FsError::Io(_))));
-    let f = w.open(s, lost, OpenMode { write: true, truncate: true }).expect("overwritten");
+    let f = w
+        .open(s, lost, OpenMode { write: true, truncate: true, ..OpenMode::default() })
+        .expect("overwritten");
     w.close(f).expect("closed");
     assert_eq!(
         w.read().namespace_status().expect("readable").dirty_inode_count,

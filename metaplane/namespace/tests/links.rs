@@ -422,7 +422,7 @@ fn symbolic_links_and_empty_files_have_several_names_too() {
     w.settle_all();
     w.check_bucket();
     assert_eq!((body(&w, "m"), body(&w, "none")), (&b"to/where"[..], &b""[..]));
-    let f = w.open(s, empty, OpenMode { write: true, truncate: true }).expect("opened");
+    let f = w.open(s, empty, OpenMode { truncate: true, ..WRITE }).expect("opened");
     w.close(f).expect("closed");
     w.unlink(s, ROOT, "l").expect("unlinked");
     w.settle_all();

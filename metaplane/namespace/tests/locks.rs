@@ -130,7 +130,7 @@ fn the_end_of_a_file_is_one_sessions_at_a_time() {
     let before = w.kv.0.len();
     assert!(is_again(&append(&mut w, b, None)));
     assert!(is_again(&w.open(b, f, WRITE).map(drop)));
-    assert!(is_again(&w.open(b, f, OpenMode { write: false, truncate: true }).map(drop)));
+    assert!(is_again(&w.open(b, f, OpenMode { truncate: true, ..OpenMode::default() }).map(drop)));
     assert!(is_again(&w.truncate(b, f, 1)));
     assert_eq!(w.kv.0.len(), before, "a refusal leaves no handle");
     // Locks of programs are of another kind.

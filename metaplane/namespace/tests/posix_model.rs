@@ -287,7 +287,11 @@ impl Run {
         match self.rng.random_range(0..13) {
             0 | 1 => {
                 let exclusive = self.rng.random_bool(0.3);
-                let open = OpenMode { write: true, truncate: self.rng.random_bool(0.3) };
+                let open = OpenMode {
+                    write: true,
+                    truncate: self.rng.random_bool(0.3),
+                    ..OpenMode::default()
+                };
                 let op = Op::Create { parent, name, mode: 0o640, uid: 1, gid: 2, exclusive, open };
                 let known = self.model.dir(p).map(|d| d.get(n).copied());
                 let want = match known {

@@ -75,7 +75,8 @@ fn a_call_beyond_a_quota_is_refused_and_changes_nothing() {
     w.unlink(s, below, "c").expect("removed");
     // Bytes: a file becomes too long, at once or later.
     full(w.truncate(s, a, MIB));
-    let mut f = w.open(s, a, OpenMode { write: true, truncate: false }).expect("there is room");
+    let mut f =
+        w.open(s, a, OpenMode { write: true, ..OpenMode::default() }).expect("there is room");
     let more = Op::Regrant { handle: f.handle, write: true, write_end: 20 * MIB };
     full(w.op(s, more).map(drop));
     w.write(&mut f, MIB, b"granted with the open").expect("not asked for");

@@ -405,7 +405,9 @@ impl MetadataShardService {
                     });
                 }
                 let object_lineage = grant.layout.object_lineage;
-                let changes = is_newly_created || grant.mode != AccessGrantMode::Read;
+                let changes = is_newly_created
+                    || grant.mode != AccessGrantMode::Read
+                    || op.may_return_write_grant();
                 let is_write_through = changes && self.is_write_through(attr.inode);
                 let grant = self.sign_grant(&grant);
                 let has_other_writers =

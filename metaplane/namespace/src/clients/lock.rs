@@ -304,7 +304,9 @@ impl CommandContext<'_> {
             }
         }
         let opened = match handle {
-            None => self.open_file(session, inode, OpenMode { write: true, truncate: false })?,
+            None => {
+                self.open_file(session, inode, OpenMode { write: true, ..OpenMode::default() })?
+            }
             Some(handle) => self.renew_access_grant_for_handle(session, handle, true, 0)?,
         };
         self.lock_or_unlock_range(

@@ -5,6 +5,7 @@ use crate::StateReader;
 use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::client_records::OpenFileHandle;
 use crate::state::counters::StateCounter;
+use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::round_up_to_stripes;
 use crate::state::tables::{CommandContext, REDIRECT_SHARD_BY_HANDLE_TABLE, be_bytes, key};
@@ -362,11 +363,15 @@ impl CommandContext<'_> {
             n.mtime = self.now;
             n.record_attr_change(self.now);
         }
+        let stays_clean = open.defers_write_grant && n.flush_phase == FlushPhase::Clean;
+        let mut mode = AccessGrantMode::Read;
         if open.write {
-            n.prepare_for_write_grant(0, self.now)?;
+            if !stays_clean {
+                n.prepare_for_write_grant(0, self.now)?;
+                mode = AccessGrantMode::Write;
+            }
             n.command_sequences.advance_write_or_lock_sequence(self.change_order_sequence);
         }
-        let mode = if open.write { AccessGrantMode::Write } else { AccessGrantMode::Read };
         let grant = self.reader().make_access_grant_within_quota(&n, session, mode, 0)?;
         let object_lineage_at_open = n.layout.object_lineage;
         let attr = n.attr();

@@ -45,12 +45,12 @@ use ebb_namespace::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-pub const WRITE: OpenMode = OpenMode { write: true, truncate: false };
+pub const WRITE: OpenMode = OpenMode { write: true, truncate: false, defers_write_grant: false };
 /// Time between two commands.
 pub const STEP_NS: i64 = 10_000;
 /// Validity of a signature: a hundred commands.
 pub const VALID_MS: u64 = 1;
-pub const READ: OpenMode = OpenMode { write: false, truncate: false };
+pub const READ: OpenMode = OpenMode { write: false, truncate: false, defers_write_grant: false };
 
 #[derive(Clone, Debug)]
 pub struct World {

@@ -67,7 +67,7 @@ impl Evictions {
             self.refused += usize::from(!r.w.import(reply));
             return;
         }
-        let open = OpenMode { write: false, truncate: false };
+        let open = OpenMode::default();
         let (parent, name, session) = (reply.dir, name.into(), r.session());
         let create =
             Op::Create { parent, name, mode: 0o644, uid: 0, gid: 0, exclusive: true, open };

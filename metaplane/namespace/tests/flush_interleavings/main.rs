@@ -309,7 +309,7 @@ fn abandoning_a_node_loses_only_the_data_that_it_alone_had() {
             if i % 2 == 0 {
                 r.w.truncate(s, id, 0).expect("overwritten");
             } else {
-                let mode = OpenMode { write: true, truncate: true };
+                let mode = OpenMode { truncate: true, ..WRITE };
                 let f = r.w.open(s, id, mode).expect("overwritten");
                 r.w.expected.insert(id, Vec::new());
                 r.w.close(f).expect("a release never fails");

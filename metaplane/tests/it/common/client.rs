@@ -132,7 +132,7 @@ impl Client {
             uid: 1000,
             gid: 1001,
             exclusive: true,
-            open: OpenMode { write: true, truncate: false },
+            open: OpenMode { write: true, ..OpenMode::default() },
         };
         match self.op(op).await? {
             OpReply::Opened(opened) => Ok(*opened),

@@ -35,7 +35,7 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         mtime: Some(UnixNanos(1)),
         attr_changes: SetAttr::default(),
     };
-    let truncate = OpenMode { write: false, truncate: true };
+    let truncate = OpenMode { truncate: true, ..OpenMode::default() };
     vec![
         Op::Create { parent, name: f(), mode, uid, gid, exclusive: false, open: WRITE },
         Op::Mkdir { parent, name: g(), mode, uid, gid },

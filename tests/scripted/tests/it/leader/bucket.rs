@@ -91,7 +91,7 @@ async fn ask_at_each_open(c: &Client) {
 }
 
 async fn open(c: &Client, inode: InodeId) -> FsResult<OpenFileReply> {
-    let open = OpenMode { write: false, truncate: false };
+    let open = OpenMode::default();
     match c.op(Op::Open { inode, open }).await? {
         OpReply::Opened(o) => Ok(*o),
         other => panic!("{other:?}"),

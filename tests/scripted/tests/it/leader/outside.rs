@@ -23,7 +23,7 @@ async fn count(c: &Client, what: &str) -> u64 {
 }
 
 async fn open(c: &Client, inode: InodeId) {
-    let open = OpenMode { write: false, truncate: false };
+    let open = OpenMode::default();
     let OpReply::Opened(opened) = c.op(Op::Open { inode, open }).await.expect("opened") else {
         panic!("not opened")
     };
@@ -172,9 +172,10 @@ fn an_open_that_must_ask_s3_waits_for_its_permit() {
         }
         let delay = FaultRule::for_every_request(Operation::Head, FaultKind::Delay { ms: 120 });
         world.s3.add_rule(delay);
-        let opens = clients.iter().zip(files).map(|(c, inode)| {
-            c.op(Op::Open { inode, open: OpenMode { write: false, truncate: false } })
-        });
+        let opens = clients
+            .iter()
+            .zip(files)
+            .map(|(c, inode)| c.op(Op::Open { inode, open: OpenMode::default() }));
         for reply in futures::future::join_all(opens).await {
             assert!(matches!(&reply, Ok(OpReply::Opened(o)) if o.attr.size == 6), "{reply:?}");
         }

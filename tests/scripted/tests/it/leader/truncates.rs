@@ -152,12 +152,12 @@ fn a_truncate_under_anothers_grant_is_answered_after_every_ack() {
         seen.wait_for(|n| *n > 0).await.expect("the core lives");
         gate.send_replace(true);
 
-        let open = OpenMode { write: true, truncate: false };
+        let open = OpenMode { write: true, ..OpenMode::default() };
         let theirs = match b.op(Op::Open { inode, open }).await.expect("opened") {
             OpReply::Opened(opened) => opened.handle,
             other => panic!("not opened: {other:?}"),
         };
-        let again = OpenMode { write: true, truncate: true };
+        let again = OpenMode { write: true, truncate: true, ..OpenMode::default() };
         for op in [truncate(inode), Op::Open { inode, open: again }] {
             gate.send_replace(false);
             let before = *seen.borrow_and_update();
