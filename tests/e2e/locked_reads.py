@@ -38,6 +38,10 @@ LOADS = {
     "duckdb": "duckdb.connect('t.duckdb', read_only=True).execute(SUM).fetchone()[0]",
     "sqlite": "sqlite3.connect('file:delete.sqlite?mode=ro', uri=True).execute(SUM).fetchone()[0]",
     "wal": "sqlite3.connect('file:wal.sqlite?mode=ro', uri=True).execute(SUM).fetchone()[0]",
+    # The default connections open their files for writing.
+    "duckdb_rw": "duckdb.connect('rw-t.duckdb').execute(SUM).fetchone()[0]",
+    "sqlite_rw": "sqlite3.connect('rw-delete.sqlite').execute(SUM).fetchone()[0]",
+    "wal_rw": "sqlite3.connect('rw-wal.sqlite').execute(SUM).fetchone()[0]",
 }
 
 # Prints the sum of each load, its locks, and the bytes that it has read from the nodes.
@@ -66,7 +70,8 @@ def test_a_third_load_by_h5py_duckdb_and_sqlite_reads_nothing_from_a_node():
     with cluster(nodes=1) as c:
         (local := c.dir.parent / "local").mkdir()
         expected, node_bytes = output_of(MAKE, local), {name: [] for name in LOADS}
-        store(c, {path.name: path.read_bytes() for path in local.iterdir()})
+        files = {path.name: path.read_bytes() for path in local.iterdir()}
+        store(c, files | {f"rw-{name}": data for name, data in files.items() if name != "t.h5"})
         for _ in range(3):
             m = mount(c, "cached")
             for name, (total, locks, fetched) in output_of(LOAD % LOADS, m).items():
@@ -76,7 +81,7 @@ def test_a_third_load_by_h5py_duckdb_and_sqlite_reads_nothing_from_a_node():
             c.umount(m)
         said = f"bytes from the node: {node_bytes}"
         for name, (first, _, third) in node_bytes.items():
-            check(first > MIB and third <= (WAL_INDEX_BYTES_MAX if name == "wal" else 0), said)
+            check(first > MIB and third <= (WAL_INDEX_BYTES_MAX if "wal" in name else 0), said)
         return said
 
 
@@ -128,3 +133,35 @@ def test_each_kind_of_lock_has_hits_also_after_a_takeover_and_sees_unsynced_writ
                 c.ebb("flush", "--wait")
                 wait_for("a hit after the flush", lambda v=version + 1: is_hit(v))
                 set_lock(file, fcntl.LOCK_UN)
+
+
+# Maps a file, and waits. Then writes to it in one way, and waits again before the sync.
+WRITE_LATER = """
+import mmap
+fd = os.open(sys.argv[1], os.O_RDWR)
+pages = mmap.mmap(fd, 0)
+pages.read()
+wait()
+if sys.argv[2] == "mapped": pages[:3] = b"new"
+else: os.pwrite(fd, b"new", 0)
+wait()
+pages.flush(); os.fsync(fd)
+print(pages[:4].decode(), os.pread(fd, 4, 0).decode())
+"""
+
+
+def test_an_idle_writer_has_hits_and_its_first_write_outlives_the_server():
+    old = b"old." * (MIB // 4)
+    with cluster(nodes=1) as c:
+        plain, m = store(c, dict.fromkeys(("mapped", "written"), old)), mount(c, "cached")
+        for name in "mapped", "written":
+            read(m / name)
+            writer, before = python(WRITE_LATER, m / name, name), stats(m)["hits"]
+            check(read(m / name) == old and stats(m)["hits"] > before, f"{name}: no hit")
+            replace_server(m)
+            print(file=writer.stdin, flush=True)
+            check(writer.stdout.readline() == "\n", f"{name}: the write has failed")
+            replace_server(m)
+            check(finish(writer) == "new. new.", f"{name}: the writer misses its own write")
+            for path in m / name, plain / name:
+                check(read(path) == b"new" + old[3:], f"{path}: old bytes")

@@ -6,8 +6,12 @@ use super::rig::{MIB, MINUTE, Rig, plan, random_bytes, run, wait_for};
 use crate::common::{SECOND, with_local_cache};
 use bytes::Bytes;
 use ebb_client::{
-    Advice, Cluster, FileHandle, FileSystem, LocalCacheStats, LockMode, RangeLockRequest, SetAttr,
+    Advice, Cluster, FileHandle, FileSystem, InodeId, LocalCacheStats, LockMode, RangeLockRequest,
+    SetAttr,
 };
+use ebb_metaplane_protocol::op::RENAME_KEEP_WRITTEN;
+use ebb_metaplane_protocol::xattr::DURABILITY_XATTR;
+use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::os::rng;
 use rand::Rng;
 use tempfile::{TempDir, tempdir};
@@ -273,5 +277,132 @@ fn the_local_cache_hides_no_write_to_an_unlinked_file() {
         writer.write_at(written, 0, b"new").await;
         writer.fsync(written).await;
         assert_eq!(reader.read_at(file, 0, 3).await, "new");
+    });
+}
+
+/// Asks the leader, because a write grant recalls no lease.
+async fn is_dirty(client: &Client, file: FileHandle) -> bool {
+    let inode = client.fs.inode_of(file).expect("open");
+    Box::pin(client.fs.attr_from_leader(inode)).await.expect("attributes").is_dirty
+}
+
+#[test]
+fn an_idle_writer_has_local_hits_and_its_file_stays_clean() {
+    run(async |rig| {
+        let dir = tempdir().expect("a directory");
+        let (_, _, bytes) = start_with_cached_file(rig, &dir).await;
+        rig.scale(0).await;
+        let writer = connect(rig, &dir).await;
+        for ends_with_session in [false, true] {
+            let file = writer.open_to_write("f").await;
+            lock(&writer, file, 0, LockMode::Exclusive).await;
+            expect_hit(&writer, file, &bytes).await;
+            match ends_with_session {
+                true => writer.fs.cluster().close().await.expect("the session's end"),
+                false => writer.close(file).await,
+            }
+        }
+        assert_eq!(writer.fs.stats().node_reads.count, 0);
+        assert!(!rig.library().await.stat("f").await.is_dirty);
+        assert!(rig.status().await.map.pgs.iter().all(|pg| pg.primary().is_none()));
+    });
+}
+
+#[test]
+fn an_open_for_writing_makes_a_file_dirty_until_the_upgrade_is_finished() {
+    run(async |rig| {
+        let dir = tempdir().expect("a directory");
+        rig.put("f", random_bytes(SIZE));
+        rig.start(ClusterPlan { begins_with_oldest_version: true, ..plan() }).await;
+        let writer = connect(rig, &dir).await;
+        assert!(is_dirty(&writer, writer.open_to_write("f").await).await);
+    });
+}
+
+#[test]
+fn a_restore_sees_an_idle_writer_of_a_clean_file() {
+    run(async |rig| {
+        let dir = tempdir().expect("a directory");
+        let (writer, _, _) = start_with_cached_file(rig, &dir).await;
+        let (file, restorer) = (writer.open_to_write("f").await, rig.library().await);
+        assert!(!is_dirty(&writer, file).await);
+        restorer.write("restored", "old").await;
+        let (root, flags) = (InodeId::ROOT, RENAME_KEEP_WRITTEN);
+        let replaced = Box::pin(restorer.fs.rename(root, b"restored", root, b"f", flags)).await;
+        assert_eq!(errno(replaced), libc::EBUSY);
+    });
+}
+
+/// Changes a file in one of [`WAYS_TO_CHANGE`], and `bytes` likewise.
+async fn change(client: &Client, file: FileHandle, way: &str, bytes: &mut Vec<u8>) {
+    match way {
+        "write" => {
+            client.write_at(file, 0, b"new").await;
+            bytes[..3].copy_from_slice(b"new");
+        }
+        "append" => {
+            Box::pin(client.fs.append_returning_offset(file, b"more")).await.expect("an append");
+            bytes.extend(b"more");
+        }
+        "truncate" => {
+            let set = SetAttr { size: Some(SIZE as u64 / 2), ..SetAttr::default() };
+            let inode = client.fs.inode_of(file).expect("open");
+            Box::pin(client.fs.setattr(inode, set)).await.expect("a truncate");
+            bytes.truncate(SIZE / 2);
+        }
+        _ => {
+            Box::pin(client.fs.grow_file_to(file, 2 * SIZE as u64)).await.expect("a fallocate");
+            bytes.resize(2 * SIZE, 0);
+        }
+    }
+}
+
+const WAYS_TO_CHANGE: [&str; 4] = ["write", "append", "truncate", "fallocate"];
+
+/// Both clients have the file open for writing, and share a cache.
+#[test]
+fn the_first_change_of_an_idle_writer_reaches_itself_the_next_lock_and_the_bucket() {
+    for (way, has_md5_etag) in WAYS_TO_CHANGE.into_iter().flat_map(|w| [(w, false), (w, true)]) {
+        run(async move |rig| {
+            let (dir, bytes) = (tempdir().expect("a directory"), random_bytes(SIZE));
+            match has_md5_etag {
+                true => rig.put("f", bytes.clone()),
+                false => rig.put_in_parts("f", &bytes),
+            }
+            rig.start(plan()).await;
+            let (first, second) = (connect(rig, &dir).await, connect(rig, &dir).await);
+            let (written, read) = (first.open_to_write("f").await, second.open_to_write("f").await);
+            lock(&first, written, 0, LockMode::Exclusive).await;
+            expect_hit(&first, written, &bytes).await;
+            expect_hit(&second, read, &bytes).await;
+            let mut bytes = bytes.to_vec();
+            change(&first, written, way, &mut bytes).await;
+            assert!(first.read_at(written, 0, 2 * SIZE).await == bytes, "its own {way}");
+            lock(&first, written, 0, LockMode::Unlock).await;
+            lock(&second, read, 0, LockMode::Exclusive).await;
+            assert!(second.read_at(read, 0, 2 * SIZE).await == bytes, "another client's {way}");
+            rig.flush().await;
+            assert!(rig.has("f", &bytes), "{way}");
+        });
+    }
+}
+
+#[test]
+fn the_bucket_has_an_idle_writers_first_change_at_a_write_through_close() {
+    run(async |rig| {
+        let dir = tempdir().expect("a directory");
+        rig.start(plan()).await;
+        let writer = connect(rig, &dir).await;
+        writer.mkdir("out").await;
+        writer.set_xattr("out", DURABILITY_XATTR, b"through").await;
+        for way in WAYS_TO_CHANGE {
+            let (path, mut bytes) = (format!("out/{way}"), random_bytes(SIZE).to_vec());
+            writer.write(&path, &bytes).await;
+            let file = writer.open_to_write(&path).await;
+            assert!(!is_dirty(&writer, file).await);
+            change(&writer, file, way, &mut bytes).await;
+            writer.close(file).await;
+            assert!(rig.has(&path, &bytes), "{way}");
+        }
     });
 }
