@@ -15,6 +15,8 @@
 //!   failover or a primary handover must not wait for a controller.
 //! - **Lost nodes**: a lost node without placement groups is removed from the cluster map when its
 //!   process has registered again with an empty store.
+//! - **Restarts** (R285): a node that has handed over at SIGTERM stays in the cluster map for
+//!   [`STOPPED_NODE_KEPT_MS`], unless the cluster scales to zero. It doesn't count meanwhile.
 //! - **RAM-backed nodes** (R92) join and leave in the same steps, but are counted separately.
 //!
 //! The planner repeats each action until the status, or the list of processes, shows its effect.
@@ -37,7 +39,7 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, StorageMedium};
+use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, ProtocolVersion, StorageMedium};
 use ebb_metaplane_protocol::admin::UnreachableNode;
 use ebb_metaplane_protocol::job::LOST_NODE_JOB_FILE_GRACE_MS;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
@@ -50,6 +52,8 @@ pub const HEARTBEAT_AGE_MS_MAX: u64 = 5_000;
 /// A spare (a data node that an operator started, and that is still `Joining`) is removed from the
 /// cluster map when it has been unreachable for this long.
 const JOINING_NODE_UNREACHABLE_MS_MAX: u64 = 60_000;
+/// How long a stopped data node stays in the cluster map, in ms. That covers a reboot.
+const STOPPED_NODE_KEPT_MS: u64 = 900_000;
 /// A data node whose last heartbeat is older than this, in ms, has missed at least one.
 const MISSED_HEARTBEAT_AGE_MS: u64 = 1_000;
 
@@ -377,12 +381,13 @@ fn plan_nodes_of_medium(
     for node in draining.into_iter().chain(nodes_in_state(status, NodeState::Leaving)) {
         let own = processes.iter().filter(|p| p.node == Some(node));
         let must_stay = own.flat_map(|p| &p.former_node_ids).any(|lost| seems_alive(*lost));
-        if is_fully_drained(status, node) && !must_stay {
+        // A node that isn't leaving for a restart asks for its removal itself.
+        if is_fully_drained(status, node) && !must_stay && !may_return(status, node) {
             actions.push(set(node, NodeState::Gone));
         }
     }
     for c in &status.cut_off {
-        if can_remove_lost_node(status, processes, c.node) {
+        if can_remove_lost_node(status, processes, c) {
             actions.push(ScalingAction::Admin(AdminCall::ForgetNode { node: c.node }));
         }
         let may_hold_jobs = status.jobs.jobs > 0
@@ -398,13 +403,21 @@ fn plan_nodes_of_medium(
 /// Whether an unreachable data node can be removed from the cluster map. The node must have no
 /// placement group, and one of these must hold:
 ///
-/// - The node was being drained, or was leaving by itself.
+/// - The node was being drained, or was leaving by itself and isn't expected back any more.
 /// - The node's process has registered under a new id, because its device files were deleted.
 /// - The node never became active, and belongs to no process. Such a node appears if a removed
 ///   node's process restarts just before being stopped for good, and registers once more.
-fn can_remove_lost_node(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -> bool {
+fn can_remove_lost_node(
+    status: &ClusterStatus,
+    processes: &[NodeProcess],
+    outage: &UnreachableNode,
+) -> bool {
+    let node = outage.node;
     let is = |state| status.map.node(node).is_some_and(|n| n.state == state);
-    let draining = is(NodeState::Draining) || is(NodeState::Leaving);
+    let is_expected_back = may_return(status, node)
+        && outage.since_ms < STOPPED_NODE_KEPT_MS
+        && status.desired_nodes > 0;
+    let draining = is(NodeState::Draining) || is(NodeState::Leaving) && !is_expected_back;
     // `orphaned`: the node never became active, and none of `processes` runs it. That is certain
     // only when every process has registered, each with an id other than `node`. A process that
     // hasn't registered yet may still turn out to be this node.
@@ -415,19 +428,16 @@ fn can_remove_lost_node(status: &ClusterStatus, processes: &[NodeProcess], node:
     status.map.pgs_of_node(node).next().is_none() && (draining || replaced || orphaned)
 }
 
-/// Whether a draining data node can be removed without losing data (I8). The node must have no
-/// placement group, and must have acknowledged the cluster map that says so. It must also report no
-/// dirty data, and no blocks that a running flush to S3 still needs. The metadata plane checks this
-/// again.
+/// Whether `node` may be leaving for a restart (R285). In version 1 each node leaves for good.
+fn may_return(status: &ClusterStatus, node: NodeId) -> bool {
+    status.upgrade.cluster_version >= ProtocolVersion(2) && status.map.may_node_return(node)
+}
+
+/// Whether a draining data node can be removed without losing data (I8). The metadata plane checks
+/// this again.
 fn is_fully_drained(status: &ClusterStatus, node: NodeId) -> bool {
-    let empty = status.map.pgs_of_node(node).next().is_none();
-    let report = status.nodes.iter().find(|n| n.node == node);
-    empty
-        && report.is_some_and(|r| {
-            r.acked_map >= status.map.version.0
-                && r.heartbeat_age_ms.is_some_and(|age| age <= HEARTBEAT_AGE_MS_MAX)
-                && r.cores.iter().all(|c| c.dirty_bytes == 0 && c.pins == 0)
-        })
+    status.has_node_handed_over(node)
+        && heartbeat_age_ms(status, node).is_some_and(|age| age <= HEARTBEAT_AGE_MS_MAX)
 }
 
 fn nodes_in_state(status: &ClusterStatus, state: NodeState) -> Vec<NodeId> {

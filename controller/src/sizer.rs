@@ -185,7 +185,8 @@ impl Autoscaler {
         own_machines: bool,
         now_ms: u64,
     ) -> LoadSample {
-        let count = |state| status.map.nodes.iter().filter(|n| n.state == state).count() as u32;
+        let running = || status.map.nodes.iter().filter(|n| !status.is_node_stopped(n.id));
+        let count = |state| running().filter(|n| n.state == state).count() as u32;
         let active = count(NodeState::Active);
         self.scale_up_start_ms_and_target.take_if(|(_, nodes)| status.desired_nodes < *nodes);
         if let Some((at, nodes)) = self.scale_up_start_ms_and_target

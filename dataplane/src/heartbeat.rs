@@ -18,13 +18,14 @@ use ebb_dataplane_protocol::replica::{
 };
 use ebb_dataplane_protocol::{
     ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, Program, ProtocolVersion,
+    StorageMedium,
 };
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, NodeCall, NodeReply, Request, Response,
 };
 use ebb_ring::MailboxSendError;
 use ebb_rpc::{MetaClient, RpcError};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -159,13 +160,17 @@ pub(crate) async fn register(
     }
 }
 
-/// Asks the metadata leader to move the node's placement groups to other nodes, and then to remove
-/// the node (R136). Gives up after `seconds`. Placement groups that have not moved by then stay
-/// assigned to the stopping node, and the cluster handles them as if the node had crashed.
+/// Asks the metadata leader to move the node's placement groups to other nodes (R136). An active
+/// node then stays in the cluster map for its next process, and sets `wants_to_return` (R285). Any
+/// other node asks to be removed.
+///
+/// Gives up after `seconds`. Placement groups that have not moved by then stay assigned to the
+/// stopping node, and the cluster handles them as if the node had crashed.
 pub(crate) async fn leave_cluster(
     meta: MetaClient,
     node: NodeId,
     heartbeat_trigger: Arc<Notify>,
+    wants_to_return: Arc<AtomicBool>,
     seconds: u64,
 ) {
     if seconds == 0 {
@@ -179,13 +184,28 @@ pub(crate) async fn leave_cluster(
     let leaving = async {
         tracing::info!(seconds, "handing the groups over; a second signal stops at once");
         loop {
-            match ask(AdminCall::Status).await? {
-                // `ebb down` has already flushed everything, so no placement group needs to move.
-                Some(AdminReply::Status(status)) if status.shutting_down => return Some(()),
-                _ => set(NodeState::Leaving).await?,
+            // Without a status, the node can't know whether it may return.
+            let Some(AdminReply::Status(status)) = ask(AdminCall::Status).await? else {
+                tokio::time::sleep(LEAVE_CLUSTER_RETRY_DELAY).await;
+                continue;
             };
+            // `ebb down` has already flushed everything, so no placement group needs to move.
+            let Some(own) = status.map.node(node).filter(|_| !status.shutting_down) else {
+                return Some(());
+            };
+            if own.state == NodeState::Active
+                && own.storage_medium() == StorageMedium::Device
+                && status.upgrade.cluster_version >= ProtocolVersion(2)
+            {
+                wants_to_return.store(true, Ordering::SeqCst);
+            }
+            set(NodeState::Leaving).await?;
             heartbeat_trigger.notify_one();
-            if set(NodeState::Gone).await?.is_some() {
+            let is_done = match wants_to_return.load(Ordering::SeqCst) {
+                true => own.state == NodeState::Leaving && status.has_node_handed_over(node),
+                false => set(NodeState::Gone).await?.is_some(),
+            };
+            if is_done {
                 return Some(());
             }
             tokio::time::sleep(LEAVE_CLUSTER_RETRY_DELAY).await;
@@ -212,6 +232,8 @@ pub(crate) struct HeartbeatTask {
     pub(crate) node_lease_expires_at_ms: Arc<AtomicU64>,
     pub(crate) heartbeat_trigger: Arc<Notify>,
     pub(crate) buckets: Arc<NodeBuckets>,
+    /// Set by [`leave_cluster`] before the node becomes `Leaving`.
+    pub(crate) wants_to_return: Arc<AtomicBool>,
 }
 
 impl HeartbeatTask {
@@ -263,6 +285,7 @@ impl HeartbeatTask {
                     {
                         return refusal;
                     }
+                    self.request_removal_if_drained().await;
                 }
                 Ok(Response::Node(Err(FsError::NotFound))) => {
                     // The metadata plane has lost its state and does not know this node, so
@@ -301,6 +324,16 @@ impl HeartbeatTask {
                 )
                 .await;
             }
+        }
+    }
+
+    /// Ends `ebb node drain`: only the node knows that it isn't `Leaving` for a restart (R285). The
+    /// leader refuses while the node has dirty data, and the next heartbeat asks again.
+    async fn request_removal_if_drained(&self) {
+        let node = self.node;
+        if self.map.may_node_return(node) && !self.wants_to_return.load(Ordering::SeqCst) {
+            let request = Request::Admin(AdminCall::SetNodeState { node, state: NodeState::Gone });
+            let _ = self.meta_client.call(&request, HEARTBEAT_TIMEOUT).await;
         }
     }
 

@@ -263,8 +263,14 @@ pub async fn run_in<E: NodeEnvironment>(
         core_reports: reports.clone(),
         node_lease_expires_at_ms: Arc::clone(&lease_until_ms),
     });
-    let leaving =
-        heartbeat::leave_cluster(meta.clone(), node, Arc::clone(&refresh), config.hand_over_s);
+    let wants_to_return = Arc::default();
+    let leaving = heartbeat::leave_cluster(
+        meta.clone(),
+        node,
+        Arc::clone(&refresh),
+        Arc::clone(&wants_to_return),
+        config.hand_over_s,
+    );
     let beat = HeartbeatTask {
         node_lease_expires_at_ms: lease_until_ms,
         live_sessions: None,
@@ -278,6 +284,7 @@ pub async fn run_in<E: NodeEnvironment>(
         core_mailboxes: Arc::clone(&mailboxes),
         heartbeat_trigger: refresh,
         buckets,
+        wants_to_return,
     };
     let beat = tokio::spawn(beat.run());
     if let Some(path) = &config.ready_file {

@@ -339,6 +339,13 @@ impl ClusterMap {
     pub fn is_memory_node(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|n| n.storage_medium() == StorageMedium::Memory)
     }
+    /// Whether the node is leaving, has given all its placement groups up, and has a device. Its
+    /// next process may bring the cache on that device back (PROTOCOL R285).
+    pub fn may_node_return(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|n| n.state == NodeState::Leaving)
+            && !self.is_memory_node(node)
+            && self.pgs_of_node(node).next().is_none()
+    }
     /// Returns the number of in-sync members that a placement group should have: the setting of the
     /// group's pool, or `default_count` if the pool uses the cluster's default.
     pub fn replica_count_or_default(&self, pg: PgId, default_count: u8) -> u8 {

@@ -1,6 +1,7 @@
 //! The requests that data nodes send to the metadata leader (registration and heartbeats), and the
-//! leader's replies.
+//! leader's replies. Also what the cluster's status says about a node that leaves.
 
+use crate::admin::{ClusterStatus, NodeStatus};
 use crate::attr::UnixNanos;
 use ebb_dataplane_protocol::auth::{SessionListUpdate, SessionListVersion};
 use ebb_dataplane_protocol::codec::Since;
@@ -133,4 +134,24 @@ pub enum NodeReply {
     },
     /// Answers `Buckets`: the id of each added bucket, and its configuration as JSON.
     Buckets(Vec<(BucketId, String)>),
+}
+
+impl ClusterStatus {
+    /// Whether a data node may stop without a loss of data (I8). It must have no placement group,
+    /// and must have acknowledged the cluster map that says so. It must also report no dirty data,
+    /// and no blocks that a running flush to S3 still needs.
+    pub fn has_node_handed_over(&self, node: NodeId) -> bool {
+        let is_clean = |report: &NodeStatus| {
+            report.acked_map >= self.map.version.0
+                && report.cores.iter().all(|core| core.dirty_bytes == 0 && core.pins == 0)
+        };
+        self.map.pgs_of_node(node).next().is_none()
+            && self.nodes.iter().any(|report| report.node == node && is_clean(report))
+    }
+
+    /// Whether a data node has handed its placement groups over and has ended. That is no failure:
+    /// the cluster only keeps the node's place for a restart (PROTOCOL R285).
+    pub fn is_node_stopped(&self, node: NodeId) -> bool {
+        self.cut_off.iter().any(|outage| outage.node == node) && self.map.may_node_return(node)
+    }
 }

@@ -75,9 +75,11 @@ impl UsageScanner {
         if jobs == 0 && !has_users {
             return Ok(());
         }
-        let cores = map.nodes.iter().flat_map(|node| {
-            (0..node.ports.len() as u16).map(|core| CoreRef { node: node.id, core: CoreId(core) })
-        });
+        let cores =
+            map.nodes.iter().filter(|node| !map.may_node_return(node.id)).flat_map(|node| {
+                (0..node.ports.len() as u16)
+                    .map(|core| CoreRef { node: node.id, core: CoreId(core) })
+            });
         let asked: Vec<_> = cores.map(|core| self.scan_core_usage(&map, core)).collect();
         let mut answers = futures::stream::iter(asked).buffer_unordered(CONCURRENT_USAGE_READS_MAX);
         let mut volumes: BTreeMap<VolumeId, (VolumeCachedBytes, u64)> = BTreeMap::new();

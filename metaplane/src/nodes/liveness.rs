@@ -461,8 +461,8 @@ impl DataNodeLiveness {
         full
     }
 
-    /// Forgets the last heartbeat of a node that has left the cluster map. Otherwise the dirty
-    /// bytes that the node has reported would count until the next election.
+    /// Forgets the last heartbeat of a node that has stopped, or has left the cluster map.
+    /// Otherwise the bytes that the node has reported would count until the next election.
     pub(crate) fn forget_heartbeat(&self, node: NodeId) {
         self.table().heartbeats.remove(&node);
     }

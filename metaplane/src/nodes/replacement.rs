@@ -41,10 +41,14 @@ impl DataNodeManager {
 
     /// Stops counting the dirty data of unreachable nodes that have no placement group any more.
     /// Otherwise the status would show it as missing in S3 until the node returns or is removed.
+    /// A node that has stopped after a handover counts in no sum at all, and causes no warning.
     pub(crate) fn clear_dirty_data_of_replaced_nodes(&self, map: &ClusterMap) {
         for node in map.nodes.iter().map(|n| n.id) {
             if self.has_lease_expired(node) && map.pgs_of_node(node).next().is_none() {
                 self.liveness.clear_reported_dirty_data(node, self.lease_time_with_margin());
+                if map.may_node_return(node) {
+                    self.liveness.forget_heartbeat(node);
+                }
             }
         }
     }

@@ -200,7 +200,7 @@ impl MetadataShardService {
         warnings.extend(self.users.tokens.followed_user_table_warning()?);
         warnings.extend(self.bucket_manager.inode_warnings()?);
         warnings.extend(others.iter().flat_map(|other| other.warnings.clone()));
-        for c in &cut_off {
+        for c in cut_off.iter().filter(|c| !map.may_node_return(c.node)) {
             warnings.push(format_node_lease_expiry_warning(c, map.pgs_of_node(c.node).count()));
         }
         if counts.lost_file_count > 0 {

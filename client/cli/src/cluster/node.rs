@@ -2,7 +2,7 @@
 //! which loses the data that only this node had (PROTOCOL R24).
 
 use clap::{Args, Subcommand};
-use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::admin::{STATUS_TIMEOUT, send_admin_call};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
@@ -10,6 +10,7 @@ use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::NodeAbandonReport;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Request, Response};
+use ebb_rpc::MetaClient;
 use serde::Serialize;
 use std::time::Duration;
 
@@ -117,6 +118,9 @@ async fn print_nodes(cli: &GlobalOptions) -> Result<(), CliError> {
     for n in &nodes {
         let cut_off = match n.cut_off_ms {
             None => String::new(),
+            Some(ms) if n.state == NodeState::Leaving && n.groups == 0 => {
+                format!(", stopped for {}", output::format_duration_ms(ms))
+            }
             Some(ms) => {
                 format!(
                     ", CUT OFF for {}, {} groups wait",
@@ -148,6 +152,14 @@ pub(super) fn find_node(status: &ClusterStatus, name: &str) -> Result<NodeId, Cl
     node.ok_or_else(|| CliError::usage(format!("there is no node {name}: see `ebb node list`")))
 }
 
+/// Removes a node that the planner would keep for a restart (R285). A failure is no error: the node
+/// may just have returned, and otherwise the planner removes it later.
+pub(super) async fn remove_stopped_node(meta: &MetaClient, node: NodeId) {
+    if let Err(error) = send_admin_call(meta, AdminCall::ForgetNode { node }).await {
+        tracing::debug!(%node, %error, "the stopped node stays");
+    }
+}
+
 async fn drain_node(cli: &GlobalOptions, name: &str, wait: bool) -> Result<(), CliError> {
     let meta = find::admin_meta_client(cli)?;
     let mut status = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
@@ -165,7 +177,10 @@ async fn drain_node(cli: &GlobalOptions, name: &str, wait: bool) -> Result<(), C
         }
         if row.state != NodeState::Leaving {
             let call = AdminCall::SetNodeState { node, state: NodeState::Leaving };
-            ebb_cli::admin::send_admin_call(&meta, call).await?;
+            send_admin_call(&meta, call).await?;
+        }
+        if row.cut_off_ms.is_some() && row.groups == 0 {
+            remove_stopped_node(&meta, node).await;
         }
         if !wait {
             break;

@@ -1,6 +1,7 @@
 //! `ebb scale`: sets the number of data nodes.
 
 use super::local::{check_machine_capacity_if_local, cluster_dir_if_local};
+use super::node::remove_stopped_node;
 use crate::files::flush::flush_subtrees;
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
@@ -112,6 +113,7 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
             output::print_note("ebb: automatic sizing is off now; `ebb scale auto` turns it on")
         }
     }
+    remove_stopped_nodes_if_surplus(&meta, &before, nodes).await;
     if !args.wait {
         if !cli.json {
             output::print_line(&format!("scaling to {nodes}: see `ebb status`"))?;
@@ -143,6 +145,7 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
                        programs, and repeat the command";
             return Err(CliError::new(why));
         }
+        remove_stopped_nodes_if_surplus(&meta, &s, nodes).await;
         let placed = s.map.pgs_in_use().filter(|(_, g)| !g.members.is_empty()).count();
         let groups = if nodes == 0 { 0 } else { s.map.pgs_in_use().count() };
         // Scaling is done when the number of active nodes is the requested one, no node is
@@ -150,8 +153,7 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
         // has). Memory nodes are not included in that number, and neither are spare nodes, which
         // have joined but are not active.
         let none_drains = s.map.nodes.iter().all(|n| !n.state.is_draining());
-        let serves = |n: &&NodeInfo| n.state == NodeState::Active && !s.map.is_memory_node(n.id);
-        let active = s.map.nodes.iter().filter(serves).count();
+        let active = count_active_nodes(&s);
         let is_done =
             active == nodes as usize && none_drains && placed == groups && s.moves.is_empty();
         let remaining = Duration::from_secs(args.deadline).saturating_sub(started.elapsed());
@@ -193,6 +195,21 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
             )));
         }
         tokio::time::sleep(STATUS_POLL_INTERVAL).await;
+    }
+}
+
+fn count_active_nodes(status: &ClusterStatus) -> usize {
+    let serves = |n: &&NodeInfo| n.state == NodeState::Active && !status.map.is_memory_node(n.id);
+    status.map.nodes.iter().filter(serves).count()
+}
+
+/// Removes the stopped nodes if `nodes` others are active. The planner can't do that: for it, the
+/// active nodes may include a substitute (R285).
+async fn remove_stopped_nodes_if_surplus(meta: &MetaClient, status: &ClusterStatus, nodes: u32) {
+    if count_active_nodes(status) >= nodes as usize {
+        for node in status.map.nodes.iter().filter(|n| status.is_node_stopped(n.id)) {
+            remove_stopped_node(meta, node.id).await;
+        }
     }
 }
 

@@ -168,9 +168,11 @@ impl ClusterStats {
     fn write_node_metrics(&self, metrics: &mut MetricSet) {
         let s = &self.status;
         let is_up = |n: &NodeStatus| s.cut_off.iter().all(|c| c.node != n.node);
+        // A planned stop must raise no alert.
+        let expected = s.nodes.iter().filter(|n| !s.is_node_stopped(n.node));
         metrics
             .gauge("ebb_node_up", "1 if the node sends heartbeats.")
-            .set_by_label("node", s.nodes.iter().map(|n| (n.node, is_up(n))));
+            .set_by_label("node", expected.map(|n| (n.node, is_up(n))));
         let mut groups: BTreeMap<_, u64> = s.nodes.iter().map(|n| (n.node, 0)).collect();
         for member in s.map.pgs_in_use().flat_map(|(_, entry)| &entry.members) {
             *groups.entry(member.node).or_default() += 1;

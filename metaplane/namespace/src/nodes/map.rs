@@ -169,7 +169,10 @@ impl ClusterMapEditor<'_> {
             // The node has restarted. If it is `Leaving`, make it `Draining`, so that it can be
             // activated again when needed. Normally a node can't return from `Leaving`, but that
             // state was meant for the previous process (R136).
-            if map.node(id).is_some_and(|n| n.state == NodeState::Leaving) {
+            // Without groups it joins again, so that it isn't removed if it is one too many (R285).
+            if self.reader().cluster_version() >= ProtocolVersion(2) && map.may_node_return(id) {
+                self.change_node_state(id, NodeState::Joining)?;
+            } else if map.node(id).is_some_and(|n| n.state == NodeState::Leaving) {
                 self.change_node_state(id, NodeState::Draining)?;
             }
         }

@@ -278,7 +278,9 @@ async fn check_data_node_ports(
     let failures = futures::future::join_all(failures).await;
     let advice = "start the node, or open the port in the firewall: clients must reach each core";
     failures.iter().flatten().for_each(|found| findings.add_error("ports", found, advice));
-    if cut_off.is_empty() && failures.iter().all(Option::is_none) {
+    if cut_off.iter().all(|outage| map.may_node_return(outage.node))
+        && failures.iter().all(Option::is_none)
+    {
         let ports = output::format_count(failures.len() as u64, "port");
         findings.add_ok("ports", format!("the leader and {ports} of data nodes are in reach"));
     }

@@ -95,7 +95,9 @@ pub(super) fn render_history_charts(text: &mut StyledText, cluster: &OperatorOve
 
     // The labels of the next two charts come from the current status, which is newer than the
     // history's last point.
-    let serves = |node: &&NodeInfo| node.state == NodeState::Active || node.state.is_draining();
+    let serves = |node: &&NodeInfo| {
+        node.state != NodeState::Joining && !cluster.status.is_node_stopped(node.id)
+    };
     let now = cluster.status.map.nodes.iter().filter(serves).count() as u64;
     let nodes = axis.build_series(points, |point| point.nodes.into());
     let labels = [format!("nodes {now}"), format!(" peak {}", nodes.max_value.max(now))];

@@ -88,7 +88,8 @@ impl DataNodeOverview {
     fn from_status(s: &ClusterStatus, node: &NodeInfo) -> Self {
         let cores = s.nodes.iter().find(|n| n.node == node.id).map_or(&[][..], |n| &n.cores);
         let sum = |of: fn(&CoreStats) -> u64| cores.iter().map(of).sum::<u64>();
-        let is_cut_off = s.cut_off.iter().any(|outage| outage.node == node.id);
+        let is_cut_off =
+            s.cut_off.iter().any(|outage| outage.node == node.id) && !s.is_node_stopped(node.id);
         Self {
             id: node.id,
             state: if is_cut_off { "cut off".into() } else { node_state_label(s, node) },
@@ -365,6 +366,7 @@ pub(crate) fn node_state_label(s: &ClusterStatus, node: &NodeInfo) -> String {
     let are_enough = s.map.nodes.iter().filter(is_active).count() >= s.desired_nodes as usize;
     match node.state {
         NodeState::Joining if are_enough => "spare".into(),
+        _ if s.is_node_stopped(node.id) => "stopped".into(),
         state => format!("{state:?}").to_lowercase(),
     }
 }
