@@ -11,8 +11,8 @@
 //! 4. At the end, `bucket.rs` compares the buckets with the ledger, and with the tree.
 //!
 //! `history.rs` checks calls on contended names, `objects.rs` requests to gateways, `exclusion.rs`
-//! locks and appends, and `status.rs` what the cluster says about itself. `heap.rs` and
-//! `cluster/log_reads.rs` check the bounds of memory.
+//! locks and appends, `order.rs` checkpoints in the bucket, and `status.rs` what the cluster says
+//! about itself. `heap.rs` and `cluster/log_reads.rs` check the bounds of memory.
 
 pub mod bucket;
 pub mod calls;
@@ -23,6 +23,7 @@ pub mod heap;
 pub mod history;
 pub mod ledger;
 pub mod objects;
+pub mod order;
 pub mod receipt;
 pub mod status;
 

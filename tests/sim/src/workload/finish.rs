@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::plan::ClientPlan;
 use super::shared::Shared;
-use super::{conflicts, gateway, names, outside, second_bucket};
+use super::{checkpoints, conflicts, gateway, names, outside, second_bucket};
 use crate::oracles::{bucket, status};
 use crate::os::{self, Process};
 use ebb_client::{ClientError, FileKind, InodeId};
@@ -53,6 +53,7 @@ pub(super) async fn run(shared: &Rc<Shared>) -> Verdict {
     let is_in_home = |key: &str| key.contains("/client-") && !key.contains(".ebb/");
     bucket::check_against_ledger(buckets, &shared.ledger, is_in_home, shared.window(os::now()))?;
     gateway::check(shared)?;
+    checkpoints::check(shared).await?;
     bucket::check_other_writers_objects(buckets, &conflicts::unprotected_prefixes(shared))?;
     bucket::check_separation(buckets, &second_bucket::KEY_PREFIXES)?;
     if !has_lost_data {

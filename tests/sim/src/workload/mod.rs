@@ -4,7 +4,7 @@
 //! 2. `process.rs` runs each client, and starts a new one when it was killed. Each activity has
 //!    *rounds* of a few calls, with pauses in between (`shared.rs`).
 //! 3. The rounds are in `names.rs`, `files.rs`, `reads.rs`, `trees.rs`, `outside.rs`, `sharing.rs`,
-//!    `temporary.rs`, `uploads.rs`, `conflicts.rs` and `surge.rs`. They tell the
+//!    `temporary.rs`, `uploads.rs`, `conflicts.rs`, `checkpoints.rs` and `surge.rs`. They tell the
 //!    [oracles](crate::oracles) what they do and see, and end at their first error. `client.rs`
 //!    asks if that error is allowed.
 //! 4. After the faults, [`Workload::stop`] waits for all calls. Then each activity has further
@@ -14,6 +14,7 @@
 //! Beside these clients, a run may have S3 callers, which use `gateway/`. It may also have a second
 //! bucket, whose directory the activities use while the cluster has it (`second_bucket.rs`).
 
+mod checkpoints;
 mod client;
 mod conflicts;
 mod files;
@@ -152,6 +153,7 @@ async fn watch_status(shared: Rc<Shared>) {
         let status = cluster.status().await;
         require(status::check_bounds(&status, cluster.plan()));
         reached.note(&status);
+        shared.checkpoints.note_status(&status);
         if cluster.has_only_mild_faults() {
             require(watch.check_status(&status, cluster.plan()));
         }

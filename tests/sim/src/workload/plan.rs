@@ -30,6 +30,8 @@ pub enum Activity {
     Uploads,
     /// Makes files whose keys another writer takes at about the same time.
     Conflicts,
+    /// Saves a checkpoint, and removes the one before it.
+    Checkpoints,
     /// Keeps removed small files open, which fills the table of inline data.
     Hoard,
     /// Has a single round, with a heavy load.
@@ -38,7 +40,7 @@ pub enum Activity {
 
 impl Activity {
     /// All activities but the surges.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Names,
         Self::Files,
         Self::Reads,
@@ -49,6 +51,7 @@ impl Activity {
         Self::Jobs,
         Self::Uploads,
         Self::Conflicts,
+        Self::Checkpoints,
         Self::Hoard,
     ];
 
@@ -57,6 +60,7 @@ impl Activity {
         Duration::from_millis(match self {
             Self::Files | Self::Reads => 1_000,
             Self::Names | Self::Locks | Self::Appends | Self::Conflicts => 2_000,
+            Self::Checkpoints => 2_500,
             Self::Trees | Self::Surge(_) => 3_000,
             Self::Cold | Self::Jobs | Self::Hoard => 6_000,
             Self::Uploads => 15_000,
@@ -176,6 +180,8 @@ impl WorkloadPlan {
             let is_drawn = match activity {
                 _ if activity.needs_data_nodes() && cluster.nodes == 0 => false,
                 Activity::Reads => true,
+                // This one is drawn below.
+                Activity::Checkpoints => false,
                 // Only of these objects does the cluster know nothing but listings.
                 Activity::Cold if cluster.s3_features.empty_page_share > 0.0 => true,
                 Activity::Files | Activity::Trees => rng().random_bool(0.7),
@@ -194,6 +200,9 @@ impl WorkloadPlan {
             for index in first..first + activity.clients_max().min(count) {
                 clients[index % count].activities.push(activity);
             }
+        }
+        for client in &mut clients[..with_separate_rng(|| pick(&[0, 0, 1, 2, 2]))] {
+            client.activities.push(Activity::Checkpoints);
         }
         clients.extend(surge.into_iter().flat_map(Surge::clients));
         // The nodes of a scan have no room for large files.

@@ -4,7 +4,9 @@
 use super::client::{Client, TOKEN_FILE};
 use super::plan::{Activity, ClientPlan};
 use super::shared::{Phase, Shared};
-use super::{conflicts, files, names, outside, reads, sharing, temporary, trees, uploads};
+use super::{
+    checkpoints, conflicts, files, names, outside, reads, sharing, temporary, trees, uploads,
+};
 use crate::os::{self, Machine, Process, rng};
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use futures::future::join_all;
@@ -80,7 +82,7 @@ async fn run(shared: Rc<Shared>, plan: ClientPlan, operator: Process) {
 }
 
 async fn repeat(client: Rc<Client>, activity: Activity) {
-    let (client, mut hoard) = (&client, Vec::new());
+    let (client, mut hoard, mut series) = (&client, Vec::new(), None);
     let (shared, is_surge) = (&client.shared, matches!(activity, Activity::Surge(_)));
     if is_surge && shared.surge_round_count.get() >= SURGE_ROUNDS_MAX {
         return;
@@ -99,6 +101,7 @@ async fn repeat(client: Rc<Client>, activity: Activity) {
                 Activity::Jobs => Box::pin(temporary::job_round(client)).await,
                 Activity::Uploads => Box::pin(uploads::round(client)).await,
                 Activity::Conflicts => Box::pin(conflicts::round(client)).await,
+                Activity::Checkpoints => Box::pin(checkpoints::round(client, &mut series)).await,
                 Activity::Hoard => Box::pin(temporary::hoard_round(client, &mut hoard)).await,
                 Activity::Surge(surge) => Box::pin(surge.round(client)).await,
             }

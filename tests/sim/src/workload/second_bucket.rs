@@ -7,14 +7,15 @@ use super::client::{Client, is_not_found, is_stale};
 use super::files::draw_length;
 use super::plan::name_of;
 use super::shared::Shared;
-use super::{conflicts, outside};
+use super::{checkpoints, conflicts, outside};
 use crate::os::pick;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// The beginnings of the keys that the workload uses in the second bucket. In the first bucket,
 /// all keys begin otherwise.
-pub(super) const KEY_PREFIXES: [&str; 3] = ["client-", "conflicts/", "outside/"];
+pub(super) const KEY_PREFIXES: [&str; 4] =
+    [checkpoints::DIR_PREFIX, "client-", "conflicts/", "outside/"];
 /// The time for a removal when all is flushed. A dead client's session keeps its files for 40 s.
 const REMOVAL_TIME_MAX: Duration = Duration::from_secs(60);
 

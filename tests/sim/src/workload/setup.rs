@@ -31,6 +31,7 @@ pub(super) async fn run(client: &Rc<Client>) -> Result<BTreeMap<&'static str, To
         dirs.extend([&tops.first, &tops.last, &tops.common].map(|top| format!("{top}/names")));
     }
     dirs.extend(plan.has(Activity::Conflicts).then(|| conflicts::prefix(&tops.common)));
+    dirs.extend(plan.has(Activity::Checkpoints).then(|| tops.checkpoints.clone()));
     dirs.extend(plan.has_user("bob").then(|| tops.hoard.clone()));
     for (index, other) in plan.clients.iter().enumerate() {
         dirs.extend(shared.tops_of(other).iter().map(|top| format!("{top}/{}", name_of(index))));

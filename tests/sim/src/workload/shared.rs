@@ -1,5 +1,6 @@
 //! What all clients of a run share: the records for the oracles, and what is expected of calls now.
 
+use super::checkpoints::CheckpointRecords;
 use super::conflicts::Conflict;
 use super::key_folder::GatewayRecords;
 use super::plan::{ClientPlan, WorkloadPlan};
@@ -45,13 +46,16 @@ pub(super) struct Tops {
     pub(super) common: String,
     /// In the first shard, and Bob's volume.
     pub(super) hoard: String,
+    /// In the last shard. It has nothing but checkpoints.
+    pub(super) checkpoints: String,
 }
 
 impl Tops {
     fn new(cluster: &ClusterPlan) -> Self {
         let name_in = |stem: &str, shard: u8| cluster.top_level_name(stem, shard);
         let (first, last) = (name_in("a", 0), name_in("b", cluster.shards - 1));
-        Self { first, last, common: name_in("v", 0), hoard: name_in("h", 0) }
+        let checkpoints = name_in("t", cluster.shards - 1);
+        Self { first, last, common: name_in("v", 0), hoard: name_in("h", 0), checkpoints }
     }
 }
 
@@ -71,6 +75,7 @@ pub(super) struct Shared {
     pub(super) lock_times: Exclusion<Duration>,
     pub(super) appended_ranges: Exclusion<u64>,
     pub(super) conflicts: RefCell<Vec<Rc<Conflict>>>,
+    pub(super) checkpoints: CheckpointRecords,
     pub(super) crowd_count: Cell<usize>,
     pub(super) gateways: GatewayRecords,
     last_number: Cell<u32>,
@@ -92,6 +97,7 @@ impl Shared {
             lock_times: Exclusion::default(),
             appended_ranges: Exclusion::default(),
             conflicts: RefCell::default(),
+            checkpoints: CheckpointRecords::default(),
             crowd_count: Cell::default(),
             gateways: GatewayRecords::default(),
             last_number: Cell::default(),

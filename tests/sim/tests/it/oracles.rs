@@ -10,14 +10,16 @@ use ebb_metaplane_protocol::{AdminCall, FsError};
 use ebb_sim::cluster::LogReadWatch;
 use ebb_sim::cluster::{ClusterPlan, SecondBucketPlan, SimCluster};
 use ebb_sim::oracles::calls::{Circumstances, OpenCalls, is_error_allowed};
+use ebb_sim::oracles::content::Content;
 use ebb_sim::oracles::exclusion::Exclusion;
 use ebb_sim::oracles::file::{FileModel, Seen};
 use ebb_sim::oracles::history::TreeHistory;
 use ebb_sim::oracles::ledger::{Ledger, PathState, Rule};
+use ebb_sim::oracles::order::{self, Checkpoint, SavedFile};
 use ebb_sim::oracles::receipt::{Promise, QueuedChanges, Receipt, Window};
 use ebb_sim::oracles::{bucket, status};
 use ebb_sim::os::{self, RunOptions};
-use ebb_sim::s3::{FaultScope, S3Faults};
+use ebb_sim::s3::{Change, FaultScope, Object, S3Faults};
 use ebb_sim::workload::{Activity, ClientPlan, Workload, WorkloadPlan};
 use ebb_voter::sim_disk::DeviceObserver;
 use std::path::Path;
@@ -168,6 +170,38 @@ fn a_node_that_loses_its_lease_without_a_fault_is_found() {
         cluster.nodes()[0].machine().set_unreachable(cluster.servers()[0].machine(), true);
         os::sleep(10 * SECOND).await;
     });
+}
+
+/// Checks a history of two checkpoints. `name` stores a file, and `-name` deletes it.
+fn check_order(history: &str) -> Result<(), String> {
+    let file = |path: String, step| SavedFile { path, content: Content::new(step), size: 8 };
+    let checkpoints = [1, 2].map(|step| Checkpoint {
+        files: vec![file(format!("shard{step}"), step)],
+        marker: Some(file(format!("marker{step}"), step)),
+        pointer: Some(file("latest".into(), step)),
+        removed_at: None,
+    });
+    let change = |word: &str| {
+        let file = word.trim_start_matches('-');
+        let (name, step) = file.split_at(file.len() - 1);
+        let body = Content::new(step.parse().expect("a step")).bytes(0..8).into();
+        let (etag, metadata, headers) = Default::default();
+        let object = Object { body, etag, metadata, headers, last_modified_s: 0 };
+        let key = if name == "latest" { name.to_owned() } else { format!("{name}{step}") };
+        let after = (!word.starts_with('-')).then_some(object);
+        Change { time: Duration::ZERO, key, by: None, before: None, after }
+    };
+    order::check(&checkpoints, &Vec::from_iter(history.split(' ').map(change))).map(drop)
+}
+
+#[test]
+fn checkpoints_that_reach_the_bucket_out_of_order_are_found() {
+    let after_first = |rest: &str| check_order(&format!("shard1 marker1 latest1 {rest}"));
+    assert_eq!(after_first("shard2 marker2 latest2 -shard1 -marker1"), Ok(()));
+    expect_failure(after_first("marker2"), "the marker marker2 is before shard2");
+    expect_failure(after_first("latest2"), "the pointer latest lacks shard2");
+    expect_failure(after_first("shard2 marker2 -shard1"), "the pointer latest lacks shard1");
+    expect_failure(after_first("shard2 -marker1"), "no whole checkpoint any more");
 }
 
 #[test]
