@@ -20,6 +20,7 @@ mod hostile_stores;
 mod local_cache;
 mod mounts;
 mod nodes;
+mod order;
 mod other_servers;
 mod outside;
 mod progress;

@@ -34,10 +34,15 @@ pub(super) struct Rig {
 
 /// Runs a script. Afterwards the namespace must be sound, and no node may have stray data.
 pub(super) fn run(script: impl AsyncFnOnce(&Rig) + Send + 'static) {
-    ebb_sim::test(|| async {
+    run_for(SCRIPT_TIME_MAX, script);
+}
+
+/// Like [`run`], for a script that may take `limit`.
+pub(super) fn run_for(limit: Duration, script: impl AsyncFnOnce(&Rig) + Send + 'static) {
+    ebb_sim::test(move || async move {
         let rig = Rig { s3: S3Server::start(), cluster: OnceCell::new(), requests: Rc::default() };
         rig.serve_all();
-        timeout(SCRIPT_TIME_MAX, script(&rig)).await.expect("the script ends");
+        timeout(limit, script(&rig)).await.expect("the script ends");
         fsck(rig.cluster()).await.expect("a sound cluster");
     });
 }
