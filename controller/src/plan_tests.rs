@@ -54,6 +54,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         counters: vec![],
         cut_off: vec![],
         lost_files: 0,
+        kept: vec![],
     }
 }
 

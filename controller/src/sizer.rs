@@ -310,6 +310,12 @@ impl Autoscaler {
             unevictable_bytes: if dirty == 0 { 0 } else { dirty.max(pressure_bytes) },
             dirty_bytes: dirty,
             clean_cached_bytes: sum(|c| c.clean_bytes),
+            kept_bytes: status
+                .kept
+                .iter()
+                .map(|k| k.progress.total_bytes)
+                .fold(0, u64::saturating_add),
+            is_kept_size_unknown: status.kept.iter().any(|kept| !kept.progress.is_listed),
             cache_hit_bytes_per_s: per_s(hit_bytes),
             ghost_hit_bytes_per_s: per_s(ghost_bytes),
             s3_flush_capacity_bytes_per_s: if is_s3_unreachable {

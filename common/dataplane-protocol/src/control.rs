@@ -7,6 +7,7 @@
 //! [`ControlRequest::PutObjects`] is not simply repeated: without a reply, its outcome counts as
 //! unknown.
 
+use crate::codec::Needs;
 use crate::grant::{ByteRange, SignedGrant};
 use crate::ids::*;
 use crate::io::IoFallbacks;
@@ -142,6 +143,20 @@ pub enum ControlRequest {
     /// `Done`, once the node has that version or a newer one. Reply `Refused` if a placement group
     /// has changed its primary since that version.
     AwaitMap(MapVersion),
+    /// Like `Warm`, but first marks the range as kept, so that it is evicted last (R287). Reply
+    /// `Refused`, without a fetch, if kept data would take more than half of the core.
+    Keep {
+        /// A grant to read the file.
+        #[rkyv(with = Needs<2>)]
+        grant: SignedGrant,
+        /// One stripe of the file.
+        #[rkyv(with = Needs<2>)]
+        range: ByteRange,
+        /// When an operator last stopped keeping a path, as a version of the user table. At a
+        /// higher value than it knows, the core first drops all its marks.
+        #[rkyv(with = Needs<2>)]
+        last_removal: u64,
+    },
 }
 
 /// Asks a data node to prepare one file for a flush to S3. The node closes the set of writes that

@@ -333,7 +333,8 @@ fn controls() -> Vec<Vec<u8>> {
         ControlRequest::FlushDone(MapVersion(1), vec![done]),
         ControlRequest::ApplyLayouts(vec![signed.clone()]),
         ControlRequest::TakeWindows(PgId(1), PgEpoch(2), vec![entry]),
-        ControlRequest::Warm(signed, range),
+        ControlRequest::Warm(signed.clone(), range),
+        ControlRequest::Keep { grant: signed, range, last_removal: 7 },
     ];
     let stats = ControlReply::Stats(CoreStats::default());
     let core = CoreRef { node: NodeId(1), core: CoreId(0) };

@@ -613,6 +613,9 @@ pub struct ClusterStatus {
     /// The zones, by name. Empty if no server has one.
     #[rkyv(with = Since<2>)]
     pub zones: Vec<ZoneStatus>,
+    /// The kept paths, sorted.
+    #[rkyv(with = Since<2>)]
+    pub kept: Vec<crate::keep::KeptStatus>,
 }
 
 /// Request counters of the whole cluster, since the current leader was elected. They include the

@@ -1,6 +1,7 @@
 //! The bill: storage used over time, in bytes times milliseconds, by volume and hour (R124).
 
 use crate::attr::UnixNanos;
+use ebb_dataplane_protocol::codec::Since;
 use ebb_dataplane_protocol::{UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -86,11 +87,29 @@ pub struct BillLine {
     pub owner: UserId,
     /// The name of the user who pays; empty for [`UserId::OPERATOR`].
     pub user: String,
-    /// The path of the billed directory, with a slash at its start. That directory is a volume, or
-    /// a job's temporary directory. A line that merges several jobs has the path `/.ebb/jobs`.
+    /// The path of the billed directory, with a slash at its start. That directory is a volume, a
+    /// kept path, or a job's temporary directory. A line that merges several jobs has the path
+    /// `/.ebb/jobs`.
     pub path: String,
     /// The storage that the volume or job has used, in byte-milliseconds.
     pub used: StorageByteMillis,
+    /// The bytes that were kept in the cache for this path, in byte-milliseconds (R287). The line
+    /// of the path's volume has them, too, as space on devices.
+    #[rkyv(with = Since<2>)]
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub kept: u128,
+}
+
+fn is_zero(number: &u128) -> bool {
+    *number == 0
+}
+
+impl BillLine {
+    /// Adds the usage of another line.
+    pub fn add_usage_of(&mut self, other: &Self) {
+        self.used = self.used.plus(other.used);
+        self.kept = self.kept.saturating_add(other.kept);
+    }
 }
 
 /// The storage usage that a metadata shard has recorded for billing, and may not yet have saved in

@@ -454,6 +454,8 @@ pub enum Command {
     DropStuckData(#[rkyv(with = Needs<2>)] Vec<(InodeId, crate::UnixNanos)>),
     /// Records whether another cluster has taken the first bucket (R266).
     SetBucketLost(#[rkyv(with = Needs<2>)] bool),
+    /// Adds these lines, one for each kept path, to the bill of the present hour (R287).
+    BillKeptData(#[rkyv(with = Needs<2>)] Vec<crate::bill::BillLine>),
 }
 
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).

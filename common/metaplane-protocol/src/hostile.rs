@@ -194,6 +194,8 @@ fn requests() -> Vec<Vec<u8>> {
             zone: "eu-central-1a".into(),
         })),
         Request::Admin(AdminCall::DropStuckData { inode: InodeId(2), yes: true }),
+        Request::Admin(AdminCall::Change(user_table::UserTableChange::Keep("a/b".into()))),
+        Request::Admin(AdminCall::Change(user_table::UserTableChange::StopKeeping("a".into()))),
         Request::Session(SessionCall::ReportUnreachable("host:1".into())),
         Request::Shard(crate::shards::ShardCall::OfferLeadership(3)),
         Request::Shard(crate::shards::ShardCall::AnnounceHandover(3)),
@@ -282,8 +284,16 @@ fn log_entries() -> Vec<Vec<u8>> {
     ];
     let reply = CommandReply::Keys(vec!["a".into()]);
     let lost = LogEntry { leader_time: UnixNanos(1), commands: vec![Command::SetBucketLost(true)] };
+    let kept_paths = vec![keep::KeptPath { path: "a".into(), requested_at: 3 }];
+    let user_table = Box::new(user_table::UserTable { kept_paths, ..Default::default() });
+    let (owner, user, used) = Default::default();
+    let line = bill::BillLine { owner, user, path: "/a".into(), used, kept: 9 };
+    let keep =
+        vec![Command::SetUserTable { user_table, after: None }, Command::BillKeptData(vec![line])];
+    let keep = LogEntry { leader_time: UnixNanos(1), commands: keep };
     vec![
         codec::encode(&LogEntry { leader_time: UnixNanos(1), commands }, ProtocolVersion::NEWEST),
+        codec::encode(&keep, ProtocolVersion::NEWEST),
         codec::encode(&reply, ProtocolVersion::NEWEST),
         codec::encode(&lost, ProtocolVersion::NEWEST),
     ]

@@ -23,7 +23,7 @@
 //! - [`query`]: the calls that read metadata.
 //! - [`node`]: the calls of data nodes.
 //! - [`admin`]: the calls of operators, with their data in [`bill`], [`check`], [`dump`],
-//!   [`history`], [`upgrade`], [`warm`] and [`warning`].
+//!   [`history`], [`keep`], [`upgrade`], [`warm`] and [`warning`].
 //! - [`job`], [`lock`], [`object`], [`xattr`]: the types of one feature each.
 //! - [`placement`]: assigns placement groups to data nodes.
 
@@ -43,6 +43,7 @@ pub mod history;
 #[cfg(feature = "testing")]
 pub mod hostile;
 pub mod job;
+pub mod keep;
 pub mod lease;
 pub mod lock;
 pub mod node;
@@ -122,6 +123,7 @@ pub enum Request {
 
 /// The answer to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a reply is sent at once, and is not stored")]
 pub enum Response {
     /// The reply to a client's mutation ([`Request::Mutate`]).
     Op(FsResult<OpReply>),

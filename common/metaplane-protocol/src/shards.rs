@@ -547,6 +547,9 @@ pub struct ShardStats {
     /// The time on the clock from which the shard takes `oldest_dirtied_at`.
     #[rkyv(with = Since<2>)]
     pub now: Option<UnixNanos>,
+    /// The kept paths of the metadata shard.
+    #[rkyv(with = Since<2>)]
+    pub kept: Vec<crate::keep::KeptStatus>,
 }
 
 /// Replies to [`ShardCall`]s.

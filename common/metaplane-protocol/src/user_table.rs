@@ -1,13 +1,14 @@
-//! The user table: all users, volumes and added buckets of a cluster, and the changes that
-//! operators make (R113, R119).
+//! The user table: all users, volumes, added buckets and kept paths of a cluster, and the changes
+//! that operators make (R113, R119).
 //!
 //! The first metadata shard decides each change. The other shards keep a copy of the whole table.
 //! Another copy is saved in the S3 bucket.
 
 use crate::buckets::{ADDED_BUCKETS_MAX, AddedBucket};
 use crate::job::RESERVED_DIR_NAME;
+use crate::keep::KeptPath;
 use crate::{FsError, FsResult};
-use ebb_dataplane_protocol::codec;
+use ebb_dataplane_protocol::codec::{self, Needs, Since};
 use ebb_dataplane_protocol::token::{USER_NAME_BYTES_MAX, is_user_name, is_volume_path};
 use ebb_dataplane_protocol::{BucketId, NAME_BYTES_MAX, UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -196,10 +197,22 @@ pub struct UserTable {
     /// The added buckets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<AddedBucket>,
+    /// The kept paths. None is below another.
+    #[rkyv(with = Since<2>)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_paths: Vec<KeptPath>,
+    /// The table's version when an operator last stopped keeping a path, or 0.
+    #[rkyv(with = Since<2>)]
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub last_kept_path_removal: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// A change of the cluster's table of users and volumes. Each change is safe to repeat, but a
-/// repeated removal of a volume fails with `Invalid`.
+/// repeated removal of a volume or a kept path fails with `Invalid`.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum UserTableChange {
     /// Adds a user, or changes an existing user. If the user was revoked, this change reinstates
@@ -253,6 +266,10 @@ pub enum UserTableChange {
         /// Maximum number of directory entries in the volume.
         names: Option<u64>,
     },
+    /// Keeps the data at and below this path in the cache, and fetches it now (R287).
+    Keep(#[rkyv(with = Needs<2>)] String),
+    /// Stops keeping this path.
+    StopKeeping(#[rkyv(with = Needs<2>)] String),
 }
 
 fn invalid_argument_error<T>(why: String) -> FsResult<T> {
@@ -297,7 +314,7 @@ impl UserTable {
         if bytes(&next) > USER_TABLE_BYTES_MAX.max(bytes(self)) {
             let most = USER_TABLE_BYTES_MAX >> 10;
             return invalid_argument_error(format!(
-                "users, volumes and shares take {most} KiB already"
+                "users, volumes, shares and kept paths take {most} KiB already"
             ));
         }
         for user in &mut next.users {
@@ -415,7 +432,12 @@ impl UserTable {
             }
             UserTableChange::RemoveVolume(path) | UserTableChange::DeleteVolume(path) => {
                 self.volumes.remove(self.volume_index(path)?);
+                if let UserTableChange::DeleteVolume(_) = change {
+                    self.kept_paths.retain(|kept| !is_path_within(&kept.path, path));
+                }
             }
+            UserTableChange::Keep(path) => self.add_kept_path(path, version)?,
+            UserTableChange::StopKeeping(path) => self.remove_kept_path(path, version)?,
             UserTableChange::Share { path, user, right } => {
                 let (id, at) = (self.user_by_name(user)?.id, self.volume_index(path)?);
                 let volume = &mut self.volumes[at];

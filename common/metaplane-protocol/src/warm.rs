@@ -3,21 +3,28 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// How far one run of `ebb warm` has come.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
+)]
 pub struct WarmProgress {
     /// Number of files that were found so far.
+    #[serde(rename = "files")]
     pub file_count: u64,
     /// The total size of these files.
+    #[serde(rename = "bytes")]
     pub total_bytes: u64,
     /// Bytes that the data nodes have fetched, or had already.
     pub fetched_bytes: u64,
     /// Bytes of the stripes that could not be fetched completely.
     pub failed_bytes: u64,
     /// Whether all files are found, so that the totals are final.
+    #[serde(rename = "listed")]
     pub is_listed: bool,
     /// Whether the run has ended, with or without errors.
+    #[serde(rename = "done")]
     pub is_done: bool,
     /// The first error, with the path of its file if it has one.
+    #[serde(rename = "error")]
     pub first_error: Option<String>,
 }
 

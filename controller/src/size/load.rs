@@ -40,6 +40,10 @@ pub struct LoadSample {
     pub dirty_bytes: u64,
     /// Bytes of clean data in the nodes' caches.
     pub clean_cached_bytes: u64,
+    /// The total size of the kept paths (`ebb warm --keep`), as far as it is known.
+    pub kept_bytes: u64,
+    /// Whether a kept path is not listed to its end, so that `kept_bytes` may be too low.
+    pub is_kept_size_unknown: bool,
     /// Throughput of the reads that were answered from the cache.
     pub cache_hit_bytes_per_s: u64,
     /// Throughput of the reads that went to S3, but would have been cache hits with one more node.

@@ -38,6 +38,9 @@ const SCALE_DOWN_UTILIZATION: f64 = 0.55;
 /// The share of a node's space that unevictable data may fill before a node is added. Writers fill
 /// the rest while that node starts.
 const UNEVICTABLE_SPACE_FRACTION_MAX: f64 = 0.80;
+/// The share of the nodes' space that kept data may fill before a node is added. A core keeps at
+/// most half of its space, and stripes are not spread evenly (R287).
+const KEPT_SPACE_FRACTION_MAX: f64 = 0.45;
 /// Data nodes count as saturated above this utilization. The value isn't 1, because the measured
 /// load of a saturated node is off by some percent. In simulations, any value from 0.85 to 0.99
 /// worked about equally well.
@@ -214,12 +217,12 @@ pub fn recommend_node_count(
         let node_count = policy.nodes_min.max(for_job.node_count).min(policy.nodes_max);
         return NodeCountRecommendation { node_count, reason: AutoscaleReason::NoSamples };
     };
-    let data = match policy.node_capacity_bytes {
-        0 => u32::from(s.unevictable_bytes > 0),
-        node_bytes => ceil_to_whole_nodes(
-            s.unevictable_bytes as f64 / node_bytes as f64 / UNEVICTABLE_SPACE_FRACTION_MAX,
-        ),
+    let nodes_to_hold = |bytes: u64, fraction_max: f64| match policy.node_capacity_bytes {
+        0 => u32::from(bytes > 0),
+        node_bytes => ceil_to_whole_nodes(bytes as f64 / node_bytes as f64 / fraction_max),
     };
+    let data = nodes_to_hold(s.unevictable_bytes, UNEVICTABLE_SPACE_FRACTION_MAX);
+    let kept = nodes_to_hold(s.kept_bytes, KEPT_SPACE_FRACTION_MAX);
     let lower_bound = NodeCountRecommendation {
         node_count: policy.nodes_min,
         reason: AutoscaleReason::Minimum { nodes: policy.nodes_min },
@@ -228,6 +231,10 @@ pub fn recommend_node_count(
     .larger_of(NodeCountRecommendation {
         node_count: data,
         reason: AutoscaleReason::Data { bytes: s.dirty_bytes, nodes: data },
+    })
+    .larger_of(NodeCountRecommendation {
+        node_count: kept,
+        reason: AutoscaleReason::Kept { bytes: s.kept_bytes, nodes: kept },
     });
     let node_startup_duration_ms = policy
         .node_startup_duration_ms
@@ -310,7 +317,7 @@ struct AutoscaleInputs<'a> {
     /// The fewest nodes that the autoscaler may recommend, whatever the load. It is the largest of:
     /// - the configured minimum
     /// - `replica_count`, if any job (a workload with a temporary directory) is running
-    /// - the number of nodes needed to hold the unevictable data
+    /// - the number of nodes needed to hold the unevictable data, or the kept data
     lower_bound: NodeCountRecommendation,
     /// The number of nodes to add in advance, for load that new jobs have announced but don't cause
     /// yet. See [`node_demand_from_job_hints`].
@@ -467,6 +474,13 @@ impl AutoscaleInputs<'_> {
         node_bytes_per_s: f64,
     ) -> NodeCountRecommendation {
         let (s, current) = (self.latest_sample, self.desired_node_count);
+        if s.is_kept_size_unknown {
+            return self.keep_current_node_count(AutoscaleReason::Unknown);
+        }
+        if matches!(self.lower_bound.reason, AutoscaleReason::Kept { nodes, .. } if nodes == current)
+        {
+            return self.lower_bound;
+        }
         // A cluster with only `replica_count` nodes can shrink only to zero, because each replica
         // needs a node. That step loses the whole cache, so it has its own long delay.
         let are_last = current <= self.replica_count;

@@ -28,6 +28,8 @@ pub enum AutoscaleReason {
     /// The recommendation is `nodes`, because that many nodes are needed to hold the data that
     /// can't be evicted. `bytes` is the dirty part of that data.
     Data { bytes: u64, nodes: u32 },
+    /// The recommendation is `nodes`, because the kept paths have this many bytes.
+    Kept { bytes: u64, nodes: u32 },
     /// The cluster scales up from zero nodes, because a client needs to read or write data.
     Wake,
     /// The cluster scales up to `nodes`, because of the clients' reads and writes. `speed` is that
@@ -103,6 +105,9 @@ impl fmt::Display for AutoscaleReason {
                     DisplayBytes(bytes),
                     DisplayNodeCount(nodes)
                 )
+            }
+            Self::Kept { bytes, nodes } => {
+                write!(f, "{} of kept data need {}", DisplayBytes(bytes), DisplayNodeCount(nodes))
             }
             Self::Wake => write!(f, "a client needs a node"),
             Self::Load { speed, nodes } => {

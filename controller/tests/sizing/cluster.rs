@@ -108,6 +108,8 @@ pub(crate) fn serve(
             unevictable_bytes: bytes(trace.keep(before)),
             dirty_bytes: bytes(trace.dirty[before]),
             clean_cached_bytes: bytes(cache),
+            kept_bytes: 0,
+            is_kept_size_unknown: false,
             cache_hit_bytes_per_s: bytes(reread * got * hits),
             ghost_hit_bytes_per_s: bytes(ghost),
             s3_flush_capacity_bytes_per_s: bytes(trace.s3[t] / 2.0),

@@ -99,6 +99,10 @@ impl<B: Buffer> Core<B> {
         if routing_version.is_some_and(|v| self.map_view.did_any_primary_term_begin_after(v)) {
             return self.refuse_for_stale_cluster_map(reply_to);
         }
+        let keep = match control {
+            ControlRequest::Keep { last_removal, .. } => Some(last_removal),
+            _ => None,
+        };
         match control {
             ControlRequest::Seal(_, items) => {
                 let mut steps = Vec::with_capacity(items.len());
@@ -232,7 +236,7 @@ impl<B: Buffer> Core<B> {
                 let held = self.store.pg_dirty_state(pg);
                 self.send_control_reply(reply_to, &ControlReply::Pg(held));
             }
-            ControlRequest::Warm(grant, range) => {
+            ControlRequest::Warm(grant, range) | ControlRequest::Keep { grant, range, .. } => {
                 let Some(grant) = self.verify_control_request_grant(&grant, None) else {
                     return self
                         .io
@@ -247,7 +251,7 @@ impl<B: Buffer> Core<B> {
                         self.run_control_request(
                             reply_to,
                             steps,
-                            ControlReplyKind::Warm(Box::new(grant), range),
+                            ControlReplyKind::Warm(Box::new(grant), range, keep),
                         );
                     }
                 }

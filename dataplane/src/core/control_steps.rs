@@ -100,7 +100,8 @@ pub(crate) enum ControlReplyKind {
     Done,
     Sealed(Vec<WriteGenerationSealRequest>),
     Present(Box<FileAccessGrant>),
-    Warm(Box<FileAccessGrant>, ebb_dataplane_protocol::ByteRange),
+    /// The last field is the `last_removal` of a request that keeps the range.
+    Warm(Box<FileAccessGrant>, ebb_dataplane_protocol::ByteRange, Option<u64>),
 }
 
 #[derive(Debug)]
@@ -499,8 +500,8 @@ impl<B: Buffer> Core<B> {
                 self.grant_cache.insert_grant(&grant);
                 self.io.reply(task.reply_to, ReplyStatus::Ok, Vec::new());
             }
-            ControlReplyKind::Warm(grant, range) => {
-                self.handle_cache_warm_request(task.reply_to, *grant, range)
+            ControlReplyKind::Warm(grant, range, keep) => {
+                self.handle_cache_warm_request(task.reply_to, *grant, range, keep)
             }
         }
     }

@@ -52,6 +52,7 @@ mod fill;
 mod grants;
 mod io;
 mod journal;
+mod keep;
 mod lru;
 mod parts;
 mod peer_read;
@@ -211,6 +212,7 @@ pub struct Core<B> {
     waiting_writes_by_chunk: BTreeMap<(InodeId, ChunkIndex), VecDeque<WriteTaskId>>,
     should_retry_waiting_writes: bool,
     space_reclaim: space::SpaceReclaimState,
+    keep: keep::KeepState,
     user_space: user_space::UserSpace,
     cache_fills: fill::CacheFillTable<B>,
     pending_control_requests: HashMap<ControlRequestId, PendingControlRequest>,
@@ -262,6 +264,7 @@ impl<B: Buffer> Core<B> {
             waiting_writes_by_chunk: BTreeMap::new(),
             should_retry_waiting_writes: false,
             space_reclaim: space::SpaceReclaimState::default(),
+            keep: keep::KeepState::default(),
             user_space: user_space::UserSpace::default(),
             cache_fills: fill::CacheFillTable::new(),
             pending_control_requests: HashMap::default(),
@@ -339,6 +342,7 @@ impl<B: Buffer> Core<B> {
         self.as_pg_backup().advance_all_incoming_streams();
         self.run_as_pg_primary(|primary| primary.advance_all_backfills());
         self.start_uploads();
+        self.sweep_keep_marks_if_due();
         self.evict_if_free_space_low();
         self.recount_user_space();
         self.start_next_scrub_read();

@@ -51,7 +51,12 @@ impl<B: Buffer> Core<B> {
         reply_to: ReplyTo,
         grant: FileAccessGrant,
         range: ByteRange,
+        keep: Option<u64>,
     ) {
+        if keep.is_some_and(|last_removal| !self.try_keep(grant.inode, range, last_removal)) {
+            let why = "kept data may fill only half of each node: keep less, or add nodes";
+            return self.send_control_reply(reply_to, &ControlReply::Refused(why.into()));
+        }
         self.start_cache_warm_task(reply_to, grant.inode, Arc::new(grant.layout), range);
     }
 

@@ -18,6 +18,9 @@
 //! the two is evicted. In training epochs the cache then keeps the same chunks, which gives the
 //! best possible hit rate.
 //!
+//! A chunk of a kept path ([`crate::kept`]) leaves the queues when its turn comes. It is evicted
+//! only when no other clean chunk is left.
+//!
 //! This module decides only the order, and none of its state is journaled. The eviction itself is a
 //! journal record. After a restart every chunk begins in the main queue.
 
@@ -27,6 +30,7 @@ mod tests;
 use crate::evicted::LargerCacheSimulator;
 use crate::ghost::{EvictedChunkGhostTable, LastTwoAccessTimes};
 use crate::index::ChunkKey;
+use crate::kept::KeepMarks;
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
@@ -83,6 +87,8 @@ pub(crate) enum EvictionQueueKind {
     Small,
     Main,
     Returning,
+    /// In no queue, because the chunk has a mark in [`KeepMarks`].
+    Kept,
 }
 
 /// The eviction policy's state for one chunk. It is stored in the chunk's index entry.
@@ -161,6 +167,7 @@ pub(crate) struct EvictionPolicy {
     /// The eviction queue of chunks that were read again after an eviction. Each entry has the
     /// times at which the chunk was last and second-to-last used before that eviction.
     returning_queue: VecDeque<(ChunkKey, LastTwoAccessTimes)>,
+    pub(crate) keep_marks: KeepMarks,
     /// Total number of clean blocks of the chunks in S3-FIFO's small queue.
     small_queue_block_count: u64,
     returning_queue_block_count: u64,
@@ -188,7 +195,7 @@ impl EvictionPolicy {
         match queue_kind {
             EvictionQueueKind::Small => Some(&mut self.small_queue_classifier),
             EvictionQueueKind::Main => Some(&mut self.main_queue_classifier),
-            EvictionQueueKind::NotQueued | EvictionQueueKind::Returning => None,
+            _ => None,
         }
     }
 
@@ -279,7 +286,7 @@ impl EvictionPolicy {
         let blocks = match queue_kind {
             EvictionQueueKind::Small => &mut self.small_queue_block_count,
             EvictionQueueKind::Returning => &mut self.returning_queue_block_count,
-            EvictionQueueKind::NotQueued | EvictionQueueKind::Main => return,
+            _ => return,
         };
         *blocks = *blocks + u64::from(after) - u64::from(before);
     }
@@ -342,19 +349,39 @@ impl EvictionPolicy {
                     r.current_queue = EvictionQueueKind::NotQueued;
                     continue;
                 }
-                if !victim
-                    .is_some_and(|(_, victim)| self.should_retain_over_victim(uses, r, victim))
+                if !self.keep_marks.by_chunk.contains_key(&key)
+                    && !victim
+                        .is_some_and(|(_, victim)| self.should_retain_over_victim(uses, r, victim))
                 {
                     return Some(self.record_eviction(key, r, clean, uses.last_used_at));
                 }
                 self.promote_to_main_queue(key, r, clean);
                 continue;
             }
-            let (key, ChunkEvictionState { current_queue: queue_kind, last_used_at: used, .. }) =
-                victim?;
+            let Some((key, state)) = victim else {
+                // Only kept chunks are left, and they give way to writers, too (I11).
+                let key = *self.keep_marks.by_chunk.last_key_value()?.0;
+                self.drop_keep_mark(key, chunks);
+                continue;
+            };
+            let ChunkEvictionState { current_queue: queue_kind, last_used_at: used, .. } = state;
             self.small_or_main_queue_mut(queue_kind).pop_front();
             let (r, clean) = chunks.state_and_clean_block_count(&key)?;
             return Some(self.record_eviction(key, r, clean, used));
+        }
+    }
+
+    /// Makes a kept chunk an ordinary one.
+    pub(crate) fn drop_keep_mark(
+        &mut self,
+        key: ChunkKey,
+        chunks: &mut impl ChunkEvictionStateLookup,
+    ) {
+        self.keep_marks.remove(&key);
+        if let Some((r, clean)) = chunks.state_and_clean_block_count(&key)
+            && r.current_queue == EvictionQueueKind::Kept
+        {
+            self.promote_to_main_queue(key, r, clean);
         }
     }
 
@@ -387,6 +414,10 @@ impl EvictionPolicy {
             {
                 None => {}
                 Some((r, 0)) => r.current_queue = EvictionQueueKind::NotQueued,
+                Some((r, clean)) if self.keep_marks.by_chunk.contains_key(&key) => {
+                    self.update_queue_block_count(here, clean, 0);
+                    r.current_queue = EvictionQueueKind::Kept;
+                }
                 Some((r, clean))
                     if from_small && r.second_chances_left >= REREADS_TO_PROMOTE_TO_MAIN_QUEUE =>
                 {
@@ -505,7 +536,7 @@ impl EvictionPolicy {
             .take_access_times(self.chunk_key_hasher.hash_one(key))
             .unwrap_or_default();
         match queue_kind {
-            EvictionQueueKind::NotQueued => {}
+            EvictionQueueKind::NotQueued | EvictionQueueKind::Kept => {}
             EvictionQueueKind::Small | EvictionQueueKind::Main => {
                 self.small_or_main_queue_mut(queue_kind).push_front(key)
             }

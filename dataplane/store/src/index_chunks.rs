@@ -225,6 +225,9 @@ impl StoreIndex {
             self.free_run(run);
         }
         self.update_counters(key, before, after);
+        if gone && !fresh {
+            self.eviction_policy.keep_marks.remove(&key);
+        }
         if fresh != gone {
             self.edit_inode_entry(self.file_scope_of_chunk(key), |inode| {
                 inode.chunk_count =

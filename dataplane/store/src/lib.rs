@@ -47,6 +47,7 @@ pub mod hostile;
 mod index;
 mod index_chunks;
 mod journal;
+mod kept;
 mod memory;
 mod read;
 mod record;

@@ -11,6 +11,7 @@
 use crate::extent::{ChunkExtent, ExtentList};
 use crate::index::{ChunkKey, InodeIndexEntry, StoreIndex};
 use crate::index_chunks::{ChunkIndexEntry, ExtentsPinnedForFlush};
+use crate::kept::KeepMark;
 use crate::types::FileScopeInPg;
 use crate::window::{DedupWindow, DedupWindowEntry};
 use ebb_dataplane_protocol::{InodeId, SessionId};
@@ -42,6 +43,7 @@ const CHUNK_ENTRY_HEAP_BYTES: u64 =
 pub(crate) const INODE_ENTRY_HEAP_BYTES: u64 =
     btree_heap_bytes_per_entry(size_of::<(FileScopeInPg, InodeIndexEntry)>())
         + btree_heap_bytes_per_entry(size_of::<InodeId>());
+const KEEP_MARK_HEAP_BYTES: u64 = btree_heap_bytes_per_entry(size_of::<(ChunkKey, KeepMark)>());
 const DEDUP_WINDOW_HEAP_BYTES: u64 =
     btree_heap_bytes_per_entry(size_of::<(SessionId, DedupWindow)>());
 const PG_INODE_ENTRY_HEAP_BYTES: u64 =
@@ -101,6 +103,7 @@ impl StoreIndex {
             + self.dedup_windows.len() as u64 * DEDUP_WINDOW_HEAP_BYTES
             + self.usage.dirty_and_pinned_map_entry_count * PG_INODE_ENTRY_HEAP_BYTES
             + self.chunk_by_journal_block.len() as u64 * JOURNAL_BLOCK_ENTRY_HEAP_BYTES
+            + self.eviction_policy.keep_marks.by_chunk.len() as u64 * KEEP_MARK_HEAP_BYTES
             + self.eviction_policy.memory_bytes()
     }
 }

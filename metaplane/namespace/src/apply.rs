@@ -242,6 +242,7 @@ impl CommandContext<'_> {
             Command::UsageScan(usage_scan) => {
                 command_reply_from_result(self.apply_volume_usage_scan(usage_scan))
             }
+            Command::BillKeptData(lines) => command_reply_from_result(self.bill_kept_data(lines)),
             Command::ForgetBillHour(hour) => {
                 self.delete_bill_lines_of_hour(*hour);
                 CommandReply::Done

@@ -11,13 +11,15 @@
 //!
 //! `shutdown.rs` (`ebb down`) works in the same way. `fsck.rs` and `dump.rs` read a snapshot of the
 //! state, and return a part with each call. `warm.rs` runs in the background, and `warm_runs.rs`
-//! has its progress. `flush.rs` and `deletes.rs` reply when S3 has a subtree.
+//! has its progress. `keep.rs` repeats such runs for kept paths. `flush.rs` and `deletes.rs` reply
+//! when S3 has a subtree.
 
 mod buckets;
 mod deletes;
 mod dump;
 pub(crate) mod flush;
 mod fsck;
+pub(crate) mod keep;
 mod shutdown;
 mod warm;
 mod warm_runs;
@@ -32,6 +34,7 @@ use buckets::BucketAdmin;
 use dump::MetadataDump;
 use flush::RequestedFlushes;
 use fsck::Fsck;
+use keep::Keeper;
 use shutdown::Shutdown;
 use std::sync::Arc;
 use warm::Warmer;
@@ -42,6 +45,7 @@ pub(crate) struct AdminServices {
     pub(crate) dump: MetadataDump,
     pub(crate) flushes: RequestedFlushes,
     pub(crate) fsck: Fsck,
+    pub(crate) keeper: Arc<Keeper>,
     pub(crate) shutdown: Shutdown,
     pub(crate) warmer: Arc<Warmer>,
 }
@@ -56,6 +60,7 @@ impl AdminServices {
         users: &UserServices,
     ) -> Self {
         let ClientServices { sessions, delegations, lookups, unlinked_files, .. } = clients;
+        let warmer = Arc::new(Warmer::new(context, bucket_manager, nodes, flusher, lookups));
         Self {
             buckets: BucketAdmin::new(
                 context,
@@ -75,6 +80,7 @@ impl AdminServices {
                 unlinked_files,
             ),
             fsck: Fsck::new(context, nodes),
+            keeper: Arc::new(Keeper::new(context, lookups, &warmer)),
             shutdown: Shutdown::new(
                 context,
                 bucket_manager,
@@ -84,7 +90,7 @@ impl AdminServices {
                 unlinked_files,
                 &users.billing,
             ),
-            warmer: Arc::new(Warmer::new(context, bucket_manager, nodes, flusher, lookups)),
+            warmer,
         }
     }
 }

@@ -122,18 +122,30 @@ impl Warmer {
         let (warmer, run) =
             (Arc::clone(self), self.runs.begin(root, self.context.voter.leading_term()));
         tokio::spawn(async move {
-            let (queue, files) = mpsc::channel(QUEUED_FILES_MAX);
-            let (queued, fetched) = tokio::join!(
-                warmer.queue_files_to_warm(root, &run, queue),
-                warmer.fetch_queued_files(files, &run, nodes_started)
-            );
-            if let Err(e) = fetched.and(queued) {
-                tracing::warn!(%root, error = %e, "warming stopped");
-                run.progress().first_error.get_or_insert(e.to_string());
-            }
-            run.progress().is_done = true;
+            warmer.run(root, &run, None, nodes_started).await;
             drop(guard);
         });
+    }
+
+    /// Warms the subtree of `root`. With `keep`, the primaries also mark it as kept: that is the
+    /// `last_removal` of [`ControlRequest::Keep`].
+    pub(super) async fn run(
+        self: &Arc<Self>,
+        root: InodeId,
+        run: &WarmRun,
+        keep: Option<u64>,
+        nodes_started: impl Future<Output = FsResult<()>>,
+    ) {
+        let (queue, files) = mpsc::channel(QUEUED_FILES_MAX);
+        let (queued, fetched) = tokio::join!(
+            self.queue_files_to_warm(root, run, queue),
+            self.fetch_queued_files(files, run, keep, nodes_started)
+        );
+        let error = fetched.and(queued).err().map(|e| e.to_string());
+        if let Some(error) = &error {
+            tracing::warn!(%root, error, "warming stopped");
+        }
+        run.end(error);
     }
 
     /// Sends each file below `root` into `queue`, and adds it to the run's totals.
@@ -203,6 +215,7 @@ impl Warmer {
         self: &Arc<Self>,
         mut files: mpsc::Receiver<QueuedFile>,
         run: &WarmRun,
+        keep: Option<u64>,
         nodes_started: impl Future<Output = FsResult<()>>,
     ) -> FsResult<()> {
         let term = self.context.voter.leading_term();
@@ -226,7 +239,7 @@ impl Warmer {
                 let (file, start) = (Arc::clone(&file), stripe.start_offset());
                 let range = ByteRange { start, end: size.min(start + STRIPE_BYTES) };
                 calls.spawn(async move {
-                    let result = warmer.warm_stripe(&failures, &file, stripe, range).await;
+                    let result = warmer.warm_stripe(&failures, &file, stripe, range, keep).await;
                     let describe = |why| format!("{}: {why}", warmer.context.path_text(inode));
                     run.record_fetch(range.end - range.start, result.map_err(describe));
                 });
@@ -264,6 +277,7 @@ impl Warmer {
         file: &QueuedFile,
         stripe: StripeIndex,
         range: ByteRange,
+        keep: Option<u64>,
     ) -> Result<(), String> {
         let cluster_map = || self.context.cluster_map().map_err(|e| e.to_string());
         let (mut refused_object, mut failure) = (None, String::new());
@@ -276,7 +290,11 @@ impl Warmer {
             let map = cluster_map()?;
             let primary = cores::primary_of_stripe(&map, grant.inode, stripe);
             let core = primary.ok_or("no data node runs")?;
-            let request = ControlRequest::Warm(self.context.sign_grant(&grant), range);
+            let signed = self.context.sign_grant(&grant);
+            let request = match keep {
+                Some(last_removal) => ControlRequest::Keep { grant: signed, range, last_removal },
+                None => ControlRequest::Warm(signed, range),
+            };
             let connections = &self.nodes.core_connections;
             let unreachable;
             (failure, unreachable) =

@@ -24,6 +24,13 @@ impl WarmRun {
         progress.total_bytes = progress.total_bytes.saturating_add(size);
     }
 
+    /// Ends the run. `error` is why it has stopped early.
+    pub(crate) fn end(&self, error: Option<String>) {
+        let mut progress = self.progress();
+        progress.first_error = progress.first_error.take().or(error);
+        progress.is_done = true;
+    }
+
     pub(crate) fn record_fetch(&self, bytes: u64, result: Result<(), String>) {
         let mut progress = self.progress();
         match result {

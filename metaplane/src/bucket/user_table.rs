@@ -59,9 +59,10 @@ pub(crate) struct FoundUserTable {
 }
 
 impl FoundUserTable {
-    /// Whether the table has users or volumes that may be forged.
+    /// Whether the table has users, volumes or kept paths that may be forged.
     pub(crate) fn has_unverified_users(&self) -> bool {
-        !(self.is_signed || self.table.users.is_empty() && self.table.volumes.is_empty())
+        let UserTable { users, volumes, kept_paths, .. } = &self.table;
+        !(self.is_signed || users.is_empty() && volumes.is_empty() && kept_paths.is_empty())
     }
 
     /// Whether the tables differ at most in which buckets are closed.

@@ -193,6 +193,7 @@ fn spawn_leader_background_loops(
     tokio::spawn(
         UsageScanner::new(context, nodes, &users.limiter, &users.billing).run(stop.clone()),
     );
+    task!(admin.keeper.run_keep_loop);
     task!(run_cross_shard_work_loop);
     if service.shard.is_first_shard() {
         // These loops run once in the whole cluster, so only the first metadata shard starts them.

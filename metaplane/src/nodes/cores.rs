@@ -209,7 +209,7 @@ impl CoreConnections {
             {
                 slot.large_put_permits.acquire().await.ok()
             }
-            ControlRequest::Warm(_, range) => {
+            ControlRequest::Warm(_, range) | ControlRequest::Keep { range, .. } => {
                 let least = WARM_BYTES_PER_CORE_MAX / WARM_CALLS_PER_CORE_MAX as u64;
                 let bytes = (range.end - range.start).clamp(least, WARM_BYTES_PER_CORE_MAX);
                 slot.warm_byte_permits.acquire_many(bytes as u32).await.ok()

@@ -9,8 +9,10 @@ use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::{AutoscaleLimits, FlushReport};
 use ebb_metaplane_protocol::dump::DUMP_RECORDS_PER_PAGE_MAX;
+use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Command, FsError, FsResult, check};
 use ebb_namespace::NamespaceStatus;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
 impl MetadataShardService {
@@ -208,7 +210,12 @@ impl MetadataShardService {
                 Ok(AdminReply::Shards { count: self.shard.shard_count, renames })
             }
             AdminCall::Change(change) => {
-                self.users.table.change_user_table(&change).await.map(|()| AdminReply::Done)
+                self.users.table.change_user_table(&change).await?;
+                // Only the request starts nodes. Later runs must not undo an `ebb scale 0`.
+                if let UserTableChange::Keep(_) = change {
+                    self.nodes.is_node_start_requested.store(true, Ordering::Release);
+                }
+                Ok(AdminReply::Done)
             }
             AdminCall::Users => {
                 let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;

@@ -1,5 +1,6 @@
 //! The cluster's state, for `ebb status` and the controller.
 
+use crate::admin::keep::kept_path_warnings;
 use crate::base::fs_error;
 use crate::nodes::liveness::S3_FAILURE_WARNING_TTL_MS;
 use crate::nodes::placement::too_few_pgs_warning;
@@ -203,6 +204,8 @@ impl MetadataShardService {
         for c in cut_off.iter().filter(|c| !map.may_node_return(c.node)) {
             warnings.push(format_node_lease_expiry_warning(c, map.pgs_of_node(c.node).count()));
         }
+        let kept = self.admin.keeper.statuses(&others)?;
+        warnings.extend(kept_path_warnings(&kept));
         if counts.lost_file_count > 0 {
             warnings.push(format!(
                 "{} files lost their data: opening them fails until they are \
@@ -358,6 +361,7 @@ impl MetadataShardService {
             counters,
             upgrade,
             zones,
+            kept,
             map: Arc::unwrap_or_clone(map),
         })
     }

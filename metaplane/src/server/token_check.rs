@@ -312,6 +312,11 @@ impl MetadataShardService {
     ) -> FsResult<AdminReply> {
         let rights = &caller.rights;
         match &call {
+            // Kept data holds nodes, which the operator pays for (R287).
+            AdminCall::Change(UserTableChange::Keep(_) | UserTableChange::StopKeeping(_)) => {
+                let why = "keeping a path needs the cluster's key, not a token: ask an operator";
+                return Err(FsError::Denied(why.into()));
+            }
             _ if rights.is_operator() => {
                 return self.handle_admin_call(peer.hello.caller_role, call).await;
             }

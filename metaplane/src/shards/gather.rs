@@ -72,6 +72,7 @@ impl MetadataShardService {
             voters: self.voter.voters(),
             needs_data_nodes: self.nodes.should_start_nodes(&map),
             now: Some(now()),
+            kept: self.admin.keeper.statuses_in_this_shard()?,
         })
     }
 

@@ -34,10 +34,12 @@ fn billing_prefix_of_hour(hour: u64) -> String {
 struct BillingTotalsByUserAndPath(BTreeMap<(String, String), BillLine>);
 
 impl BillingTotalsByUserAndPath {
-    fn add(&mut self, line: BillLine) {
+    fn add(&mut self, mut line: BillLine) {
         let key = (line.user.clone(), line.path.clone());
-        let before = self.0.get(&key).map(|sum| sum.used).unwrap_or_default();
-        self.0.insert(key, BillLine { used: line.used.plus(before), ..line });
+        if let Some(sum) = self.0.get(&key) {
+            line.add_usage_of(sum);
+        }
+        self.0.insert(key, line);
         if self.0.len() > 2 * BILL_LINES_MAX {
             self.merge_smallest_jobs();
         }

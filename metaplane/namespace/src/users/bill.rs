@@ -76,7 +76,7 @@ fn make_bill_line(
     used: StorageByteMillis,
 ) -> BillLine {
     let user = user_table.user_by_id(owner).map_or(String::new(), |user| user.name.clone());
-    BillLine { owner, user, path, used }
+    BillLine { owner, user, path, used, kept: 0 }
 }
 
 impl StateReader<'_> {
@@ -143,16 +143,29 @@ impl CommandContext<'_> {
         Ok(self.reader().counter(StateCounter::Lines)? < BILL_LINES_MAX as u64)
     }
 
+    /// Adds to a line of the present hour. The line of a kept path has no volume, and its path
+    /// identifies it.
     fn add_to_bill_line(&mut self, volume: VolumeId, mut line: BillLine) -> FsResult<()> {
-        let place =
-            key(BILL_LINE_TABLE, &[&be_bytes(hours_since_epoch(self.now)), &be_bytes(volume.0)]);
+        let hour = be_bytes(hours_since_epoch(self.now));
+        let kept_path = if line.kept > 0 { line.path.as_str() } else { "" };
+        let place = key(BILL_LINE_TABLE, &[&hour, &be_bytes(volume.0), kept_path.as_bytes()]);
         let decode = |v: Vec<u8>| codec::decode::<BillLine>(&v);
         let before = self.kv.get(&place).map(decode).transpose();
         match before.map_err(|_| corrupt_record_error("line of the bill"))? {
-            Some(before) => line.used = line.used.plus(before.used),
+            Some(before) => line.add_usage_of(&before),
             None => drop(self.kv.add_to_counter(StateCounter::Lines, 1)?),
         }
         self.kv.put_record(&place, &line);
+        Ok(())
+    }
+
+    /// Adds the lines of kept paths to the bill, while the table has room.
+    pub(crate) fn bill_kept_data(&mut self, lines: &[BillLine]) -> FsResult<()> {
+        for line in lines {
+            if self.has_space_in_bill_line_table()? {
+                self.add_to_bill_line(VolumeId::NONE, line.clone())?;
+            }
+        }
         Ok(())
     }
 
