@@ -110,18 +110,17 @@ pub enum ControlRequest {
     /// refuses writes. Reply [`ControlReply::Pg`].
     PgStatus(PgId),
     /// Tells the core that a placement group has migrated to other cores, as of the given epoch.
-    /// The core keeps the group's clean data for a while, so that the new members can read it from
-    /// there instead of from S3.
+    /// From cluster version 2 on, the core parks the group's clean data (R284), so that the new
+    /// members can read it from there instead of from S3.
     ///
     /// Reply `Done`, or `Refused` if the core still has dirty data of the group, or blocks pinned
     /// for a flush.
     ReleasePg(PgId, PgEpoch),
-    /// Makes the core drop all its data of a placement group, even dirty data and blocks pinned for
+    /// Like `ReleasePg`, but the core also drops the group's dirty data, and its blocks pinned for
     /// a flush. The group was reassigned to other cores in the given epoch. This node may have been
     /// unreachable then, and so may never have acknowledged the change (R24).
     ///
-    /// The `bool` is true if this core was in sync until that epoch. The new members may then read
-    /// this core's clean data for a while.
+    /// The `bool` is true if this core was in sync until that epoch. Only nodes of 0.1.0 use it.
     ///
     /// Reply `Done`. Reply `Refused` if the core's own cluster map lists the core as a member in
     /// that epoch or a later one.
@@ -366,7 +365,8 @@ pub struct CoreStats {
     /// Bytes in this thread's device file that are not in S3 yet, including those that are being
     /// flushed.
     pub dirty_bytes: u64,
-    /// Bytes of cached data on the device. S3 has this data too, so it may be evicted.
+    /// Bytes of cached data on the device. S3 has this data too, so it may be evicted. Data of
+    /// groups that the core has left doesn't count (R284).
     pub clean_bytes: u64,
     /// Number of files whose blocks the core keeps unchanged, because a flush to S3 is in progress.
     pub pins: u64,

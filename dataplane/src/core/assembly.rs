@@ -51,9 +51,8 @@ pub(crate) struct BlockRangeRequest {
     /// `None` reads the file's current data. A flush to S3 sets this to its write generation, the
     /// number that tags the writes belonging to that flush. The read then ignores all later writes.
     pub(crate) as_of_sealed_generation: Option<Generation>,
-    /// Whether to read the clean data that this core still keeps of a placement group that has
-    /// migrated to other nodes.
-    pub(crate) is_from_migrated_pg_cache: bool,
+    /// Whether another core asks. Then only clean data is read, and nothing is fetched.
+    pub(crate) is_for_peer: bool,
     pub(crate) buffer_purpose: BufferPurpose,
     /// Decides how much a cache miss reads ahead from S3.
     pub(crate) read_pattern: ReadPattern,
@@ -178,8 +177,8 @@ impl<B: Buffer> Core<B> {
     fn plan_block_range_read(&mut self, range_request: &BlockRangeRequest) -> Option<ReadPlan> {
         let base = to_backing_object_layout(&range_request.file_layout);
         let blocks = range_request.blocks_in_chunk.clone();
-        if range_request.is_from_migrated_pg_cache {
-            return self.store.plan_read_for_new_primary(
+        if range_request.is_for_peer {
+            return self.store.plan_peer_read(
                 range_request.inode,
                 range_request.chunk,
                 blocks,
@@ -206,8 +205,7 @@ impl<B: Buffer> Core<B> {
     pub(crate) fn try_dispatch_block_range_read(&mut self, id: BlockRangeReadId) -> bool {
         let Some(a) = self.block_range_reads.get(&id) else { return true };
         let (range_request, requester) = (a.request.clone(), a.requester);
-        let current = range_request.as_of_sealed_generation.is_none()
-            && !range_request.is_from_migrated_pg_cache;
+        let current = range_request.as_of_sealed_generation.is_none() && !range_request.is_for_peer;
         if current && !self.is_layout_current(range_request.inode, &range_request.file_layout) {
             self.fail_block_range_read(id, RequestRefusal::from_status(ReplyStatus::StaleLayout));
             return true;
@@ -577,7 +575,7 @@ impl<B: Buffer> Core<B> {
         {
             a.read_attempt_count += 1;
             let (attempts, inode, chunk) = (a.read_attempt_count, a.request.inode, a.request.chunk);
-            let from_migrated_pg_cache = a.request.is_from_migrated_pg_cache;
+            let is_for_peer = a.request.is_for_peer;
             // A checksum mismatch in the first attempt may be a transfer error, so make a second
             // attempt (`attempts` is the number of the next attempt). The store doesn't reuse
             // blocks while they are being read, so a second mismatch means that the data on the
@@ -585,8 +583,9 @@ impl<B: Buffer> Core<B> {
             if attempts == 2 {
                 return self.restart_block_range_read(id);
             }
-            if from_migrated_pg_cache {
-                self.store.drop_migrated_pg_chunk(inode, chunk);
+            if is_for_peer {
+                // The peer asks S3. If the journal is busy, the next read or the scrub evicts.
+                drop(self.store.evict_chunk(inode, chunk));
             } else if !dirty && attempts <= READ_ATTEMPTS_MAX {
                 match self.store.evict_clean_data_of_inodes(&[inode]) {
                     Ok(Some(ticket)) => {

@@ -216,8 +216,8 @@ impl<B: Buffer> Core<B> {
                 let text = format!("this core is a member of group {pg}, by its map");
                 self.send_control_reply(reply_to, &ControlReply::Refused(text));
             }
-            ControlRequest::DiscardPg(pg, epoch, was_in_sync) => {
-                let step = ControlRequestStep::DiscardPg(pg, epoch, was_in_sync);
+            ControlRequest::DiscardPg(pg, epoch, _) => {
+                let step = ControlRequestStep::DiscardPg(pg, epoch);
                 self.run_control_request(reply_to, vec![step], ControlReplyKind::Done);
             }
             ControlRequest::Windows(pg, epoch, after) => {

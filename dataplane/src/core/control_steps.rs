@@ -43,7 +43,7 @@ pub(crate) enum ControlRequestStep {
     TakeWindows(PgId, PgEpoch, Vec<DedupEntry>),
     Freeze(PgId, PgEpoch),
     ReleasePg(PgId, PgEpoch),
-    DiscardPg(PgId, PgEpoch, bool),
+    DiscardPg(PgId, PgEpoch),
 }
 
 impl ControlRequestStep {
@@ -380,20 +380,18 @@ impl<B: Buffer> Core<B> {
             ControlRequestStep::ReleasePg(pg, epoch) => {
                 let ticket = self.store.release_migrated_pg(*pg, *epoch)?;
                 self.map_view.record_pg_migrated_away(*pg, *epoch);
-                self.record_pg_migrated_away(*pg);
                 Ok(ticket)
             }
             // Check again that this core has not rejoined the placement group: the cluster map may
             // have changed while the request was waiting.
-            ControlRequestStep::DiscardPg(pg, epoch, _)
+            ControlRequestStep::DiscardPg(pg, epoch)
                 if self.map_view.is_local_core_member_since(*pg, *epoch) =>
             {
                 Err(ControlOperationError::Malformed("the group came back"))
             }
-            ControlRequestStep::DiscardPg(pg, epoch, was_in_sync) => {
-                let ticket = self.store.discard_pg(*pg, *epoch, *was_in_sync)?;
+            ControlRequestStep::DiscardPg(pg, epoch) => {
+                let ticket = self.store.discard_pg(*pg, *epoch)?;
                 self.map_view.record_pg_migrated_away(*pg, *epoch);
-                self.record_pg_migrated_away(*pg);
                 Ok(ticket)
             }
         }

@@ -307,6 +307,9 @@ impl<B: Buffer> Core<B> {
                 self.forget_inodes_without_data(before.as_deref());
                 self.record_former_primaries(before);
                 self.thaw_pgs_frozen_in_older_epoch();
+                for pg in self.map_view.pg_ids() {
+                    self.store.set_pg_membership(pg, self.map_view.is_local_core_member(pg));
+                }
                 self.as_pg_backup().sync_streams_with_cluster_map();
                 self.run_as_pg_primary(|primary| primary.sync_primary_terms_with_map());
                 self.as_pg_backup().resume_cluster_map_waiters();
@@ -346,7 +349,6 @@ impl<B: Buffer> Core<B> {
         self.evict_if_free_space_low();
         self.recount_user_space();
         self.start_next_scrub_read();
-        self.expire_migrated_pg_cache();
         self.with_journal_writer(|journal| journal.advance_journal_and_checkpoint());
         self.expire_waiting_requests();
     }
@@ -443,6 +445,9 @@ impl<B: Buffer> Core<B> {
     /// Sets the cluster version, which all other data nodes support.
     pub fn set_cluster_version(&mut self, version: ProtocolVersion) {
         self.map_view.reported_cluster_version = version;
+        if version >= ProtocolVersion(2) {
+            self.store.allow_parking();
+        }
     }
 
     /// Whether the device failed.
@@ -481,7 +486,7 @@ impl<B: Buffer> Core<B> {
         CoreStats {
             capacity_bytes: s.capacity_bytes,
             dirty_bytes: s.dirty_bytes,
-            clean_bytes: s.clean_bytes,
+            clean_bytes: s.clean_bytes - self.store.clean_bytes_of_left_pgs(),
             pins: s.inodes_pinned_for_flush,
             journal_batches: s.journal_batches_written,
             journal_records: s.journal_records_written,

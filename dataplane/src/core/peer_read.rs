@@ -6,11 +6,10 @@
 //! without the bytes (not there, busy, no connection), the fetch goes to S3 with the same buffer. A
 //! former primary that cannot be reached, or repeatedly has nothing, is forgotten.
 //!
-//! **The former primary** keeps the clean data of a migrated placement group, in space that counts
-//! as free. It answers peer reads even before the metadata leader has told it that the migration is
-//! complete. It checks neither lease nor epoch, because its answer cannot be stale: the request
-//! names the exact version of the file's content, and how many of its bytes are valid (R34). The
-//! request carries no signed access grant, so only other data nodes may send it (I12).
+//! **The asked core** answers from its clean data, which stays when the core leaves a group (R284).
+//! It checks neither lease nor epoch, because its answer cannot be stale: the request names the
+//! exact version of the file's content, and how many of its bytes are valid (R34). The request
+//! carries no signed access grant, so only other data nodes may send it (I12).
 //!
 //! Checksums travel with the blocks: they come from the former primary's index, and the new primary
 //! verifies them (I10).
@@ -31,7 +30,6 @@ use ebb_dataplane_protocol::{
     BackingObject, CHUNK_BYTES, ClusterMap, CoreRef, FileLayout, Header, Opcode, PgId, ReplyStatus,
 };
 use ebb_store::BLOCK_SIZE;
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -62,10 +60,6 @@ struct FormerPrimary {
 pub(crate) struct PeerReadState {
     former_primaries: HashMap<PgId, FormerPrimary>,
     reads_in_flight: usize,
-    /// A queue of (expiry time, placement group), earliest first, for the groups that have migrated
-    /// away from this core. At the expiry time, the group's clean data is dropped here. The time is
-    /// in ms on the core's clock (`now_ms`).
-    migrated_pgs_with_expiry_ms: VecDeque<(u64, PgId)>,
 }
 
 /// A request that this core is working on, in which another node asks for cached blocks of a
@@ -202,30 +196,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Starts the retention timer for a placement group that has migrated away from this core.
-    /// Until the timer expires, the new primary can read the group's cached data from here instead
-    /// of from S3.
-    pub(crate) fn record_pg_migrated_away(&mut self, pg: PgId) {
-        self.peer_read_state.migrated_pgs_with_expiry_ms.retain(|(_, other)| *other != pg);
-        self.peer_read_state
-            .migrated_pgs_with_expiry_ms
-            .push_back((self.now_ms + MIGRATED_PG_CACHE_RETENTION_MS, pg));
-    }
-
-    /// Drops the cached data of placement groups that moved away from this core longer ago than the
-    /// retention time.
-    pub(crate) fn expire_migrated_pg_cache(&mut self) {
-        while let Some(&(until_ms, pg)) = self.peer_read_state.migrated_pgs_with_expiry_ms.front() {
-            if self.now_ms < until_ms {
-                return;
-            }
-            self.peer_read_state.migrated_pgs_with_expiry_ms.pop_front();
-            self.store.drop_migrated_pg_data(pg);
-        }
-    }
-
-    /// Answers a placement group's new primary, which asks for cached blocks. This core was the
-    /// group's primary before, and may still have the blocks. Replies `NotHere` if it doesn't.
+    /// Answers a placement group's primary, which asks for cached blocks. Replies `NotHere` unless
+    /// this core has all of them.
     pub(crate) fn serve_peer_read(&mut self, reply_to: ReplyTo, body: &[u8]) {
         let h = reply_to.header;
         let block = BLOCK_SIZE as u32;
@@ -258,7 +230,7 @@ impl<B: Buffer> Core<B> {
             blocks_in_chunk: blocks,
             file_layout: Arc::new(layout),
             as_of_sealed_generation: None,
-            is_from_migrated_pg_cache: true,
+            is_for_peer: true,
             buffer_purpose: BufferPurpose::Fill,
             read_pattern: ReadPattern::Random,
         };

@@ -228,12 +228,16 @@ impl ClusterMapView {
         (entry.primary().is_some() && entry.primary() == self.local_core).then_some(entry.epoch)
     }
 
-    /// Whether this core's cluster map lists the core as a member of the placement group (primary,
-    /// backup or being backfilled), and the group's epoch in that map is at least `epoch`.
-    pub(crate) fn is_local_core_member_since(&self, pg: PgId, epoch: PgEpoch) -> bool {
+    /// Whether this core's cluster map lists the core as a member of the placement group: primary,
+    /// backup or being backfilled.
+    pub(crate) fn is_local_core_member(&self, pg: PgId) -> bool {
         let entry = self.map.as_ref().and_then(|map| map.pgs.get(usize::from(pg.0)));
-        let mut members = entry.into_iter().flat_map(|e| e.members.iter().chain(&e.syncing));
-        entry.is_some_and(|e| e.epoch >= epoch) && members.any(|m| Some(*m) == self.local_core)
+        entry.is_some_and(|e| e.in_sync_and_syncing_members().any(|m| self.is_local_core(m)))
+    }
+
+    /// Whether the core is a member of the placement group, and its epoch is at least `epoch`.
+    pub(crate) fn is_local_core_member_since(&self, pg: PgId, epoch: PgEpoch) -> bool {
+        self.is_local_core_member(pg) && self.epoch(pg) >= Some(epoch)
     }
 
     /// Checks that this data node thread may serve a request now. The thread must be the placement

@@ -127,7 +127,7 @@ impl<B: Buffer> Core<B> {
             blocks_in_chunk: 0..file.length.div_ceil(BLOCK_SIZE as u32),
             file_layout: admitted.file_layout,
             as_of_sealed_generation: None,
-            is_from_migrated_pg_cache: false,
+            is_for_peer: false,
             buffer_purpose: BufferPurpose::Reply,
             read_pattern: ReadPattern::Random,
         };

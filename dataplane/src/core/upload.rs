@@ -370,7 +370,7 @@ impl<B: Buffer> Core<B> {
                 blocks_in_chunk: 0..len.div_ceil(BLOCK_SIZE as u32),
                 file_layout: std::sync::Arc::clone(&layout),
                 as_of_sealed_generation: Some(generation),
-                is_from_migrated_pg_cache: false,
+                is_for_peer: false,
                 buffer_purpose: BufferPurpose::Flush,
                 read_pattern: ReadPattern::Sequential,
             };

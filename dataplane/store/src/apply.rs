@@ -56,7 +56,13 @@ impl StoreIndex {
             }
             JournalRecord::Release { pg, epoch } => {
                 let pg = *pg;
-                self.chunk_keys_of_pg(pg).into_iter().for_each(|k| self.drop_clean_extents(k));
+                for key in self.chunk_keys_of_pg(pg) {
+                    self.edit_chunk_entry(key, |chunk, dropped| {
+                        let stays = |state: ExtentDirtyState| state.is_dirty() || state.is_parked();
+                        chunk.extents.retain(dropped, |e| stays(e.dirty_state));
+                    });
+                    self.remove_inode_entry_if_unused(self.file_scope_of_chunk(key));
+                }
                 self.drop_pg_dedup_entries(pg, *epoch);
                 self.set_pg_frozen_epoch(pg, None);
             }
@@ -75,6 +81,7 @@ impl StoreIndex {
             }
             JournalRecord::CopyList(c) => self.apply_backfill_extents(c, batch_sequence),
             JournalRecord::CopyScope { pg, state } => self.apply_backfill_inode_state(*pg, state),
+            JournalRecord::Park { pg } => self.apply_park(*pg),
         }
     }
 
@@ -168,10 +175,7 @@ impl StoreIndex {
                 .extents
                 .0
                 .iter()
-                .filter(|e| match e.dirty_state {
-                    ExtentDirtyState::Dirty(_) => true,
-                    ExtentDirtyState::Clean(c) => c >= f.content_id,
-                })
+                .filter(|e| e.dirty_state.clean_content_id().is_none_or(|c| c >= f.content_id))
                 .map(|e| e.first_block_in_chunk()..e.end_block_in_chunk())
                 .collect();
             let mut shadowed = Vec::new();
@@ -306,6 +310,8 @@ impl StoreIndex {
                         true
                     }
                     ExtentDirtyState::Clean(c) => c >= d.new_content_id,
+                    // R284: the flush may have uploaded writes that this store has never seen.
+                    ExtentDirtyState::Parked(c) => c >= d.new_content_id,
                 });
                 let new =
                     |e: &ChunkExtent| e.dirty_state == ExtentDirtyState::Clean(d.new_content_id);
@@ -365,12 +371,11 @@ impl StoreIndex {
                         },
                     );
                 }
-                chunk.extents.retain(dropped, |e| match e.dirty_state {
-                    ExtentDirtyState::Dirty(_) => true,
-                    ExtentDirtyState::Clean(c) => c >= content,
+                chunk.extents.retain(dropped, |e| {
+                    e.dirty_state.clean_content_id().is_none_or(|c| c >= content)
                 });
                 chunk.extents.truncate(valid_bytes.saturating_sub(start), dropped, |e| {
-                    e.dirty_state == ExtentDirtyState::Clean(content)
+                    e.dirty_state.clean_content_id() == Some(content)
                 });
             });
         }
@@ -424,13 +429,27 @@ impl StoreIndex {
         // Drop cached data of other versions of the file. That data is left from this node's
         // earlier membership in the placement group, and lacks the writes that only the other
         // members got. It must not stay: a repeated notification of a finished flush would mark it
-        // as a valid copy of the new S3 object.
+        // as a valid copy of the new S3 object. That can't happen to parked data.
         for key in self.chunk_keys_of_inode_in_pg(scope) {
             self.edit_chunk_entry(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |e| match e.dirty_state {
                     ExtentDirtyState::Dirty(_) => true,
                     ExtentDirtyState::Clean(c) => c == state.content_id,
+                    ExtentDirtyState::Parked(c) => c >= state.content_id,
                 });
+            });
+        }
+    }
+
+    fn apply_park(&mut self, pg: PgId) {
+        for key in self.chunk_keys_of_pg(pg) {
+            self.edit_chunk_entry(key, |chunk, _| {
+                for e in &mut chunk.extents.0 {
+                    if let ExtentDirtyState::Clean(c) = e.dirty_state {
+                        e.dirty_state = ExtentDirtyState::Parked(c);
+                    }
+                }
+                chunk.extents.coalesce();
             });
         }
     }
@@ -463,11 +482,11 @@ impl StoreIndex {
         }
     }
 
-    /// Drops all data of a placement group from the index: clean, dirty, and pinned for a flush.
+    /// Drops all data of a placement group that isn't parked: clean, dirty, and pinned for a flush.
     fn drop_pg(&mut self, pg: PgId) {
         for key in self.chunk_keys_of_pg(pg) {
             self.edit_chunk_entry(key, |chunk, dropped| {
-                chunk.extents.retain(dropped, |_| false);
+                chunk.extents.retain(dropped, |e| e.dirty_state.is_parked());
                 release_chunk_flush_pins_up_to(chunk, Generation(u64::MAX), dropped);
             });
         }

@@ -507,9 +507,8 @@ impl EvictionPolicy {
         clean_block_count: u32,
         previously_used_at: LogicalAccessTime,
     ) -> (ChunkKey, u32, EvictionQueueKind) {
-        let (hash, queue_kind) =
-            (self.chunk_key_hasher.hash_one(key), std::mem::take(&mut r.current_queue));
-        self.update_queue_block_count(queue_kind, clean_block_count, 0);
+        let hash = self.chunk_key_hasher.hash_one(key);
+        let queue_kind = self.take_out_of_queue(r, clean_block_count);
         self.ghost_table.remember_evicted_chunk(
             hash,
             LastTwoAccessTimes { last_used_at: r.last_used_at, previously_used_at },
@@ -518,6 +517,17 @@ impl EvictionPolicy {
         );
         self.larger_cache_simulator.record_chunk_eviction(hash, clean_block_count);
         (key, clean_block_count, queue_kind)
+    }
+
+    /// Marks a chunk as being evicted, and returns its former queue. If that queue still has the
+    /// chunk's entry, the entry is stale from now on.
+    pub(crate) fn take_out_of_queue(
+        &mut self,
+        r: &mut ChunkEvictionState,
+        clean_block_count: u32,
+    ) -> EvictionQueueKind {
+        self.update_queue_block_count(r.current_queue, clean_block_count, 0);
+        std::mem::take(&mut r.current_queue)
     }
 
     /// Puts a chunk back at the front of its eviction queue, after its eviction could not be

@@ -72,17 +72,20 @@ pub(crate) struct CheckpointWriteProgress {
     relocated_journal_data_end_page: u64,
     replay_start_position: JournalPosition,
     checkpoint_number: u64,
+    feature_bits: u64,
     written_bytes: u64,
     in_flight_write_id: Option<CheckpointIoId>,
 }
 
 impl Store {
-    /// Whether a checkpoint should be started: the journal is more than half full, the device has
-    /// not failed, and neither a checkpoint nor a move of file data out of the journal is running.
+    /// Whether a checkpoint should be started: the journal is more than half full, or the
+    /// superblock lacks a feature bit. None is due after the device has failed, or while a
+    /// checkpoint or a move of file data out of the journal is running.
     pub fn is_checkpoint_due(&self) -> bool {
         matches!(self.checkpoint, CheckpointState::Idle)
             && !self.has_device_failed
-            && self.journal.used_pages() > self.journal.capacity_pages / 2
+            && (self.journal.used_pages() > self.journal.capacity_pages / 2
+                || self.wanted_feature_bits != self.feature_bits)
     }
 
     /// Starts a checkpoint. Does nothing while a checkpoint or a move of file data out of the
@@ -305,6 +308,7 @@ impl Store {
             relocated_journal_data_end_page: relocated_journal_end_page,
             replay_start_position: replay,
             checkpoint_number: number,
+            feature_bits: self.wanted_feature_bits,
             written_bytes: 0,
             in_flight_write_id: None,
         })
@@ -347,6 +351,7 @@ impl Store {
                 as u32,
             first_batch_sequence_to_replay: saving.replay_start_position.next_batch_sequence,
             previous_batch_header_crc: saving.replay_start_position.previous_header_crc,
+            feature_bits: saving.feature_bits,
         }
     }
 
@@ -388,6 +393,7 @@ impl Store {
                         CheckpointState::Superblocks { saving, copy: copy + 1, in_flight: None };
                 } else {
                     self.checkpoint_number = saving.checkpoint_number;
+                    self.feature_bits = saving.feature_bits;
                     self.completed_checkpoint_count += 1;
                     // Free the old part of the journal only after the running reads have ended,
                     // because they may still read file data from it.

@@ -2,9 +2,9 @@
 //! R3–R17, R21–R27). They begin and end a file's flush to S3, apply truncates, fence old writers,
 //! drop deleted inodes, migrate placement groups, and evict clean data.
 //!
-//! Each call, except an eviction, appends at most one journal record. Repeated calls are
-//! recognised, so the metadata leader may send everything twice: `Ok(None)` means that the change
-//! is durable already.
+//! Each call, except an eviction and a group's removal, appends at most one journal record.
+//! Repeated calls are recognised, so the metadata leader may send everything twice: `Ok(None)`
+//! means that the change is durable already.
 
 use crate::error::{ControlOperationError, MutationWaitReason};
 use crate::extent::ChunkExtent;
@@ -21,6 +21,8 @@ use ebb_dataplane_protocol::*;
 /// Limits the index entries of inodes that have no data in this store. The limit is the index space
 /// that writes may use, divided by this number.
 const INDEX_TO_NO_DATA_ENTRIES_RATIO: u64 = 4;
+/// Maximum number of chunks that one call of [`Store::evict_clean_bytes`] evicts.
+pub(crate) const CHUNKS_EVICTED_PER_CALL_MAX: usize = 256;
 
 impl Store {
     /// Persists the node id that the metadata plane assigned.
@@ -195,7 +197,7 @@ impl Store {
     ///
     /// - The uploaded dirty data becomes clean data of the new object.
     /// - Clean data of the old object below `done.old_object_valid_bytes` also becomes clean data
-    ///   of the new object.
+    ///   of the new object, unless it is parked (R284).
     /// - Other clean data is dropped.
     /// - The snapshot of the dirty data, from which the upload was reading, is released.
     pub fn record_flush_done(
@@ -436,9 +438,9 @@ impl Store {
         self.pending_record_count_by_pg[usize::from(pg.0)] += 1;
         Ok(Some(ticket))
     }
-    /// Drops the clean data of a placement group that has migrated to other nodes as of `epoch`.
-    /// Fails while the group has dirty data, data kept for a running flush, or writes in flight
-    /// here.
+    /// Drops a placement group that has migrated to other nodes as of `epoch`. Its clean data is
+    /// parked, if the store can park. Fails while the group has dirty data, data kept for a running
+    /// flush, or writes in flight here.
     ///
     /// The store refuses writes to the group until the drop is durable in the journal. Then the
     /// drop also undoes the migration's `freeze_pg_writes`.
@@ -456,28 +458,17 @@ impl Store {
         }
         self.append_pg_removal_record(pg, epoch, JournalRecord::Release { pg, epoch })
     }
-    /// Drops all data of a placement group that has belonged to other nodes since `epoch`. This is
-    /// for a group that was reassigned without this node's acknowledgement (R24). Even the group's
-    /// unflushed data may go: it is in S3 or on other nodes by now, or was abandoned. Fails with
-    /// `StillDirty` only while writes to the group are in flight.
-    ///
-    /// `was_in_sync` says that this store had a complete replica until that epoch. Then the clean
-    /// data moves to `migrated_pg_cache`, from which the new primary can read it. An incomplete
-    /// replica's clean data is not kept, because it may be labelled with the wrong version of its
-    /// file.
+    /// Like [`Self::release_migrated_pg`], for a group that was reassigned without this node's
+    /// acknowledgement (R24). Even the group's unflushed data may go: it is in S3 or on other nodes
+    /// by now, or was abandoned. Fails with `StillDirty` only while writes to the group are in
+    /// flight.
     pub fn discard_pg(
         &mut self,
         pg: PgId,
         epoch: PgEpoch,
-        was_in_sync: bool,
     ) -> Result<Option<JournalTicket>, ControlOperationError> {
         self.check_pg_exists(pg)?;
-        let ticket =
-            self.append_pg_removal_record(pg, epoch, JournalRecord::Discard { pg, epoch })?;
-        if was_in_sync {
-            self.migrated_pg_cache.cache_pg_on_discard(pg);
-        }
-        Ok(ticket)
+        self.append_pg_removal_record(pg, epoch, JournalRecord::Discard { pg, epoch })
     }
     fn append_pg_removal_record(
         &mut self,
@@ -494,14 +485,18 @@ impl Store {
                 pins: writes_in_flight,
             });
         }
+        self.park_clean_data(pg)?;
         let ticket = self.append_control_record(record, true, |_| {})?;
         self.frozen_epoch_by_pg[usize::from(pg.0)] = Some(epoch);
         self.pending_record_count_by_pg[usize::from(pg.0)] += 1;
+        self.cancel_cache_fills_of_pg(pg);
+        Ok(Some(ticket))
+    }
+    pub(crate) fn cancel_cache_fills_of_pg(&mut self, pg: PgId) {
         self.cache_fills_in_flight
             .values_mut()
             .filter(|f| f.file_scope.pg == pg)
             .for_each(|f| f.is_inode_or_pg_dropped = true);
-        Ok(Some(ticket))
     }
     /// Returns the epoch in which writes to the placement group were stopped for a migration, even
     /// if that journal record is not durable yet. Returns `None` if the group accepts writes.
@@ -535,29 +530,29 @@ impl Store {
 
     // --- Evicting clean data, which S3 also has, to free space on the device ---
 
-    /// Evicts about `bytes` of clean chunks, in the eviction policy's order. One call evicts at
-    /// most 256 chunks, and stops early if the journal takes no more records. Returns the number of
-    /// bytes evicted, and the ticket with which the caller can wait for the eviction's last journal
-    /// record. The space is free once that record is durable and no read uses the blocks.
+    /// Evicts about `bytes` of clean chunks: first those of groups that the core has left, then
+    /// others in the eviction policy's order. One call evicts at most 256 chunks, and stops early
+    /// if the journal takes no more records. Returns the number of bytes evicted, and the ticket
+    /// with which the caller can wait for the eviction's last journal record. The space is free
+    /// once that record is durable and no read uses the blocks.
     ///
     /// Returns `Ok(None)` if no clean data is left, or all of it is already being evicted.
     pub fn evict_clean_bytes(
         &mut self,
         bytes: u64,
     ) -> Result<Option<(u64, JournalTicket)>, ControlOperationError> {
-        const CHUNKS_EVICTED_PER_CALL_MAX: usize = 256;
         let want = bytes.div_ceil(BLOCK_SIZE as u64);
         let (mut got, mut last) = (0u64, None);
+        self.index.list_victims_of_left_pgs();
         for _ in 0..CHUNKS_EVICTED_PER_CALL_MAX {
             if got >= want {
                 break;
             }
-            let (clean, chunks) = (self.index.usage.clean_block_count, &mut self.index.chunks);
-            let Some((key, blocks, queue_kind)) =
-                self.index.eviction_policy.pop_victim(clean, chunks)
-            else {
-                break;
-            };
+            let index = &mut self.index;
+            let victim = index.pop_victim_of_left_pg().or_else(|| {
+                index.eviction_policy.pop_victim(index.usage.clean_block_count, &mut index.chunks)
+            });
+            let Some((key, blocks, queue_kind)) = victim else { break };
             let record = JournalRecord::EvictChunk { inode: key.0, chunk: key.1 };
             match self.append_control_record(record, true, |_| {}) {
                 Ok(ticket) => {
@@ -641,7 +636,7 @@ impl Store {
     }
 }
 
-fn extent_file_byte_range(chunk: ChunkIndex, e: &ChunkExtent) -> ByteRange {
+pub(crate) fn extent_file_byte_range(chunk: ChunkIndex, e: &ChunkExtent) -> ByteRange {
     let start = chunk.start_offset() + u64::from(e.first_block_in_chunk()) * BLOCK_SIZE as u64;
     let end = chunk.start_offset()
         + u64::from(e.end_block_in_chunk() - 1) * BLOCK_SIZE as u64

@@ -33,6 +33,9 @@ pub(crate) enum ExtentDirtyState {
     /// The bytes are a cached copy of an S3 object. The content id says which version of the file
     /// that object holds.
     Clean(ContentId),
+    /// Clean bytes that keep their content id for ever, because the store may have missed writes to
+    /// them (`parking.rs`).
+    Parked(ContentId),
     /// The bytes were written by a client, and are not in S3 yet. The write generation is the
     /// number of the flush that is to upload them.
     Dirty(Generation),
@@ -44,6 +47,16 @@ impl ExtentDirtyState {
     }
     pub(crate) fn is_dirty(self) -> bool {
         matches!(self, ExtentDirtyState::Dirty(_))
+    }
+    pub(crate) fn is_parked(self) -> bool {
+        matches!(self, ExtentDirtyState::Parked(_))
+    }
+    /// Returns the content id of clean data, parked or not.
+    pub(crate) fn clean_content_id(self) -> Option<ContentId> {
+        match self {
+            ExtentDirtyState::Clean(c) | ExtentDirtyState::Parked(c) => Some(c),
+            ExtentDirtyState::Dirty(_) => None,
+        }
     }
 }
 
@@ -87,13 +100,13 @@ impl ChunkExtent {
         // The dirty flag is stored in the top bit of the encoded `last_block_valid_bytes`. That bit
         // is free, because the value is at most 4096.
         let (kind, id) = match self.dirty_state {
-            ExtentDirtyState::Clean(c) => (0u16, c.0),
+            ExtentDirtyState::Clean(c) | ExtentDirtyState::Parked(c) => (0u16, c.0),
             ExtentDirtyState::Dirty(g) => (1u16, g.0),
         };
         out.put_u16(self.first_block_in_chunk);
         out.put_u16(self.crcs.len() as u16);
         out.put_u16(self.last_block_valid_bytes | (kind << 15));
-        out.put_u16(0);
+        out.put_u16(u16::from(self.dirty_state.is_parked()));
         out.put_u32(self.first_device_block);
         out.put_u64(id);
         for crc in &self.crcs {
@@ -103,16 +116,17 @@ impl ChunkExtent {
 
     pub(crate) fn decode(r: &mut LittleEndianReader<'_>) -> Option<Self> {
         let (first_block_in_chunk, blocks, tail) = (r.read_u16()?, r.read_u16()?, r.read_u16()?);
-        let zero = r.read_u16()?;
+        let parked = r.read_u16()?;
         let (location, id) = (r.read_u32()?, r.read_u64()?);
         let crcs = r.read_u32s(usize::from(blocks))?;
-        let dirty_state = match tail >> 15 {
-            0 => ExtentDirtyState::Clean(ContentId(id)),
-            _ => ExtentDirtyState::Dirty(Generation(id)),
+        let dirty_state = match (tail >> 15, parked) {
+            (0, 0) => ExtentDirtyState::Clean(ContentId(id)),
+            (0, 1) => ExtentDirtyState::Parked(ContentId(id)),
+            (1, 0) => ExtentDirtyState::Dirty(Generation(id)),
+            _ => return None,
         };
         let tail = tail & 0x7fff;
-        let sound = zero == 0
-            && blocks > 0
+        let sound = blocks > 0
             && location.checked_add(u32::from(blocks)).is_some()
             && u32::from(first_block_in_chunk) + u32::from(blocks) <= CHUNK_BLOCKS
             && (1..=FULL_BLOCK_BYTES).contains(&tail);
@@ -444,11 +458,14 @@ mod tests {
 
     #[test]
     fn extents_round_trip() {
-        let e = ext(3, 5, 77, 9);
-        let mut bytes = Vec::new();
-        e.encode(&mut bytes);
-        assert_eq!(bytes.len(), e.encoded_len());
-        assert_eq!(ChunkExtent::decode(&mut LittleEndianReader::new(&bytes)), Some(e));
+        use ExtentDirtyState::{Clean, Dirty, Parked};
+        for dirty_state in [Dirty(Generation(9)), Clean(ContentId(9)), Parked(ContentId(9))] {
+            let e = ChunkExtent { dirty_state, ..ext(3, 5, 77, 9) };
+            let mut bytes = Vec::new();
+            e.encode(&mut bytes);
+            assert_eq!(bytes.len(), e.encoded_len());
+            assert_eq!(ChunkExtent::decode(&mut LittleEndianReader::new(&bytes)), Some(e));
+        }
     }
 
     #[test]

@@ -141,6 +141,9 @@ pub(crate) struct PgIndexEntry {
     /// The inodes that have an entry for this placement group. With this list, a group's migration
     /// needn't scan the entries of all other groups.
     pub(crate) inodes: BTreeSet<InodeId>,
+    /// Whether the core is no member of the group ([`crate::Store::set_pg_membership`]).
+    pub(crate) has_core_left: bool,
+    pub(crate) clean_block_count: u64,
     pub(crate) dirty_block_count: u64,
     /// For each inode, the number of its chunks in this placement group that have dirty data.
     pub(crate) dirty_chunk_count_by_inode: BTreeMap<InodeId, u32>,
@@ -182,6 +185,8 @@ pub(crate) struct StoreIndex {
     pub(crate) chunk_by_journal_block: BTreeMap<u32, ChunkKey>,
     /// Decides which clean data is evicted first.
     pub(crate) eviction_policy: EvictionPolicy,
+    /// Chunks of groups that the core has left. They are evicted before the policy is asked.
+    pub(crate) victims_of_left_pgs: Vec<ChunkKey>,
     pub(crate) usage: IndexUsageCounters,
     pub(crate) chunk_summary_cache: ChunkUsageSummaryCache,
     newest_content_id_by_inode: InodeContentIdCache,
@@ -208,6 +213,7 @@ impl StoreIndex {
             pgs: vec![PgIndexEntry::default(); usize::from(pg_count.total())],
             chunk_by_journal_block: BTreeMap::new(),
             eviction_policy: EvictionPolicy::default(),
+            victims_of_left_pgs: Vec::new(),
             usage: IndexUsageCounters::default(),
             chunk_summary_cache: ChunkUsageSummaryCache::default(),
             newest_content_id_by_inode: InodeContentIdCache::default(),

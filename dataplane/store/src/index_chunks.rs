@@ -296,6 +296,8 @@ impl StoreIndex {
         let pg = &mut self.pgs[usize::from(pg.0)];
         pg.dirty_block_count = pg.dirty_block_count + u64::from(after.dirty_or_pinned_block_count)
             - u64::from(before.dirty_or_pinned_block_count);
+        pg.clean_block_count = pg.clean_block_count + u64::from(after.clean_block_count)
+            - u64::from(before.clean_block_count);
         let entries_before =
             (pg.dirty_chunk_count_by_inode.len() + pg.pinned_chunk_count_by_inode.len()) as u64;
         adjust_inode_chunk_count(

@@ -41,7 +41,6 @@ mod evicted;
 mod extent;
 pub mod geometry;
 mod ghost;
-mod handover_cache;
 #[cfg(feature = "testing")]
 pub mod hostile;
 mod index;
@@ -49,6 +48,7 @@ mod index_chunks;
 mod journal;
 mod kept;
 mod memory;
+mod parking;
 mod read;
 mod record;
 mod recovery;
@@ -71,7 +71,7 @@ pub use replica::{ChunkBackfillPlan, StagedBackfillBlocks};
 pub use store::Store;
 pub use types::*;
 pub use unwritten::ZeroFillProgress;
-pub use verify::{BadBlock, DeviceCheckReport, verify};
+pub use verify::{BadBlock, CleanExtent, DeviceCheckReport, list_clean_extents, verify};
 
 /// CRC-32C of a block of zeros.
 pub const fn zero_block_crc() -> u32 {

@@ -129,6 +129,35 @@ impl Store {
         Some(self.make_guarded_read_plan(pieces))
     }
 
+    /// Plans a read for another core, of the object that `backing_object` names. Only clean data
+    /// counts, parked or not. Returns `None` if any part of the range is missing.
+    pub fn plan_peer_read(
+        &mut self,
+        inode: InodeId,
+        chunk: ChunkIndex,
+        blocks: Range<u32>,
+        backing_object: BackingObjectLayout,
+    ) -> Option<ReadPlan> {
+        let (none, held) =
+            (ExtentList::default(), &self.index.chunks.get(&(inode, chunk))?.extents);
+        let pieces = split_blocks_by_source(&none, Some(held), chunk, blocks, backing_object);
+        let whole = pieces.iter().all(|p| match &p.data_source {
+            BlockDataSource::Zero => true,
+            BlockDataSource::Miss => false,
+            // The last cached block may be only partly filled. Its data must end exactly where the
+            // requested S3 object's data ends in that block. Otherwise the block is from a time
+            // when the file had another length, and must not be served.
+            BlockDataSource::Device { last_block_valid_bytes, .. } => {
+                let last =
+                    chunk.start_offset() + u64::from(p.blocks_in_chunk.end - 1) * BLOCK_SIZE as u64;
+                let valid_bytes =
+                    backing_object.object_valid_bytes.saturating_sub(last).min(BLOCK_SIZE as u64);
+                u64::from(*last_block_valid_bytes) == valid_bytes
+            }
+        });
+        whole.then(|| self.make_guarded_read_plan(pieces))
+    }
+
     /// Returns the next run of at most `block_count_max` device blocks that the scrub should read
     /// and compare with their checksums. Returns `None` if the pass over the index is complete.
     /// After the read, pass the plan's `block_read_guard` to `release_read_guard`.
@@ -165,7 +194,7 @@ impl Store {
         })
     }
 
-    pub(crate) fn make_guarded_read_plan(&mut self, segments: Vec<ReadPlanSegment>) -> ReadPlan {
+    fn make_guarded_read_plan(&mut self, segments: Vec<ReadPlanSegment>) -> ReadPlan {
         let on_device =
             segments.iter().any(|p| matches!(p.data_source, BlockDataSource::Device { .. }));
         let block_read_guard = on_device.then(|| self.new_read_guard());
@@ -178,15 +207,15 @@ impl Store {
 ///
 /// 1. On the device, if the extent list `top` has the block. `top` is the chunk's current data, or
 ///    a flush's snapshot of the dirty data.
-/// 2. On the device, if `under` has the block as clean data. Only a flush's read passes `under`,
-///    which is then the chunk's current data.
+/// 2. On the device, if `under` has the block as clean data. Only reads for a flush or a peer
+///    pass `under`, which is then the chunk's current data.
 /// 3. A hole, if the block lies past the part of the S3 object that still belongs to the file
 ///    (`backing_object.object_valid_bytes`).
 /// 4. Otherwise a cache miss.
 ///
 /// In 1 and 2, clean data counts only if it has the content id of `backing_object`, and lies within
 /// that object's valid bytes.
-pub(crate) fn split_blocks_by_source(
+fn split_blocks_by_source(
     top: &ExtentList,
     under: Option<&ExtentList>,
     chunk: ChunkIndex,
@@ -204,7 +233,7 @@ pub(crate) fn split_blocks_by_source(
     };
     let usable = |e: &ChunkExtent| match e.dirty_state {
         ExtentDirtyState::Dirty(_) => true,
-        ExtentDirtyState::Clean(c) => {
+        ExtentDirtyState::Clean(c) | ExtentDirtyState::Parked(c) => {
             c == backing_object.content_id && e.first_block_in_chunk() < valid_blocks
         }
     };
@@ -234,7 +263,7 @@ pub(crate) fn split_blocks_by_source(
         let data_source = match here {
             Some(e) if !clean || at < valid_blocks => {
                 debug_assert!(
-                    !clean || e.dirty_state == ExtentDirtyState::Clean(backing_object.content_id),
+                    !clean || e.dirty_state.clean_content_id() == Some(backing_object.content_id),
                     "R34: a read gets cached bytes of another content"
                 );
                 let (a, b) = (

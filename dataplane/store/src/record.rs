@@ -118,8 +118,8 @@ pub(crate) enum JournalRecord {
         pg: PgId,
         epoch: PgEpoch,
     },
-    /// Removes a placement group from this store with all of its data, even dirty data and data
-    /// kept for a running flush. `Release` drops only the clean data.
+    /// Removes a placement group from this store with its data, even dirty data and data kept for a
+    /// running flush. `Release` drops only the clean data. Both keep parked extents.
     Discard {
         pg: PgId,
         epoch: PgEpoch,
@@ -151,6 +151,10 @@ pub(crate) enum JournalRecord {
     CopyScope {
         pg: PgId,
         state: BackfillInodeState,
+    },
+    /// Parks the clean extents of a placement group (`parking.rs`).
+    Park {
+        pg: PgId,
     },
 }
 
@@ -271,6 +275,7 @@ impl JournalRecord {
             JournalRecord::Discard { .. } => 21,
             JournalRecord::CopyList(_) => 22,
             JournalRecord::CopyScope { .. } => 23,
+            JournalRecord::Park { .. } => 24,
         }
     }
 
@@ -384,6 +389,7 @@ impl JournalRecord {
             }
             JournalRecord::Node { node } => out.put_u32(node.0),
             JournalRecord::ForgetEmptyScopes => out.put_u64(0),
+            JournalRecord::Park { pg } => out.put_u64(u64::from(pg.0)),
             JournalRecord::Windows { pg, epoch, entries } => {
                 out.put_u64(epoch.0);
                 out.put_u32(u32::from(pg.0));
@@ -631,6 +637,7 @@ impl JournalRecord {
                 };
                 JournalRecord::CopyScope { pg, state }
             }
+            24 => JournalRecord::Park { pg: PgId(u16::try_from(r.read_u64()?).ok()?) },
             _ => return None,
         })
     }
@@ -759,6 +766,7 @@ mod tests {
                     written_end_offset_by_generation: vec![(generation, 4)],
                 },
             },
+            JournalRecord::Park { pg },
         ];
         for (number, record) in (1..16).chain(18..).zip(&all) {
             let mut bytes = Vec::new();

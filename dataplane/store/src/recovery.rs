@@ -43,6 +43,7 @@ pub fn plan_format_writes(
         data_pages_before_replay_start: 0,
         first_batch_sequence_to_replay: 1,
         previous_batch_header_crc: 0,
+        feature_bits: 0,
     };
     let mut out = vec![DeviceWrite { offset: geometry.checkpoint_area_byte_offset(1), bytes }];
     out.extend(

@@ -10,7 +10,6 @@ use crate::error::{
 };
 use crate::extent::BlockRun;
 use crate::geometry::{Geometry, StoreIdentity};
-use crate::handover_cache::MigratedPgDataCache;
 use crate::index::{ChunkKey, StoreIndex};
 use crate::journal::{InFlightBatch, Journal, JournalRecordPriority};
 use crate::record::JournalRecord;
@@ -148,9 +147,10 @@ pub struct Store {
     pub(crate) last_durable_record_ticket: JournalTicket,
     pub(crate) completed_checkpoint_count: u64,
     pub(crate) has_device_failed: bool,
-    /// Cached file data of placement groups that have migrated to other nodes. It is kept so that a
-    /// group's new primary can fetch it from here instead of from S3.
-    pub(crate) migrated_pg_cache: MigratedPgDataCache,
+    /// The feature bits that all four copies of the superblock have.
+    pub(crate) feature_bits: u64,
+    /// The feature bits that the next checkpoint writes into the superblock.
+    pub(crate) wanted_feature_bits: u64,
 }
 
 impl Store {
@@ -193,7 +193,8 @@ impl Store {
             last_durable_record_ticket: JournalTicket(0),
             completed_checkpoint_count: 0,
             has_device_failed: false,
-            migrated_pg_cache: MigratedPgDataCache::default(),
+            feature_bits: superblock.feature_bits,
+            wanted_feature_bits: superblock.feature_bits,
         })
     }
 
@@ -270,10 +271,7 @@ impl Store {
         const BLOCK_BYTES_U64: u64 = BLOCK_SIZE as u64;
         StoreStats {
             capacity_bytes: u64::from(self.alloc.capacity_blocks()) * BLOCK_BYTES_U64,
-            free_bytes: (u64::from(self.available_blocks())
-                + self.migrated_pg_cache.cached_block_count())
-                * BLOCK_BYTES_U64,
-            migrated_pg_cache_bytes: self.migrated_pg_cache.cached_block_count() * BLOCK_BYTES_U64,
+            free_bytes: u64::from(self.available_blocks()) * BLOCK_BYTES_U64,
             dirty_bytes: self.index.usage.dirty_block_count * BLOCK_BYTES_U64,
             clean_bytes: self.index.usage.clean_block_count * BLOCK_BYTES_U64,
             inodes_pinned_for_flush: 0,
@@ -380,9 +378,7 @@ impl Store {
         };
         let mut tickets = Vec::with_capacity(batch.records.len());
         for (ticket, record) in batch.records {
-            let migrated_extents = self.clean_extents_of_removed_pg(&record);
             self.index.apply_journal_record(&record, batch.batch_sequence);
-            self.apply_record_to_migrated_pg_cache(migrated_extents, &record);
             self.release_in_flight_state_of_record(ticket, &record);
             assert!(ticket > self.last_durable_record_ticket, "tickets become durable in order");
             self.last_durable_record_ticket = ticket;

@@ -17,6 +17,8 @@ const BODY_BYTES: usize = 136;
 /// The byte offset of the checksum in a superblock: the block's last four bytes. This offset is the
 /// same in every version of the device format.
 const CRC_OFFSET: usize = BLOCK_SIZE - 4;
+/// The feature bit that allows `Park` records and parked extents. It is the only known bit.
+pub(crate) const FEATURE_PARKING: u64 = 1;
 const _: () = assert!(BODY_BYTES <= CRC_OFFSET);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +42,8 @@ pub(crate) struct Superblock {
     /// repeats the checksum of the previous header, so the first replayed batch must have this
     /// value.
     pub(crate) previous_batch_header_crc: u32,
+    /// The additions to the format that the store may use. A program refuses unknown bits.
+    pub(crate) feature_bits: u64,
 }
 
 impl Superblock {
@@ -63,7 +67,7 @@ impl Superblock {
         b.put_u64(self.first_batch_sequence_to_replay);
         b.put_u32(self.previous_batch_header_crc);
         b.put_u32(0);
-        b.put_u64(0); // feature bits: none yet; an unknown one must be refused
+        b.put_u64(self.feature_bits);
         b.put_u64(0);
         assert_eq!(b.len(), BODY_BYTES, "the layout of docs/change/FORMAT.md");
         let mut out = AlignedBuf::zeroed(BLOCK_SIZE);
@@ -109,7 +113,7 @@ impl Superblock {
             journal_bytes: r.read_u64()?,
             checkpoint_area_bytes: r.read_u64()?,
         };
-        let sb = Self {
+        let mut sb = Self {
             geometry,
             store_identity,
             checkpoint_number: r.read_u64()?,
@@ -118,9 +122,10 @@ impl Superblock {
             data_pages_before_replay_start: r.read_u32()?,
             first_batch_sequence_to_replay: r.read_u64()?,
             previous_batch_header_crc: r.read_u32()?,
+            feature_bits: 0,
         };
         let zero = r.read_u32()?;
-        let features = r.read_u64()?;
+        sb.feature_bits = r.read_u64()?;
         let journal_page_count = geometry.journal_bytes / BLOCK_SIZE as u64;
         let sound = block_bytes == BLOCK_SIZE as u32
             && zero == 0
@@ -130,8 +135,8 @@ impl Superblock {
             && u64::from(sb.data_pages_before_replay_start) <= journal_page_count
             && sb.checkpoint_bytes <= geometry.checkpoint_area_bytes
             && sb.checkpoint_bytes.is_multiple_of(BLOCK_SIZE as u64);
-        if sound && features != 0 {
-            return Some(Err(SuperblockReadResult::UnknownFeatures(features)));
+        if sound && sb.feature_bits & !FEATURE_PARKING != 0 {
+            return Some(Err(SuperblockReadResult::UnknownFeatures(sb.feature_bits)));
         }
         sound.then_some(Ok(sb))
     }
@@ -199,6 +204,7 @@ mod tests {
             data_pages_before_replay_start: 3,
             first_batch_sequence_to_replay: 9,
             previous_batch_header_crc: 10,
+            feature_bits: FEATURE_PARKING,
         }
     }
 
@@ -211,6 +217,13 @@ mod tests {
             bad[at] ^= 4;
             assert!(!matches!(Superblock::decode(&bad), SuperblockReadResult::Valid(_)));
         }
+    }
+
+    #[test]
+    fn an_unknown_feature_bit_refuses_the_store() {
+        let copy = Superblock::decode(&Superblock { feature_bits: 3, ..sb(5) }.encode());
+        let refusal = choose_superblock(&[copy; 4]);
+        assert!(matches!(refusal, Err(OpenError::UnknownFeatures { bits: 3 })));
     }
 
     #[test]

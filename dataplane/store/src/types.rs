@@ -426,9 +426,6 @@ pub struct StoreStats {
     pub capacity_bytes: u64,
     /// Bytes that a write could take now without an eviction.
     pub free_bytes: u64,
-    /// The part of `free_bytes` that still holds clean data of placement groups that moved to other
-    /// nodes. That data is dropped when the space is needed.
-    pub migrated_pg_cache_bytes: u64,
     /// Bytes of the blocks that are not in S3 yet. This includes overwritten blocks that a running
     /// flush still has to upload. Each block counts once.
     pub dirty_bytes: u64,

@@ -9,10 +9,10 @@
 //! - The sizes of smaller files are added up. Each time the sum passes a multiple of N, the current
 //!   file is reported, as if it had N bytes.
 //!
-//! For any set of files, the expected sum of the reported sizes equals the true sum.
+//! For any set of files, the expected sum of the reported sizes equals the true sum. Clean data of
+//! groups that the core has left doesn't count: no user has asked for that copy.
 
 use crate::Store;
-use crate::extent::ExtentDirtyState;
 use crate::types::BLOCK_SIZE;
 use ebb_dataplane_protocol::control::{
     FileUsage, FileUsageScanPage, USAGE_SCAN_FILES_MAX, UsageScanCursor,
@@ -56,8 +56,9 @@ impl Store {
         UsageScanCursor { first_inode, mut small_file_sample_offset_bytes }: UsageScanCursor,
     ) -> FileUsageScanPage {
         let index = &self.index;
-        let bytes =
-            (index.usage.dirty_block_count + index.usage.clean_block_count) * BLOCK_SIZE as u64;
+        let bytes = (index.usage.dirty_block_count + index.usage.clean_block_count)
+            * BLOCK_SIZE as u64
+            - self.clean_bytes_of_left_pgs();
         let sampling_interval_bytes = if index.entries_by_inode_and_pg.len() <= USAGE_SCAN_FILES_MAX
         {
             0
@@ -79,9 +80,12 @@ impl Store {
                 };
             }
             let mut file = FileUsage { inode, stored_bytes: 0, dirty_bytes: 0 };
-            while let Some((_, chunk)) = chunks.next_if(|(key, _)| inode_of(key) == inode) {
+            while let Some((key, chunk)) = chunks.next_if(|(key, _)| inode_of(key) == inode) {
                 seen += 1;
-                for extent in &chunk.extents.0 {
+                let has_left = index.pgs[usize::from(index.pg_of_chunk(*key).0)].has_core_left;
+                for extent in
+                    chunk.extents.0.iter().filter(|e| !has_left || e.dirty_state.is_dirty())
+                {
                     let bytes = u64::from(extent.block_count()) * BLOCK_SIZE as u64;
                     file.stored_bytes += bytes;
                     file.dirty_bytes += if extent.dirty_state.is_dirty() { bytes } else { 0 };
@@ -127,7 +131,7 @@ impl Store {
                 let bytes = u64::from(extent.block_count()) * BLOCK_SIZE as u64;
                 let is_dirty = extent.dirty_state.is_dirty();
                 file.stored_bytes += bytes
-                    * u64::from(is_dirty || extent.dirty_state == ExtentDirtyState::Clean(content));
+                    * u64::from(is_dirty || extent.dirty_state.clean_content_id() == Some(content));
                 file.dirty_bytes += bytes * u64::from(is_dirty);
             }
         }

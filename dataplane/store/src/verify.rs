@@ -2,12 +2,13 @@
 //! compares every block of file data with its checksum in the index (I10). It changes nothing. Used
 //! by tests and by `ebb fsck --device`.
 
+use crate::control::extent_file_byte_range;
 use crate::device::{AlignedBuf, BlockingDeviceIo};
 use crate::error::OpenError;
 use crate::geometry::{Geometry, StoreIdentity};
 use crate::superblock::SuperblockReadResult;
 use crate::types::BLOCK_SIZE;
-use ebb_dataplane_protocol::{ChunkIndex, InodeId, crc32c};
+use ebb_dataplane_protocol::{ByteRange, ChunkIndex, ContentId, InodeId, crc32c};
 
 /// A block whose bytes do not match the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +55,40 @@ pub struct DeviceCheckReport {
     pub reachable_block_count: u64,
     /// The blocks that don't match their checksums.
     pub bad_blocks: Vec<BadBlock>,
+}
+
+/// Bytes on the device that the index takes for a copy of a part of an S3 object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CleanExtent {
+    /// The file's inode.
+    pub inode: InodeId,
+    /// The version of the file to which the bytes belong.
+    pub content_id: ContentId,
+    /// Where the bytes are in the file.
+    pub file_range: ByteRange,
+    /// Where the bytes begin on the device.
+    pub device_byte_offset: u64,
+    /// Whether the extent is parked (R284).
+    pub is_parked: bool,
+}
+
+/// Lists the clean extents that a recovery would find, so that they can be compared with S3.
+pub fn list_clean_extents(
+    device: &mut dyn BlockingDeviceIo,
+) -> Result<Vec<CleanExtent>, OpenError> {
+    let mut found = Vec::new();
+    for ((inode, chunk), c) in crate::recovery::recover(device, None)?.index.chunks {
+        for e in &c.extents.0 {
+            found.extend(e.dirty_state.clean_content_id().map(|content_id| CleanExtent {
+                inode,
+                content_id,
+                file_range: extent_file_byte_range(chunk, e),
+                device_byte_offset: e.device_run().device_byte_offset(),
+                is_parked: e.dirty_state.is_parked(),
+            }));
+        }
+    }
+    Ok(found)
 }
 
 /// Checks the whole device. Fails if `Store::open` could not recover the store, or if file data

@@ -195,10 +195,8 @@ impl Store {
         })
     }
 
-    /// Checks that `n` blocks are free. If needed, first drops cached data of placement groups that
-    /// moved to other nodes.
-    pub(crate) fn ensure_free_blocks(&mut self, n: u32) -> Result<(), WriteError> {
-        self.evict_from_migrated_pg_cache(n);
+    /// Checks that `n` blocks are free.
+    pub(crate) fn ensure_free_blocks(&self, n: u32) -> Result<(), WriteError> {
         if self.available_blocks() < n { Err(self.no_space_error(n)) } else { Ok(()) }
     }
 
@@ -347,10 +345,10 @@ impl Store {
             };
             let valid = match e.dirty_state {
                 ExtentDirtyState::Dirty(_) => tail,
-                ExtentDirtyState::Clean(c) if c == op.backing_object.content_id => {
+                clean if clean.clean_content_id() == Some(op.backing_object.content_id) => {
                     tail.min(object_bytes_in_block)
                 }
-                ExtentDirtyState::Clean(_) => 0,
+                _ => 0,
             };
             if e.dirty_state.is_dirty() || valid > 0 {
                 let offset = u64::from(e.first_device_block + k as u32) * BLOCK_SIZE as u64;
@@ -502,10 +500,7 @@ impl Store {
         let reserved_index_bytes = 160 + u64::from(op.block_count) * 4;
         let spare = self.alloc.capacity_blocks() / 64;
         self.check_index_can_grow(reserved_index_bytes, 2, op.block_count)?;
-        self.evict_from_migrated_pg_cache(op.block_count + spare);
-        if self.available_blocks() < op.block_count + spare {
-            return Err(self.no_space_error(op.block_count + spare));
-        }
+        self.ensure_free_blocks(op.block_count + spare)?;
         let device_runs =
             self.alloc.alloc(op.block_count).ok_or_else(|| self.no_space_error(op.block_count))?;
         let id = CacheFillId(self.next_operation_id);

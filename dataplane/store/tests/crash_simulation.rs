@@ -67,6 +67,8 @@ fn acked_writes_survive_any_crash_and_nothing_wrong_is_read() {
             sum.evictions,
             sum.drops,
             sum.freezes,
+            sum.missed_flushes,
+            sum.parked_extents_recovered,
             sum.checkpoints,
             sum.no_space,
             sum.duplicates,

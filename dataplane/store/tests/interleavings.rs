@@ -250,16 +250,16 @@ fn a_discarded_group_leaves_nothing_dirty_or_pinned_and_no_other_group_is_touche
         r.store.release_migrated_pg(pg, PgEpoch(6)),
         Err(ControlOperationError::StillDirty { .. })
     ));
-    let busy = r.store.discard_pg(pg, PgEpoch(6), false);
+    let busy = r.store.discard_pg(pg, PgEpoch(6));
     assert!(
         matches!(busy, Err(ControlOperationError::StillDirty { .. })),
         "a write is in flight: {busy:?}"
     );
     r.store.abort_write(begun.id);
-    let t = r.store.discard_pg(PgId((pg.0 + 1) % 8), PgEpoch(6), false);
+    let t = r.store.discard_pg(PgId((pg.0 + 1) % 8), PgEpoch(6));
     r.done(t);
     assert!(r.store.pg_dirty_state(pg).dirty_bytes > 0, "another group");
-    let t = r.store.discard_pg(pg, PgEpoch(6), false);
+    let t = r.store.discard_pg(pg, PgEpoch(6));
     r.done(t);
     for reopened in [false, true] {
         let held = r.store.pg_dirty_state(pg);

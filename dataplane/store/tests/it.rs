@@ -2,11 +2,11 @@
 
 mod crash_simulation;
 mod handover;
-mod handover_cache;
 mod hostile_bytes;
 mod interleavings;
 mod memory;
 mod opening;
+mod parking;
 mod sim;
 mod small_files;
 mod stored_image;

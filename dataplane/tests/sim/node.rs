@@ -90,7 +90,9 @@ impl World {
         let limits = self.setup.limits;
         let node = self.node(n);
         let store = Store::open(&mut node.device, CLUSTER).expect("recovers");
-        node.core = Some(Core::new(store, key(), CLUSTER, limits, Box::new(node.memory.clone())));
+        let mut core = Core::new(store, key(), CLUSTER, limits, Box::new(node.memory.clone()));
+        core.set_cluster_version(ebb_dataplane_protocol::ProtocolVersion::NEWEST);
+        node.core = Some(core);
         if self.setup.has_former_primary {
             self.move_groups_from_former_primary(n);
         }

@@ -5,10 +5,9 @@ use crate::admin::flush::FLUSH_RETRY_DELAY_MIN;
 use crate::base::fs_error;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::control::{ControlRequest, INODES_PER_REQUEST_MAX};
-use ebb_dataplane_protocol::{CoreRef, InodeId, NodeState};
+use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, NodeState};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_rpc::awake::Instant;
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,21 +20,7 @@ const NODE_START_TIMEOUT: Duration = Duration::from_secs(120);
 impl MetadataShardService {
     pub(super) async fn evict_subtree_from_cache(&self, root: InodeId) -> FsResult<()> {
         let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
-        let primaries: HashSet<CoreRef> = map.pgs.iter().filter_map(|g| g.primary()).collect();
-        let tell = |inodes: Vec<InodeId>| {
-            let (map, primaries) = (&map, &primaries);
-            async move {
-                let request = ControlRequest::EvictClean(inodes);
-                for core in primaries {
-                    self.nodes
-                        .core_connections
-                        .send_control_expecting_ack(map, *core, &request, CACHE_EVICT_CALL_TIMEOUT)
-                        .await
-                        .map_err(|e| FsError::Io(e.to_string()))?;
-                }
-                Ok::<_, FsError>(())
-            }
-        };
+        let tell = |inodes| self.evict_on_all_cores(&map, inodes);
         if root == InodeId::ROOT {
             return tell(Vec::new()).await;
         }
@@ -57,6 +42,30 @@ impl MetadataShardService {
             }
         }
         Ok(())
+    }
+
+    /// Evicts the inodes' clean data on each core, because also a core without groups may have
+    /// parked data (R284). Fails if a core doesn't answer, after all others have evicted.
+    async fn evict_on_all_cores(&self, map: &ClusterMap, inodes: Vec<InodeId>) -> FsResult<()> {
+        let request = &ControlRequest::EvictClean(inodes);
+        let evict = |core: CoreRef| async move {
+            let cores = &self.nodes.core_connections;
+            let reply =
+                cores.send_control_expecting_ack(map, core, request, CACHE_EVICT_CALL_TIMEOUT);
+            let node = core.node.0;
+            reply.await.map_err(|e| {
+                FsError::Io(format!(
+                    "node {node} may still have the cached data ({e}). Start the node again, or \
+                     remove it with `ebb node drain {node}`. Then repeat the command"
+                ))
+            })
+        };
+        let nodes = map.nodes.iter().filter(|node| node.state != NodeState::Gone);
+        let cores = nodes.flat_map(|node| {
+            (0..node.ports.len() as u16).map(|core| CoreRef { node: node.id, core: CoreId(core) })
+        });
+        let calls = Vec::from_iter(cores.map(evict));
+        futures::future::join_all(calls).await.into_iter().collect()
     }
 
     /// Executes `ebb cache clear` for one subtree: flushes it to S3, lists it again from the

@@ -477,7 +477,12 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                 {
                     return Err(Some(()));
                 }
-                let (here, _) = self.store.inodes_of_pg(pg, None, usize::MAX);
+                let (mut here, _) = self.store.inodes_of_pg(pg, None, usize::MAX);
+                // Parked data can't become stale, so it stays even if the primary doesn't know its
+                // file (R284). A primary that has handed over keeps its cache in this way.
+                if self.store.park_clean_data(pg).map_err(wait)?.is_some() {
+                    here.retain(|scope| !self.store.has_only_clean_data(*scope));
+                }
                 self.incoming_backfill_mut(pg).ok_or(None)?.files_not_sent_by_primary =
                     here.into_iter().collect();
                 Ok(None)

@@ -52,6 +52,8 @@ pub struct Counts {
     pub evictions: u64,
     pub drops: u64,
     pub freezes: u64,
+    pub missed_flushes: u64,
+    pub parked_extents_recovered: u64,
     pub checkpoints: u64,
     pub refused: u64,
     pub duplicates: u64,
@@ -75,6 +77,8 @@ impl std::ops::AddAssign for Counts {
         self.evictions += o.evictions;
         self.drops += o.drops;
         self.freezes += o.freezes;
+        self.missed_flushes += o.missed_flushes;
+        self.parked_extents_recovered += o.parked_extents_recovered;
         self.checkpoints += o.checkpoints;
         self.refused += o.refused;
         self.duplicates += o.duplicates;
@@ -287,6 +291,7 @@ impl World {
                 86..90 => self.read()?,
                 90..92 => self.evict()?,
                 92..94 => self.odds_and_ends()?,
+                94..96 => self.leave_and_return()?,
                 _ => {}
             }
             // The reactor does several things in each turn.
@@ -508,6 +513,7 @@ impl World {
                 report.used_block_count, report.reachable_block_count
             )
         })?;
+        self.compare_clean_extents_with_objects()?;
         self.store = Store::open(&mut self.disk, CLUSTER).map_err(|e| format!("open: {e}"))?;
         // Small writes, so that the index changes while a checkpoint saves it.
         self.store.set_checkpoint_write_bytes(4096);

@@ -7,4 +7,5 @@ pub mod disk;
 pub mod driver;
 pub mod model;
 pub mod oracle;
+mod parking;
 pub mod workload;
