@@ -281,6 +281,17 @@ fn a_machine_that_returns_with_an_empty_disk_stays_and_its_new_node_joins() {
 }
 
 #[test]
+fn a_machine_whose_node_has_stopped_is_replaced_at_once_and_given_back_soon() {
+    let mut world = World::new(2);
+    world.run(10);
+    world.toy.stop(world.nodes["machine-1"][0]);
+    world.run(10);
+    assert_eq!((world.active(), world.nodes.len()), (2, 3));
+    world.run(REPLACE_SILENT_NODE_AFTER_MS / S);
+    assert_eq!(world.machines.names(), ["machine-2", "machine-3"]);
+}
+
+#[test]
 fn a_machine_stays_while_groups_wait_for_its_former_node() {
     let mut world = World::new(2);
     world.run(10);

@@ -6,6 +6,7 @@ use ebb_dataplane_protocol::{ClusterMap, MapVersion, PgEntry, PgId};
 use ebb_metaplane_protocol::JobTotals;
 use ebb_metaplane_protocol::admin::{NodeStatus, PgStateCounts};
 use ebb_metaplane_protocol::placement::{has_target_members, place_pgs};
+use ebb_metaplane_protocol::upgrade::UpgradeStatus;
 
 const GROUPS: usize = 64;
 
@@ -18,7 +19,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
     };
     ClusterStatus {
         added_buckets: Vec::new(),
-        upgrade: Default::default(),
+        upgrade: UpgradeStatus { cluster_version: ProtocolVersion::NEWEST, ..Default::default() },
         zones: Vec::new(),
         map,
         replicas: 1,
@@ -127,6 +128,23 @@ impl Toy {
             }
             other => panic!("unexpected {other:?}"),
         }
+    }
+
+    /// A node gets SIGTERM, hands its groups over, and ends (R285).
+    pub(crate) fn stop(&mut self, node: NodeId) {
+        self.carry_out(AdminCall::SetNodeState { node, state: NodeState::Leaving });
+        while self.place() {}
+        self.status.cut_off.push(UnreachableNode { node, since_ms: 0, waiting: vec![] });
+    }
+
+    /// The next process of a node registers.
+    pub(crate) fn restart(&mut self, node: NodeId) {
+        if self.status.is_node_stopped(node) {
+            self.status.map.version.0 += 1;
+            let own = self.status.map.nodes.iter_mut().find(|n| n.id == node);
+            own.expect("in the map").state = NodeState::Joining;
+        }
+        self.status.cut_off.retain(|c| c.node != node);
     }
 
     fn plan(&self) -> Vec<ScalingAction> {
@@ -317,7 +335,55 @@ fn a_node_that_was_told_to_leave_is_replaced_and_not_taken_back() {
     toy.carry_out(set(1, NodeState::Leaving));
     assert_eq!(toy.plan(), [ScalingAction::StartNode(StorageMedium::Device)]);
     toy.settle();
+    assert_eq!((toy.held_by(1), toy.status.map.nodes.len()), (0, 3), "it may be restarting");
+    toy.status.upgrade.cluster_version = ProtocolVersion::FIRST;
+    toy.settle();
     assert_eq!(Vec::from_iter(toy.status.map.nodes.iter().map(|n| n.id.0)), [2, 3]);
+}
+
+fn with_stopped_first_node() -> Toy {
+    let mut toy = Toy::new(2);
+    toy.settle();
+    toy.stop(NodeId(1));
+    toy
+}
+
+#[test]
+fn a_stopped_node_is_removed_when_it_is_late_unwanted_or_replaced() {
+    let causes: [fn(&mut Toy); 4] = [
+        |toy| toy.status.cut_off[0].since_ms = STOPPED_NODE_KEPT_MS,
+        |toy| toy.status.desired_nodes = 0,
+        |toy| toy.status.upgrade.cluster_version = ProtocolVersion::FIRST,
+        |toy| {
+            toy.join(1);
+            toy.status.nodes[0].heartbeat_age_ms = None;
+            toy.status.nodes[2].name = toy.status.nodes[0].name.clone();
+        },
+    ];
+    let forget = AdminCall::ForgetNode { node: NodeId(1) };
+    for (n, cause) in causes.into_iter().enumerate() {
+        let mut toy = with_stopped_first_node();
+        toy.status.cut_off[0].since_ms = STOPPED_NODE_KEPT_MS - 1;
+        assert_eq!(plan_scaling_of_remote_nodes(&toy.status), []);
+        cause(&mut toy);
+        assert!(plan_scaling_of_remote_nodes(&toy.status).contains(&forget), "cause {n}");
+    }
+}
+
+#[test]
+fn an_operators_node_that_returns_is_taken_back_or_becomes_the_spare() {
+    let mut toy = with_stopped_first_node();
+    toy.restart(NodeId(1));
+    assert_eq!(plan_scaling_of_remote_nodes(&toy.status), [set(1, NodeState::Active)]);
+
+    let mut toy = with_stopped_first_node();
+    toy.join(1);
+    assert_eq!(plan_scaling_of_remote_nodes(&toy.status), [set(3, NodeState::Active)]);
+    toy.carry_out(set(3, NodeState::Active));
+    assert_eq!(plan_scaling_of_remote_nodes(&toy.status), [], "its place is kept");
+    toy.restart(NodeId(1));
+    toy.acknowledge();
+    assert_eq!(plan_scaling_of_remote_nodes(&toy.status), [], "no process has to end");
 }
 
 #[test]

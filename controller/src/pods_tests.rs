@@ -57,6 +57,18 @@ impl World {
         }
     }
 
+    /// The pod is deleted, and its node hands over first. Only an active node keeps its place.
+    fn stop(&mut self, at: u32) {
+        let is_active = |node: &&NodeId| {
+            self.toy.status.map.node(**node).is_some_and(|n| n.state == NodeState::Active)
+        };
+        if let Some(&node) = self.stores.get(&at).filter(is_active)
+            && self.set.pods_by_ordinal.remove(&at).is_some()
+        {
+            self.toy.stop(node);
+        }
+    }
+
     /// Kubernetes sees to one ordinal.
     fn tend(&mut self, at: u32) {
         if at >= self.set.replicas {
@@ -72,7 +84,7 @@ impl World {
             self.set.pods_by_ordinal.insert(at, PodState::default());
             self.set.pvcs_by_ordinal.entry(at).or_insert(PvcState::Old);
             match self.stores.get(&at).filter(|node| self.toy.status.map.node(**node).is_some()) {
-                Some(node) => self.toy.status.cut_off.retain(|c| c.node != *node),
+                Some(node) => self.toy.restart(*node),
                 None => {
                     self.stores.insert(at, self.toy.join(1));
                     self.toy.status.nodes.last_mut().expect("joined").name = format!("data-{at}");
@@ -101,7 +113,7 @@ impl World {
 proptest! {
     #[test]
     fn no_volume_goes_with_groups_and_the_lowest_ordinals_serve_in_the_end(
-        events in prop::collection::vec((0..12, 0..5_u32), 0..80),
+        events in prop::collection::vec((0..13, 0..5_u32), 0..80),
     ) {
         let mut world = World::new(2);
         for (what, n) in events {
@@ -111,6 +123,7 @@ proptest! {
                 2 => world.kill(n),
                 3 => world.wait(u64::from(n) * 10_000),
                 4..8 => world.tend(n),
+                8 => world.stop(n),
                 _ => world.turn(),
             }
         }
@@ -131,6 +144,32 @@ fn a_lost_pod_gets_a_substitute_and_takes_its_place_again() {
     (0..20).for_each(|_| world.turn());
     assert!(world.set.replicas == 3 && world.holds(2) && !world.holds(0));
     world.settle();
+}
+
+#[test]
+fn a_restarted_pod_keeps_its_node_and_a_substitute_gives_way_to_it() {
+    for time_away_ms in [0, POD_REPLACEMENT_DELAY_MS] {
+        let mut world = World::new(2);
+        let before = world.stores.clone();
+        world.stop(0);
+        world.wait(time_away_ms);
+        world.turn();
+        world.tend(2);
+        (0..20).for_each(|_| world.turn());
+        assert_eq!(world.holds(2), time_away_ms > 0);
+        world.settle();
+        assert_eq!(world.stores, before);
+    }
+}
+
+#[test]
+fn a_stopped_pod_that_is_scaled_away_loses_its_node_and_its_volume_at_once() {
+    let mut world = World::new(2);
+    world.stop(1);
+    world.set.replicas = 1;
+    (0..3).for_each(|_| world.turn());
+    assert_eq!(world.toy.status.map.nodes.len(), 1);
+    assert_eq!(world.set.pvcs_by_ordinal[&1], PvcState::Deleted);
 }
 
 /// The pod is back before the lease of its lost node has ended.

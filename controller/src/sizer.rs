@@ -421,7 +421,7 @@ mod tests {
     use super::*;
     use crate::plan::tests::empty_status;
     use ebb_dataplane_protocol::{NodeInfo, PgId};
-    use ebb_metaplane_protocol::admin::AutoscaleLimits;
+    use ebb_metaplane_protocol::admin::{AutoscaleLimits, UnreachableNode};
 
     const NODE: u64 = 1 << 30;
     const SUPPLY: NodeProvisioningLimits = NodeProvisioningLimits {
@@ -541,6 +541,18 @@ mod tests {
         toy.status.wake_wanted = false;
         toy.status.jobs.jobs = 1;
         assert_eq!(toy.run(400, 0.0), 1, "a job does");
+    }
+
+    #[test]
+    fn a_stopped_node_does_not_count_as_one_that_is_leaving() {
+        let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits::default());
+        toy.status.map.nodes[0].state = NodeState::Leaving;
+        let mut leaving =
+            |status: &_| toy.sizer.take_load_sample(status, true, 0).leaving_node_count;
+        assert_eq!(leaving(&toy.status), 1);
+        toy.status.cut_off =
+            vec![UnreachableNode { node: NodeId(1), since_ms: 1, waiting: vec![] }];
+        assert_eq!(leaving(&toy.status), 0, "the cluster may shrink, also to zero");
     }
 
     #[test]

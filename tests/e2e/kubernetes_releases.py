@@ -1,4 +1,4 @@
-"""An upgrade from the previous release, and the Compose file, in a real Kubernetes cluster.
+"""Upgrades, also from the previous release, and the Compose file, in a real Kubernetes cluster.
 
 They run with those of kubernetes.py. They print times, and check none.
 """
@@ -6,6 +6,7 @@ They run with those of kubernetes.py. They print times, and check none.
 import ast
 import json
 import os
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -15,7 +16,7 @@ import kube
 import upgrades
 import writers
 from harness import Skipped, alone, check, wait_for
-from kube import STATE, ebb, get, kubectl, of_kind, on_machine_with_key, start
+from kube import STATE, claim, ebb, get, kubectl, of_kind, on_machine_with_key, pod, sh, start
 
 
 def test_the_compose_file_is_valid_and_its_container_serves_under_the_default_profile():
@@ -69,6 +70,54 @@ def test_the_compose_file_is_valid_and_its_container_serves_under_the_default_pr
             said = kube.s3("cat", "s3://my-bucket/object", **where)
             check(said == Path(__file__).read_text(), f"{where}: {said[:300]}")
         check("io_uring" in inside("status"), "the status doesn't say that the node uses threads")
+
+
+def bytes_sent_by_s3():
+    """All that MinIO has written, to sockets and to files."""
+    (pid,) = kube.processes("control", "minio")
+    return int(re.search(r"wchar: (\d+)", Path(f"/proc/{pid}/io").read_text())[1])
+
+
+def test_a_helm_upgrade_keeps_the_cache():
+    files, total_bytes = 96, 96 << 20
+    # Each reader is on another machine, so no kernel and no mount has the bytes.
+    read_all = f"for n in $(seq {files}); do cat /data/$n; done | md5sum"
+
+    def data_pods():
+        pods = get("pods", "-n", "ebb", "-l", "app.kubernetes.io/component=data")
+        return {p["metadata"]["uid"] for p in pods}
+
+    def node_ids():
+        kube.wait_for_nodes(3, 240)
+        return [n["node"] for n in wait_for("the list of nodes", kube.nodes, pause=1)]
+
+    with kube.cluster():
+        kube.install({"data.nodes": 3})
+        ids, old_pods = node_ids(), data_pods()
+        start(
+            claim("warm"), pod("writer", {"data": "warm"}), pod("cold", {"data": "warm"}, "node2")
+        )
+        write = "dd if=/dev/urandom of=/data/$n bs=1M count=1 conv=fsync"
+        sh("writer", f"for n in $(seq {files}); do {write} || exit 1; done")
+        digest = sh("writer", read_all)
+        ebb("flush", "/", "--wait")
+        ebb("evict", "/")
+        before = bytes_sent_by_s3()
+        check(sh("cold", read_all) == digest, "wrong bytes from the bucket")
+        warm = bytes_sent_by_s3()
+        check(warm - before >= total_bytes, f"the counter misses a cold read: {warm - before}")
+
+        kube.script("add", "ebbtide:next", Path(harness.EBB).parents[1] / "image")
+        kube.upgrade({"image": "ebbtide:next"})
+        for name in "meta", "data":
+            kubectl("-n", "ebb", "rollout", "status", f"statefulset/ebb-{name}")
+        check(node_ids() == ids, "the nodes are new ones")
+        check(not data_pods() & old_pods, "a data pod was not replaced")
+        start(pod("warm", {"data": "warm"}, "node3"))
+        check(sh("warm", read_all) == digest, "wrong bytes after the upgrade")
+        percent = 100 * (bytes_sent_by_s3() - warm) / total_bytes
+        check(percent < 5, f"{percent:.1f} % of the bytes came from S3 again")
+        return f"{percent:.1f} % of the bytes came from S3 again"
 
 
 def writers_of_the_previous_release():

@@ -54,6 +54,10 @@ class Platform:
                 stderr=log,
             )
 
+    def stop(self, name):
+        self.running[name].terminate()
+        check(self.running[name].wait(HANG_SECONDS) == 0, f"{name} ends well")
+
     def kill(self, name, empty=False):
         self.running[name].kill()
         self.running[name].wait()
@@ -63,9 +67,11 @@ class Platform:
     def list(self, what):
         return json.loads(self.c.ebb(*self.flags, "--json", what, "list", ok=None).stdout or "[]")
 
-    def serve(self, *names):
-        """Waits until the map has just these nodes, each with its share of the groups."""
+    def serve(self, *names, idle=()):
+        """Waits until the map has just these nodes, each with its share of the groups. `idle` are
+        further nodes without groups, each with whether its lease has ended."""
         wanted = [(name, self.groups // len(names), False) for name in names]
+        wanted = sorted(wanted + [(name, 0, has_ended) for name, has_ended in idle])
         found = lambda: sorted(
             (n["name"], n["groups"], n["cut_off_ms"] is not None) for n in self.list("node")
         )  # noqa: E731
@@ -96,9 +102,8 @@ def platform(**settings):
 def test_a_node_hands_its_groups_over_before_it_ends():
     with platform() as (p, check_files):
         with paused_process(p.c.pid("s3")):
-            p.running["data-0"].terminate()
-            check(p.running["data-0"].wait(HANG_SECONDS) == 0, "it ends well")
-            p.serve("data-1")
+            p.stop("data-0")
+            p.serve("data-1", idle=[("data-0", True)])
             p.start("data-0")
             p.serve("data-0", "data-1")
             said = p.c.ebb(*p.flags, "node", "drain", "data-1", "--wait").stdout
@@ -115,6 +120,46 @@ def test_a_node_hands_its_groups_over_before_it_ends():
         check_files()
         said = p.c.ebb(*p.flags, "node", "drain", "data-7", ok=False).stderr
         check("there is no node data-7" in said, said)
+
+
+def test_restarted_nodes_keep_their_caches_and_a_stopped_one_can_be_removed():
+    with cluster(start=False, s3="any") as c:
+        p = Platform(c)
+        ebb = lambda *words: c.ebb(*p.flags, *words).stdout  # noqa: E731
+        status = lambda: json.loads(ebb("status", "--json"))  # noqa: E731
+        m, files = c.mount("mnt", *p.flags), {f"f{n}": os.urandom(200_000) for n in range(60)}
+        for name, data in files.items():
+            (m / name).write_bytes(data)
+        c.umount(m)
+        ebb("flush", "/", "--wait")
+        ids = [n["node"] for n in p.list("node")]
+        # The spare takes the place of the first node, and that one the place of the second.
+        p.start("data-2")
+        p.serve("data-0", "data-1", idle=[("data-2", False)])
+        p.stop("data-0")
+        p.serve("data-1", "data-2", idle=[("data-0", True)])
+        p.start("data-0")
+        p.serve("data-1", "data-2", idle=[("data-0", False)])
+        p.stop("data-1")
+        p.start("data-1")
+        p.serve("data-0", "data-2", idle=[("data-1", False)])
+        check([n["node"] for n in p.list("node")][:2] == ids, "they are the same nodes")
+
+        before, m = status()["totals"], c.mount("again", *p.flags)
+        check(all((m / name).read_bytes() == data for name, data in files.items()), "wrong bytes")
+        read = lambda: status()["totals"]["read_bytes"] - before["read_bytes"]  # noqa: E731
+        wait_for("the nodes' counters", lambda: read() >= 60 * 200_000, pause=0.2)
+        gets = status()["totals"]["s3"]["get"] - before["s3"]["get"]
+        check(gets < 3, f"{gets} of 60 files came from S3 again")
+
+        p.stop("data-0")
+        p.serve("data-1", "data-2", idle=[("data-0", True)])
+        said = ebb("status") + ebb("node", "list")
+        check("stopped" in said and "cut off" not in said.lower(), said)
+        check("has left" in ebb("node", "drain", "data-0", "--wait"), "it is removed at once")
+        p.stop("data-1")
+        ebb("scale", "1", "--wait")
+        p.serve("data-2")
 
 
 @slow

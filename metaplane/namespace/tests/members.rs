@@ -283,6 +283,20 @@ fn a_leaving_node_is_taken_back_only_after_a_restart() {
     assert_eq!(set(&mut w, NodeState::Active), Some(NodeState::Active));
 }
 
+/// The planner would remove a draining node that isn't needed (R285).
+#[test]
+fn a_leaving_node_joins_again_after_a_restart_unless_it_still_has_groups() {
+    let (mut w, [with_group, without, _]) = world();
+    for (store, core, state) in
+        [(1, with_group, NodeState::Draining), (2, without, NodeState::Joining)]
+    {
+        w.done(Command::SetNodeState(core.node, NodeState::Leaving));
+        assert_eq!(register(&mut w, store, 2), core);
+        let map = w.read().cluster_map().expect("readable");
+        assert_eq!(map.node(core.node).map(|n| n.state), Some(state));
+    }
+}
+
 #[test]
 fn a_node_that_was_removed_without_groups_may_erase_its_store() {
     let (mut w, _) = pair();

@@ -4,7 +4,9 @@
 use super::SimCluster;
 use crate::os::count;
 use ebb_controller::ControllerError;
-use ebb_controller::plan::{NodeProcess, ScalingAction, plan_scaling_actions};
+use ebb_controller::plan::{
+    NodeProcess, ScalingAction, drop_node_starts_over_limit, plan_scaling_actions,
+};
 use ebb_controller::run::{StatusPoller, send_admin_call};
 use ebb_dataplane_protocol::NodeId;
 use ebb_metaplane_protocol::ClusterStatus;
@@ -42,7 +44,11 @@ impl Controller {
     async fn reconcile_once(&mut self) -> Result<bool, ControllerError> {
         let status = self.poller.fetch(&self.meta).await?;
         let processes = self.node_processes(&status);
-        let actions = plan_scaling_actions(&status, &processes);
+        let mut actions = plan_scaling_actions(&status, &processes);
+        if !self.cluster.plan().starts_substitutes {
+            let missing = (status.desired_nodes as usize).saturating_sub(processes.len());
+            drop_node_starts_over_limit(&mut actions, missing);
+        }
         let is_busy = !actions.is_empty() || processes.iter().any(|p| p.node.is_none());
         for action in actions {
             tracing::info!("carrying out {action:?}");

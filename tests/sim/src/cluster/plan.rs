@@ -32,6 +32,9 @@ pub struct ClusterPlan {
     /// The number of data nodes at the start. 0: the cluster never has one, so only files with
     /// inline data can be written.
     pub nodes: u32,
+    /// Whether the controller starts another machine while a node restarts. If not, the node gets
+    /// its place back, as under systemd.
+    pub starts_substitutes: bool,
     pub replicas: u8,
     pub min_in_sync: u8,
     pub pg_count: u16,
@@ -158,6 +161,7 @@ impl Default for ClusterPlan {
             shards: 1,
             voters: 0,
             nodes: 1,
+            starts_substitutes: true,
             replicas: 1,
             min_in_sync: 1,
             pg_count: 8,
@@ -225,6 +229,7 @@ impl ClusterPlan {
                 ..usual.raft_tuning.clone()
             },
             s3_features: S3Features { request_lifetime, ..S3Features::draw() },
+            starts_substitutes: rng().random_bool(0.5),
             ..usual
         }
     }

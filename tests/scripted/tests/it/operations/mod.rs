@@ -24,6 +24,7 @@ mod order;
 mod other_servers;
 mod outside;
 mod progress;
+mod restarts;
 mod rig;
 mod shards;
 mod slow_uploads;
