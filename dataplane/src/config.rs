@@ -75,7 +75,7 @@ pub struct NodeConfig {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
     /// How long a node that is told to stop may take to hand its placement groups over, in seconds.
-    /// 0: it stops at once, and keeps its groups and its cache.
+    /// 0: it stops at once, and keeps its groups.
     #[serde(default = "default_shutdown_handover_s")]
     pub hand_over_s: u64,
     /// Address to listen on.

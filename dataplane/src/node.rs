@@ -5,8 +5,8 @@
 //! Afterwards it formats any new device files and starts its cores' threads. Nothing is served
 //! before the first lease. Devices, ports and threads come from a [`NodeEnvironment`].
 //!
-//! At shutdown, the node hands its placement groups over to other nodes (R136). Then it takes no
-//! new requests, finishes the requests in progress, and stops its cores' threads.
+//! At shutdown, the node hands its placement groups over to other nodes (R136, R285). Then it
+//! takes no new requests, finishes the requests in progress, and stops its cores' threads.
 
 use crate::clock;
 use crate::config::{

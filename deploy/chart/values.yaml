@@ -66,8 +66,8 @@ data:
   # Placement groups, 1 to 4096. A core of a data node needs one to have work, so the default fits
   # 100 nodes of 16 cores. The number can't be changed later.
   groups: 2048
-  # The size and class of each node's volume. A local NVMe disk is best.
-  # Neither can be changed later.
+  # The size and class of each node's volume, which keeps the cache when the pod is replaced. A
+  # local NVMe disk is best. Neither can be changed later.
   size: 50Gi
   storageClass: ""
   # true: at most one node on a machine. false: nodes are spread over the machines, and may share
