@@ -199,8 +199,12 @@ impl Toy {
     fn place(&mut self) -> bool {
         let status = &self.status;
         let is_taker = |n: &&NodeInfo| n.state == NodeState::Active && is_node_alive(status, n.id);
-        let spread =
-            place_pgs(&status.map, &Vec::from_iter(status.map.nodes.iter().filter(is_taker)), 1);
+        let spread = place_pgs(
+            &status.map,
+            &Vec::from_iter(status.map.nodes.iter().filter(is_taker)),
+            1,
+            &Default::default(),
+        );
         let target = |(pg, entry): (PgId, &PgEntry)| {
             let to = spread[&pg].clone();
             let may_move =
@@ -283,7 +287,7 @@ fn a_memory_node_takes_its_pool_and_nothing_else_whenever_the_desired_numbers_ch
             let wanted = (nodes > 0).then_some(memory > 0 && pg.0 >= 60);
             assert_eq!(group.primary().map(|p| map.is_memory_node(p.node)), wanted, "seed {seed}");
         }
-        let wanted = place_pgs(map, &Vec::from_iter(&map.nodes), 1);
+        let wanted = place_pgs(map, &Vec::from_iter(&map.nodes), 1, &Default::default());
         assert!(map.pgs_in_use().all(|(pg, e)| has_target_members(e, &wanted[&pg])), "seed {seed}");
     }
 }

@@ -9,7 +9,7 @@
 //! the cores, so the metadata plane knows that every core has at least that map.
 
 use crate::clock;
-use crate::core::CoreHeartbeatReport;
+use crate::core::{CoreHeartbeatReport, PeerReadSources};
 use crate::mail::{CoreMailboxes, CoreMessage};
 use crate::mover::NodeBuckets;
 use ebb_dataplane_protocol::auth::{LiveTokenSessions, SessionListVersion};
@@ -20,11 +20,13 @@ use ebb_dataplane_protocol::{
     ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, Program, ProtocolVersion,
     StorageMedium,
 };
+use ebb_metaplane_protocol::node::CachedPg;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, NodeCall, NodeReply, Request, Response,
 };
 use ebb_ring::MailboxSendError;
 use ebb_rpc::{MetaClient, RpcError};
+use std::cmp::Reverse;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -38,6 +40,8 @@ const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// little: a lease counts from when its heartbeat was sent, so a late reply brings a lease that is
 /// partly used up.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of [`CachedPg`]s in a heartbeat: 64 KiB. The smallest are left out.
+const CACHED_PGS_PER_HEARTBEAT_MAX: usize = 8192;
 /// The timeout of one attempt to register.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node that is leaving the cluster stops if no metadata leader answers for this long, since the
@@ -226,6 +230,7 @@ pub(crate) struct HeartbeatTask {
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) live_sessions: Option<Arc<LiveTokenSessions>>,
     pub(crate) live_sessions_version: Option<SessionListVersion>,
+    pub(crate) peer_read_sources: Arc<PeerReadSources>,
     pub(crate) core_reports: Vec<Arc<Mutex<CoreHeartbeatReport>>>,
     pub(crate) core_mailboxes: CoreMailboxes,
     /// When the node's current lease expires, in ms since boot. `/readyz` reads this.
@@ -251,6 +256,7 @@ impl HeartbeatTask {
                     must_stop,
                     sessions,
                     must_ping_bucket,
+                    peer_read_sources,
                 }))) => {
                     if must_stop {
                         return HeartbeatError::Superseded;
@@ -270,6 +276,7 @@ impl HeartbeatTask {
                         let old = self.live_sessions.take().unwrap_or_default();
                         self.live_sessions = Some(old.updated(update).map_or(old, Arc::new));
                     }
+                    self.peer_read_sources = Arc::new(peer_read_sources.into_iter().collect());
                     let expired_at_ms = self.node_lease_expires_at_ms.load(Ordering::Relaxed);
                     let gap_ms = clock::now_ms().saturating_sub(expired_at_ms);
                     if expired_at_ms != 0 && gap_ms > 0 {
@@ -351,7 +358,7 @@ impl HeartbeatTask {
     }
 
     fn build_request(&self) -> NodeCall {
-        let mut dirty_groups = Vec::new();
+        let (mut dirty_groups, mut cached_pgs) = (Vec::new(), Vec::new());
         let mut stats = Vec::with_capacity(self.core_reports.len());
         let mut version: Option<MapVersion> = None;
         let mut membership_requests = PgMembershipRequestLists::default();
@@ -359,6 +366,11 @@ impl HeartbeatTask {
             let r = report.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             stats.push(r.stats);
             dirty_groups.extend(r.dirty_pgs.iter().map(|pg| (core, *pg)));
+            cached_pgs.extend(r.clean_bytes_by_pg.iter().map(|&(pg, bytes)| CachedPg {
+                core,
+                pg,
+                kib: u32::try_from(bytes >> 10).unwrap_or(u32::MAX),
+            }));
             membership_requests
                 .members_to_mark_in_sync
                 .extend(&r.pg_membership_requests.members_to_mark_in_sync);
@@ -372,6 +384,10 @@ impl HeartbeatTask {
         }
         membership_requests.members_to_mark_in_sync.truncate(MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX);
         membership_requests.members_to_remove.truncate(MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX);
+        if cached_pgs.len() > CACHED_PGS_PER_HEARTBEAT_MAX {
+            cached_pgs.sort_by_key(|cached| Reverse(cached.kib));
+            cached_pgs.truncate(CACHED_PGS_PER_HEARTBEAT_MAX);
+        }
         let buckets = self.buckets.report();
         NodeCall::Heartbeat {
             node: self.node,
@@ -387,6 +403,7 @@ impl HeartbeatTask {
             wall_clock: clock::wall_clock_time(),
             sessions: self.live_sessions_version,
             bucket_reach: self.buckets.first_pinger.reach(),
+            cached_pgs,
         }
     }
 
@@ -403,6 +420,7 @@ impl HeartbeatTask {
                 sessions,
                 lease_until_ms,
                 cluster_version,
+                peer_read_sources: Arc::clone(&self.peer_read_sources),
             }) {
                 tracing::debug!(core, "the core has ended");
             }

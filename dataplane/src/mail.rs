@@ -1,6 +1,6 @@
 //! The messages that the node's other threads send to its cores.
 
-use crate::core::S3Completion;
+use crate::core::{PeerReadSources, S3Completion};
 use ebb_dataplane_protocol::auth::LiveTokenSessions;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef};
 use ebb_ring::{Buf, MailboxSender};
@@ -27,6 +27,8 @@ pub(crate) enum CoreMessage {
         lease_until_ms: u64,
         /// The cluster version, which all other data nodes support.
         cluster_version: ebb_dataplane_protocol::ProtocolVersion,
+        /// The cores that a cache miss asks before S3.
+        peer_read_sources: Arc<PeerReadSources>,
     },
     /// A DNS lookup that the core asked for has ended.
     Resolved {

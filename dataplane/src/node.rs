@@ -280,6 +280,7 @@ pub async fn run_in<E: NodeEnvironment>(
         registered_in: registered.logged_in,
         node,
         map: Arc::new(registered.map),
+        peer_read_sources: Arc::default(),
         core_reports: reports,
         core_mailboxes: Arc::clone(&mailboxes),
         heartbeat_trigger: refresh,

@@ -28,9 +28,15 @@ async fn two_nodes() -> (World, InProcess, InProcess) {
     (world, first, second)
 }
 
+/// Makes the heartbeats' replies say that `node` has clean data of every group.
+fn name_as_source(world: &World, node: NodeId) {
+    world.meta().peer_read_sources = (0..PGS).map(|pg| (PgId(pg), vec![core(node)])).collect();
+}
+
 /// Moves every group to the second node, as the metadata plane does with clean groups.
 async fn move_all(world: &World, donor: &MetaPeer) -> (PgEpoch, MapVersion) {
     let epoch = PgEpoch(2);
+    name_as_source(world, NODE);
     world
         .change_map(|map| {
             let since = map.version;
@@ -281,6 +287,7 @@ async fn bytes_that_another_core_sends_wrong_are_fetched_from_s3() {
     for pg in &mut world.meta().map.pgs {
         pg.members = vec![core(LIAR)];
     }
+    name_as_source(&world, LIAR);
     let node = world.start().await;
     world.beats(2).await;
     world

@@ -430,8 +430,7 @@ pub struct CoreStats {
     pub checksum_repairs: u64,
     /// Total bytes of clean data that the core has evicted from its cache on the device.
     pub evicted_bytes: u64,
-    /// Number of cache fills that got their data from the placement group's former primary, instead
-    /// of from S3.
+    /// Number of cache fills that got their data from another core, instead of from S3.
     pub peer_reads: u64,
     /// Live connections.
     pub connections: u64,

@@ -7,6 +7,7 @@ use crate::lease::{CacheLease, CacheUpdate, RecallWatchReply, RecallWatchRequest
 use crate::lock::{LockMode, RangeLockRequest};
 use crate::*;
 use ebb_dataplane_protocol::hostile::{Decoder, archive};
+use ebb_dataplane_protocol::{CoreId, CoreRef, NodeId, PgId};
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, ProtocolVersion, codec};
 
 /// Requests on a metadata port.
@@ -208,9 +209,25 @@ fn requests() -> Vec<Vec<u8>> {
         )),
         Request::Shard(crate::shards::ShardCall::OldKeys("a/b".into())),
         mutate(Op::Stage(crate::staging::StageRequest {
-            silent_nodes: vec![ebb_dataplane_protocol::NodeId(3)],
+            silent_nodes: vec![NodeId(3)],
             ..batch().stage_request()
         })),
+        Request::Node(NodeCall::Heartbeat {
+            node: NodeId(3),
+            boot: 4,
+            map_version: Default::default(),
+            stats: Vec::new(),
+            dirty_groups: Vec::new(),
+            membership_requests: Default::default(),
+            s3_error: None,
+            s3_requests: Default::default(),
+            failing_buckets: Vec::new(),
+            upload_progress_count: 0,
+            wall_clock: attr::UnixNanos(5),
+            sessions: None,
+            bucket_reach: Default::default(),
+            cached_pgs: vec![node::CachedPg { core: CoreId(1), pg: PgId(7), kib: 4096 }],
+        }),
         mutate(Op::Open {
             inode: InodeId(2),
             open: op::OpenMode { write: true, truncate: false, defers_write_grant: true },
@@ -261,6 +278,14 @@ fn responses() -> Vec<Vec<u8>> {
             }),
         ),
         Response::Shard(Ok(crate::shards::ShardReply::OldKeys(vec![("a/c".into(), InodeId(2))]))),
+        Response::Node(Ok(NodeReply::Lease {
+            lease_ms: 3_000,
+            map: None,
+            must_stop: false,
+            sessions: None,
+            must_ping_bucket: false,
+            peer_read_sources: vec![(PgId(7), vec![CoreRef { node: NodeId(3), core: CoreId(1) }])],
+        })),
     ]
     .iter()
     .map(|value| codec::encode(value, ProtocolVersion::NEWEST))

@@ -9,7 +9,7 @@ use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::stats::{BucketReach, S3Requests};
 use ebb_dataplane_protocol::{
-    BucketId, ClusterMap, ClusterMapUpdate, CoreId, MapVersion, NodeId, PgId, Program,
+    BucketId, ClusterMap, ClusterMapUpdate, CoreId, CoreRef, MapVersion, NodeId, PgId, Program,
     ProtocolVersion,
 };
 use rkyv::{Archive, Deserialize, Serialize};
@@ -23,6 +23,17 @@ pub struct BucketFailure {
     pub error: String,
     /// The error's age in ms.
     pub age_ms: u64,
+}
+
+/// How much clean data a core has of one placement group, whether or not it is a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct CachedPg {
+    /// The core of the reporting node.
+    pub core: CoreId,
+    /// The placement group.
+    pub pg: PgId,
+    /// The size of the data, in KiB.
+    pub kib: u32,
 }
 
 /// A request of a data node to the leader.
@@ -92,6 +103,9 @@ pub enum NodeCall {
         /// Whether the node reaches the first bucket.
         #[rkyv(with = Since<2>)]
         bucket_reach: BucketReach,
+        /// The placement groups of which the node's cores have clean data (R286).
+        #[rkyv(with = Since<2>)]
+        cached_pgs: Vec<CachedPg>,
     },
     /// Asks how to reach the added buckets, mostly because a key names one that the node doesn't
     /// know (R238). Reply `Buckets`.
@@ -131,6 +145,10 @@ pub enum NodeReply {
         /// Whether the leader wants to know if the node reaches the first bucket (R267).
         #[rkyv(with = Since<2>)]
         must_ping_bucket: bool,
+        /// For the groups that the node leads: the other cores that have the most clean data of
+        /// them, the warmest first. A cache miss asks these before S3 (R286).
+        #[rkyv(with = Since<2>)]
+        peer_read_sources: Vec<(PgId, Vec<CoreRef>)>,
     },
     /// Answers `Buckets`: the id of each added bucket, and its configuration as JSON.
     Buckets(Vec<(BucketId, String)>),

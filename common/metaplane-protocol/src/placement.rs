@@ -5,8 +5,10 @@
 //!
 //! 1. It computes each core's exact *share*: how many groups the core should get. The fullest core
 //!    decides when the cluster must grow, so an uneven spread costs nodes.
-//! 2. Groups keep their present members, as far as the shares allow. So few groups move.
-//! 3. The other groups get the cores that are still below their share.
+//! 2. A core that leads too few groups takes those of which it has cached the most (R286). So a
+//!    restarted node gets its groups back. This doesn't apply to backups, which serve no reads.
+//! 3. Groups keep their present members, as far as the shares allow. So few groups move.
+//! 4. The other groups get the cores that are still below their share.
 //!
 //! A group's members are in different zones. If there are too few zones, each zone has as few
 //! members of a group as possible (R257). A node without a zone counts as a zone of its own.
@@ -35,9 +37,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// The members that each placement group should have, the primary first.
 pub type TargetMembers = BTreeMap<PgId, Vec<CoreRef>>;
 
+/// For each placement group, the KiB of its clean data that each core has.
+pub type CachedKibByPg = BTreeMap<PgId, BTreeMap<CoreRef, u32>>;
+
 /// Chooses the members of all placement groups in use, from the cores of `nodes`. A group's members
 /// are on different nodes, so it gets fewer than its pool asks for if there are too few nodes.
-pub fn place_pgs(map: &ClusterMap, nodes: &[&NodeInfo], default_replicas: u8) -> TargetMembers {
+pub fn place_pgs(
+    map: &ClusterMap,
+    nodes: &[&NodeInfo],
+    default_replicas: u8,
+    cached: &CachedKibByPg,
+) -> TargetMembers {
     let with_cores = nodes.iter().copied().filter(|node| !node.ports.is_empty());
     let (memory, devices): (Vec<&NodeInfo>, Vec<_>) =
         with_cores.partition(|node| node.storage_medium() == StorageMedium::Memory);
@@ -49,7 +59,7 @@ pub fn place_pgs(map: &ClusterMap, nodes: &[&NodeInfo], default_replicas: u8) ->
         let nodes = if is_in_memory { &memory } else { &devices };
         let replicas = usize::from(map.replica_count_or_default(first, default_replicas).max(1));
         let replicas = replicas.min(nodes.len());
-        let mut placement = PoolPlacement::new(nodes, pool, replicas);
+        let mut placement = PoolPlacement::new(nodes, pool, replicas, cached);
         if !nodes.is_empty() {
             placement.choose_members(0..1);
             placement.choose_members(1..replicas);
@@ -138,6 +148,8 @@ struct PoolPlacement<'a> {
     zone_by_core: Vec<usize>,
     /// Each group's present members among `cores`: the primary, the backups, the syncing members.
     present: Vec<Vec<usize>>,
+    /// The KiB of clean data, by group and core.
+    cached_kib: BTreeMap<(usize, usize), u32>,
     /// Each group's chosen members, the primary first.
     chosen: Vec<Vec<usize>>,
     /// For each core, how many more groups it should get in this step.
@@ -151,7 +163,12 @@ struct PoolPlacement<'a> {
 
 impl<'a> PoolPlacement<'a> {
     /// `replicas` must not exceed the number of nodes.
-    fn new(nodes: &[&'a NodeInfo], pool: &[(PgId, &PgEntry)], replicas: usize) -> Self {
+    fn new(
+        nodes: &[&'a NodeInfo],
+        pool: &[(PgId, &PgEntry)],
+        replicas: usize,
+        cached: &CachedKibByPg,
+    ) -> Self {
         let mut zones: Vec<Vec<&NodeInfo>> = Vec::new();
         for &node in nodes {
             match zones.iter_mut().find(|zone| !node.zone.is_empty() && zone[0].zone == node.zone) {
@@ -173,12 +190,17 @@ impl<'a> PoolPlacement<'a> {
         let present = pool.iter().map(|(_, entry)| {
             entry.in_sync_and_syncing_members().filter_map(|m| indexes.get(&m).copied()).collect()
         });
+        let cached_kib = pool.iter().enumerate().flat_map(|(group, (pg, _))| {
+            let (sizes, indexes) = (cached.get(pg).into_iter().flatten(), &indexes);
+            sizes.filter_map(move |(core, kib)| Some(((group, *indexes.get(core)?), *kib)))
+        });
         Self {
             zones,
             members_per_zone_max,
             cores,
             zone_by_core,
             present: present.collect(),
+            cached_kib: cached_kib.collect(),
             chosen: vec![Vec::new(); pool.len()],
             vacancies: Vec::new(),
             groups_by_core: Vec::new(),
@@ -195,6 +217,7 @@ impl<'a> PoolPlacement<'a> {
         self.vacancies = self.shares(is_primary, positions.len() * groups.len());
         self.groups_by_core = vec![Vec::new(); self.cores.len()];
         if is_primary {
+            self.choose_warm_primaries();
             // Keep the present primaries first. A backup is the second choice.
             for rank in 0..self.present.iter().map(Vec::len).max().unwrap_or(0) {
                 for &group in &groups {
@@ -227,6 +250,35 @@ impl<'a> PoolPlacement<'a> {
         for group in groups {
             for _ in self.chosen[group].len()..positions.end {
                 self.add_new_member(group, &mut free);
+            }
+        }
+    }
+
+    /// Lets each core that leads fewer groups than its share take those of which it has cached the
+    /// most. If all cores have their shares, this does nothing, whatever they have cached.
+    ///
+    /// A primary gives a group up if it exceeds its share, or has cached less than half as much.
+    /// The latter happens in a rolling restart: while the next node leaves, no core exceeds its
+    /// share, and the node that has returned would get the next one's groups in place of its own.
+    fn choose_warm_primaries(&mut self) {
+        // For each core, how many groups it lacks. Negative if it exceeds its share.
+        let mut lacking = Vec::from_iter(self.vacancies.iter().map(|share| *share as isize));
+        self.present.iter().filter_map(|members| members.first()).for_each(|c| lacking[*c] -= 1);
+        let mut warmest_first = Vec::from_iter(self.cached_kib.clone());
+        warmest_first.sort_by_key(|(_, kib)| Reverse(*kib));
+        for ((group, core), kib) in warmest_first {
+            let primary = self.present[group].first().copied();
+            let is_given_up = primary.is_none_or(|primary| {
+                let primarys_kib = self.cached_kib.get(&(group, primary)).copied().unwrap_or(0);
+                lacking[primary] < 0 || primarys_kib < kib / 2
+            });
+            let is_open = is_given_up && self.chosen[group].is_empty();
+            if lacking[core] > 0 && is_open && self.may_take(group, core, None) {
+                self.add(group, core);
+                lacking[core] -= 1;
+                if let Some(primary) = primary {
+                    lacking[primary] += 1;
+                }
             }
         }
     }

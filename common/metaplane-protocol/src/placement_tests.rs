@@ -21,7 +21,7 @@ fn empty_map(groups: u16, nodes: impl IntoIterator<Item = NodeInfo>) -> ClusterM
 }
 
 fn place(map: &ClusterMap, replicas: u8) -> TargetMembers {
-    place_pgs(map, &Vec::from_iter(&map.nodes), replicas)
+    place_pgs(map, &Vec::from_iter(&map.nodes), replicas, &CachedKibByPg::new())
 }
 
 /// Gives each group its targets, and checks them. Returns the members that are new.
@@ -102,7 +102,7 @@ fn a_directory_with_its_own_copies_has_primaries_on_each_of_100_nodes() {
     let pool = map.pg_count().pgs_of_pool(2);
     map.pgs.resize(usize::from(pool.start), PgEntry::default());
     map.pgs.resize(usize::from(pool.end), PgEntry { min_in_sync: 1, ..PgEntry::default() });
-    let targets = place_pgs(&map, &Vec::from_iter(&map.nodes), 1);
+    let targets = place_pgs(&map, &Vec::from_iter(&map.nodes), 1, &CachedKibByPg::new());
     let targets = Vec::from_iter(pool.map(|pg| &targets[&PgId(pg)]));
     assert!(targets.iter().all(|target| target.len() == 2), "{targets:?}");
     let primaries = BTreeSet::from_iter(targets.iter().map(|target| target[0]));
@@ -172,7 +172,7 @@ fn any_map_gets_all_its_replicas_on_different_nodes() {
             }
         }
         let replicas = 1 + random(4);
-        for (pg, target) in place_pgs(&map, &Vec::from_iter(&map.nodes), replicas as u8) {
+        for (pg, target) in place(&map, replicas as u8) {
             let nodes = BTreeSet::from_iter(target.iter().map(|core| core.node));
             let wanted = replicas.min(count as usize);
             assert_eq!((target.len(), nodes.len()), (wanted, wanted), "seed {seed}: {target:?}");

@@ -59,9 +59,11 @@ pub enum BufferPurpose {
     /// A buffer for a temporary device read: the old data of a partly overwritten block, one
     /// segment of a fragmented read, or blocks that the scrub checks.
     Edge,
-    /// A buffer for blocks that are fetched after a cache miss, or that are read for another node's
-    /// cache miss.
+    /// A buffer for blocks that are fetched after a cache miss.
     Fill,
+    /// A buffer for blocks that are read for another core's cache miss. It doesn't come from the
+    /// memory of `Fill`, or two cores that read from each other would wait for each other.
+    PeerReply,
     /// A buffer for the body of an upload to S3, or for file data that is being moved out of the
     /// journal. The allocator takes it from the heap, without a limit. So the caller must limit the
     /// total size of these buffers.

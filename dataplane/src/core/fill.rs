@@ -1,7 +1,7 @@
 //! Cache fills: fetches of blocks that are not on the device. All requests for the same blocks
-//! share one GET from S3 (PROTOCOL R34–R37, I4, I10). If the placement group has just migrated, its
-//! former primary is asked first (`peer_read.rs`). A small file without an S3 object needs no GET:
-//! its bytes come from the metadata plane, as inline data in the file layout (R142).
+//! share one GET from S3 (PROTOCOL R34–R37, I4, I10). Other cores that have clean data of the group
+//! are asked first (`peer_read.rs`). A small file without an S3 object needs no GET: its bytes come
+//! from the metadata plane, as inline data in the file layout (R142).
 //!
 //! A cache fill covers adjacent fetch units (256 KiB each) of one chunk of one version of the file,
 //! at most 1 MiB. A later miss in the same fetch units joins the running cache fill. When the bytes
@@ -112,9 +112,8 @@ pub(crate) struct CacheFillTask<B> {
     next_in_get: Option<CacheFillTaskId>,
     /// The GET that the previous fetch has left open, until this fetch has a buffer.
     open_get: Option<OpenGetHandle>,
-    /// Whether the blocks were already requested from the placement group's former primary, which
-    /// is tried once before S3.
-    pub(crate) has_tried_former_primary: bool,
+    /// How many of the group's peer read sources were asked for the blocks, or passed over.
+    pub(crate) tried_peer_count: usize,
 }
 
 /// A notification to a [`CacheFillWaiter`] about the missing blocks that it requested: a fetch is
@@ -415,7 +414,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
             get_end: key.1.start_offset() + u64::from(end_byte),
             next_in_get: None,
             open_get: None,
-            has_tried_former_primary: false,
+            tried_peer_count: 0,
         };
         self.cache_fills.tasks.insert(fill_id, fill);
         Ok(fill_id)
@@ -465,7 +464,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
     /// `false` if no buffer is free. The blocks come from the first source that applies:
     /// - the content that the metadata plane sent for a small file that isn't in S3 yet (inline
     ///   data)
-    /// - the node that served the placement group before a recent migration
+    /// - another core that has clean data of the placement group
     /// - S3
     fn try_start_cache_fill(&mut self, fill_id: CacheFillTaskId) -> bool {
         let Some(fill) = self.cache_fills.tasks.get(&fill_id) else { return true };
@@ -502,8 +501,8 @@ impl<B: Buffer> CacheFiller<'_, B> {
             self.finished_inline_data_fills.push(fill_id);
         } else if self.cache_fills.has_open_get(fill_id) {
             self.fetch_from_s3(fill_id, buf);
-        } else if let Some(buf) = self.try_fill_from_former_primary(fill_id, buf) {
-            self.fetch_from_s3(fill_id, buf);
+        } else {
+            self.fetch_from_peers_or_s3(fill_id, buf);
         }
         true
     }

@@ -86,6 +86,7 @@ use ebb_dataplane_protocol::{
 use ebb_store::Store;
 use grants::GrantCache;
 use lru::Lru;
+pub use peer_read::PeerReadSources;
 use pending::{
     BLOCKED_REQUEST_TIMEOUT_MS, BlockRangeReadId, CacheFillTaskId, ControlRequestId,
     DurabilityWaiter, PendingIo, ReplyTo, UploadId, WriteTaskId,
@@ -166,6 +167,8 @@ pub struct CoreHeartbeatReport {
     /// The placement groups in which this core has dirty data, or blocks that it must keep
     /// unchanged until a running flush has uploaded them.
     pub dirty_pgs: Vec<PgId>,
+    /// The placement groups of which this core has clean data, with its size.
+    pub clean_bytes_by_pg: Vec<(PgId, u64)>,
     /// The changes to the members of placement groups that the core requests from the metadata
     /// plane.
     pub pg_membership_requests: PgMembershipRequestLists,
@@ -303,9 +306,9 @@ impl<B: Buffer> Core<B> {
                     // `primary_terms_begun` fails the request that brought it.
                     self.grant_cache.invalidate_layouts_before(self.map_view.map_version());
                     self.primary_terms_begun += 1;
+                    self.peer_read_state.forget_failures();
                 }
                 self.forget_inodes_without_data(before.as_deref());
-                self.record_former_primaries(before);
                 self.thaw_pgs_frozen_in_older_epoch();
                 for pg in self.map_view.pg_ids() {
                     self.store.set_pg_membership(pg, self.map_view.is_local_core_member(pg));
@@ -471,6 +474,7 @@ impl<B: Buffer> Core<B> {
             stats: self.current_stats(),
             map_version: self.map_view.map_version(),
             dirty_pgs,
+            clean_bytes_by_pg: self.store.clean_bytes_by_pg().filter(|(_, n)| *n > 0).collect(),
             pg_membership_requests: PgMembershipRequestLists {
                 cores_requesting_new_primary_term: self
                     .primary_term_renewal_request()
@@ -631,9 +635,9 @@ impl<B: Buffer> Core<B> {
 
     fn on_peer_rpc_result(&mut self, answer: PeerRpcResult<B>) {
         match self.io.pending_io_by_token.remove(&answer.completion_token) {
-            Some(PendingIo::PeerRead(fill_id, pg)) => self
+            Some(PendingIo::PeerRead { fill_id, source, sent_at_ms }) => self
                 .handle_cache_fill_result(fill_id, |filler| {
-                    filler.on_former_primary_read_reply(fill_id, pg, answer)
+                    filler.on_peer_read_reply(fill_id, source, sent_at_ms, answer)
                 }),
             Some(PendingIo::ReplicationCall(pg, member, stream, what)) => {
                 self.run_as_pg_primary(|primary| {

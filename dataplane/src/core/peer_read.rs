@@ -1,18 +1,20 @@
-//! Peer reads: after a placement group has migrated, its new primary reads clean data from the
-//! former primary before it asks S3.
+//! Peer reads: a primary reads clean data from other cores that have it, before it asks S3 (R286).
 //!
-//! **The new primary** remembers each group's former primary for a while, from the cluster maps
-//! that it saw. A fetch of missing blocks first asks the former primary, once. After any answer
-//! without the bytes (not there, busy, no connection), the fetch goes to S3 with the same buffer. A
-//! former primary that cannot be reached, or repeatedly has nothing, is forgotten.
+//! **The primary** learns from each heartbeat's reply which other cores have the most clean data of
+//! its groups. A fetch of missing blocks asks these *sources* in turn, and then S3, all with the
+//! same buffer. So the buffers for fetches limit the peer reads in flight. Two rules keep useless
+//! sources from delaying reads:
+//!
+//! - After 32 fetches in a row for which no source had the blocks, only each 32nd asks.
+//! - A slow or silent source gets one read in 5 s, until it answers one in time.
 //!
 //! **The asked core** answers from its clean data, which stays when the core leaves a group (R284).
 //! It checks neither lease nor epoch, because its answer cannot be stale: the request names the
 //! exact version of the file's content, and how many of its bytes are valid (R34). The request
 //! carries no signed access grant, so only other data nodes may send it (I12).
 //!
-//! Checksums travel with the blocks: they come from the former primary's index, and the new primary
-//! verifies them (I10).
+//! Checksums travel with the blocks: they come from the source's index, and the primary verifies
+//! them (I10).
 
 use super::assembly::{BlockRangeData, BlockRangeRequest, BlockRangeRequester};
 use super::parts::CacheFiller;
@@ -20,50 +22,72 @@ use super::pending::{CacheFillTaskId, PendingIo, ReplyTo};
 use super::placement::RequestRefusal;
 use super::readahead::ReadPattern;
 use super::{
-    Buffer, BufferPurpose, Core, IoCommand, PeerConnKind, PeerRpcCall, PeerRpcError, PeerRpcResult,
-    Reply, ReplyPayloadBuffer,
+    Buffer, BufferPurpose, Core, IoCommand, PeerConnKind, PeerRpcCall, PeerRpcResult, Reply,
+    ReplyPayloadBuffer,
 };
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::data::{PeerRead, decode_checksums, encode_checksums};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    BackingObject, CHUNK_BYTES, ClusterMap, CoreRef, FileLayout, Header, Opcode, PgId, ReplyStatus,
+    BackingObject, CHUNK_BYTES, CoreRef, FileLayout, Header, Opcode, PgId, ReplyStatus,
 };
 use ebb_store::BLOCK_SIZE;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// How long the former primary of a migrated placement group keeps the group's clean data, in ms.
-/// For the same time, the new primary asks the former primary before it fetches from S3.
-const MIGRATED_PG_CACHE_RETENTION_MS: u64 = 600_000;
-/// Maximum number of reads from former primaries in flight. Further cache misses go directly to S3.
-const PEER_READS_IN_FLIGHT_MAX: usize = 64;
-/// The timeout of a read from a placement group's former primary, in ms. The timeout is much longer
-/// than a device read takes, because a read that times out closes the whole connection.
-const PEER_READ_TIMEOUT_MS: u32 = 5000;
-/// A placement group's former primary is no longer asked for blocks after this many answers in a
-/// row without data.
-const CONSECUTIVE_PEER_READ_MISSES_MAX: u32 = 32;
+/// The timeout of a read from another core, in ms. The timeout is much longer than a device read
+/// takes, because a read that times out closes the whole connection.
+const PEER_READ_TIMEOUT_MS: u32 = 2000;
+/// A source is slow if a read from it takes this long, in ms, whatever the result.
+const SLOW_PEER_READ_MS: u64 = 1000;
+/// The time between two reads from a slow source, in ms.
+const SLOW_SOURCE_PROBE_INTERVAL_MS: u64 = 5000;
+/// After this many fetches in a row that no source has served, only one of this many asks them.
+const FAILED_FETCHES_MAX: u64 = 32;
 
-#[derive(Debug)]
-struct FormerPrimary {
-    core: CoreRef,
-    peer_reads_end_at_ms: u64,
-    /// Number of consecutive reads from the former primary that brought no valid blocks.
-    consecutive_miss_count: u32,
-}
+/// For each placement group, the other cores that have clean data of it, the warmest first.
+pub type PeerReadSources = BTreeMap<PgId, Vec<CoreRef>>;
 
-/// A core's state for reusing cached data after placement groups have migrated. For groups that
-/// came to this core, it lists the former primaries that may still have blocks. For groups that
-/// left this core, it says how long their clean data is kept.
+/// What a core knows of the other cores from which it can read clean data.
 #[derive(Debug, Default)]
 pub(crate) struct PeerReadState {
-    former_primaries: HashMap<PgId, FormerPrimary>,
-    reads_in_flight: usize,
+    sources: Arc<PeerReadSources>,
+    /// Number of fetches that had sources and went to S3, since a source has last served one.
+    failed_fetch_count: u64,
+    next_probe_at_ms_by_slow_source: HashMap<CoreRef, u64>,
 }
 
-/// A request that this core is working on, in which another node asks for cached blocks of a
-/// migrated placement group.
+impl PeerReadState {
+    /// Makes each fetch ask its sources again: one has served a fetch, or the core has got a
+    /// further group.
+    pub(crate) fn forget_failures(&mut self) {
+        self.failed_fetch_count = 0;
+    }
+
+    /// Returns the next source that a fetch in group `pg` asks, or `None` if it goes to S3.
+    /// `tried_count` counts the sources that this fetch has asked or passed over.
+    fn next_source(&mut self, pg: PgId, tried_count: &mut usize, now_ms: u64) -> Option<CoreRef> {
+        let sources = self.sources.get(&pg)?;
+        let failed = self.failed_fetch_count;
+        let asks = *tried_count > 0
+            || failed < FAILED_FETCHES_MAX
+            || failed.is_multiple_of(FAILED_FETCHES_MAX);
+        for source in sources.iter().skip(*tried_count).filter(|_| asks) {
+            *tried_count += 1;
+            match self.next_probe_at_ms_by_slow_source.get_mut(source) {
+                Some(at_ms) if now_ms < *at_ms => continue,
+                Some(at_ms) => *at_ms = now_ms + SLOW_SOURCE_PROBE_INTERVAL_MS,
+                None => {}
+            }
+            return Some(*source);
+        }
+        self.failed_fetch_count += 1;
+        None
+    }
+}
+
+/// A request that this core is working on, in which another node asks for cached blocks.
 #[derive(Debug)]
 pub(crate) struct IncomingPeerRead {
     reply_to: ReplyTo,
@@ -71,28 +95,17 @@ pub(crate) struct IncomingPeerRead {
 }
 
 impl<B: Buffer> CacheFiller<'_, B> {
-    /// Requests missing blocks from the former primary of their placement group. Returns `buf` if
-    /// no former primary can be asked; the caller then fetches from S3.
-    pub(crate) fn try_fill_from_former_primary(
-        &mut self,
-        fill_id: CacheFillTaskId,
-        buf: B,
-    ) -> Option<B> {
-        let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return Some(buf) };
+    /// Requests missing blocks from the next source of their placement group, or else from S3.
+    pub(crate) fn fetch_from_peers_or_s3(&mut self, fill_id: CacheFillTaskId, buf: B) {
+        let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return };
         let (inode, chunk, content_id) = fill.key;
-        if fill.has_tried_former_primary
-            || self.peer_read_state.reads_in_flight >= PEER_READS_IN_FLIGHT_MAX
-        {
-            return Some(buf);
-        }
-        let Some(pg) = self.map_view.pg_of(inode, chunk) else { return Some(buf) };
-        let Some(former) = self.peer_read_state.former_primaries.get(&pg) else { return Some(buf) };
-        if self.now_ms >= former.peer_reads_end_at_ms {
-            self.peer_read_state.former_primaries.remove(&pg);
-            return Some(buf);
-        }
-        fill.has_tried_former_primary = true;
-        let target_core = former.core;
+        let Some(pg) = self.map_view.pg_of(inode, chunk) else {
+            return self.fetch_from_s3(fill_id, buf);
+        };
+        let tried_count = &mut fill.tried_peer_count;
+        let Some(source) = self.peer_read_state.next_source(pg, tried_count, self.now_ms) else {
+            return self.fetch_from_s3(fill_id, buf);
+        };
         let bytes = fill.blocks_in_chunk.len() * BLOCK_SIZE;
         let valid_bytes =
             fill.file_layout.backing_object.as_ref().map_or(0, BackingObject::valid_bytes);
@@ -105,11 +118,11 @@ impl<B: Buffer> CacheFiller<'_, B> {
             ..Header::request(Opcode::PeerRead, 0)
         };
         let body = PeerRead { content_id, object_valid_bytes: valid_bytes }.encode().to_vec();
-        self.peer_read_state.reads_in_flight += 1;
-        let completion_token = self.io.register_pending_io(PendingIo::PeerRead(fill_id, pg));
+        let pending = PendingIo::PeerRead { fill_id, source, sent_at_ms: self.now_ms };
+        let completion_token = self.io.register_pending_io(pending);
         self.io.queued_commands.push(IoCommand::Call(PeerRpcCall {
             completion_token,
-            target_core,
+            target_core: source,
             conn_kind: PeerConnKind::Bulk,
             required_conn: None,
             header,
@@ -118,18 +131,17 @@ impl<B: Buffer> CacheFiller<'_, B> {
             reply_buffer: Some(ReplyPayloadBuffer { buf, writable_range: 0..bytes }),
             timeout_ms: PEER_READ_TIMEOUT_MS,
         }));
-        None
     }
 
-    /// Handles the result of a request for blocks to a placement group's former primary. Falls back
-    /// to S3 unless the reply has all blocks with matching checksums.
-    pub(crate) fn on_former_primary_read_reply(
+    /// Handles the result of a request for blocks to `source`. The fetch goes on unless the reply
+    /// has all blocks with matching checksums.
+    pub(crate) fn on_peer_read_reply(
         &mut self,
         fill_id: CacheFillTaskId,
-        pg: PgId,
+        source: CoreRef,
+        sent_at_ms: u64,
         answer: PeerRpcResult<B>,
     ) {
-        self.peer_read_state.reads_in_flight -= 1;
         let Some(buf) = answer.payload_buf else {
             debug_assert!(false, "an answer without the call's buffer");
             return;
@@ -148,52 +160,32 @@ impl<B: Buffer> CacheFiller<'_, B> {
             }
             _ => false,
         };
-        let is_unreachable = match &answer.reply {
-            Err(PeerRpcError::Full) => false,
-            Err(_) => true,
-            Ok(_) => false,
-        };
-        if let Some(former) = self.peer_read_state.former_primaries.get_mut(&pg) {
-            former.consecutive_miss_count =
-                if good { 0 } else { former.consecutive_miss_count + 1 };
-            if is_unreachable || former.consecutive_miss_count >= CONSECUTIVE_PEER_READ_MISSES_MAX {
-                self.peer_read_state.former_primaries.remove(&pg);
-            }
+        let is_slow = self.now_ms >= sent_at_ms + SLOW_PEER_READ_MS;
+        let slow_sources = &mut self.peer_read_state.next_probe_at_ms_by_slow_source;
+        if is_slow {
+            slow_sources.insert(source, self.now_ms + SLOW_SOURCE_PROBE_INTERVAL_MS);
+        } else if answer.reply.is_ok() {
+            slow_sources.remove(&source);
         }
         if good {
             self.stats.peer_reads += 1;
+            self.peer_read_state.forget_failures();
             self.on_block_fetch_done(fill_id, buf, Ok(()), None);
-        } else {
+        } else if is_slow {
+            // The readers have waited long enough. The next source may be slow, too.
             self.fetch_from_s3(fill_id, buf);
+        } else {
+            self.fetch_from_peers_or_s3(fill_id, buf);
         }
     }
 }
 
 impl<B: Buffer> Core<B> {
-    /// Compares a new cluster map with the map `before`, and records the former primary of each
-    /// placement group that this core now leads.
-    pub(crate) fn record_former_primaries(&mut self, before: Option<Arc<ClusterMap>>) {
-        let Some(before) = before.filter(|b| b.version < self.map_view.map_version()) else {
-            return;
-        };
-        for (n, old) in before.pgs.iter().enumerate() {
-            let pg = PgId(n as u16);
-            if self.map_view.epoch_if_primary(pg).is_none() {
-                self.peer_read_state.former_primaries.remove(&pg);
-                continue;
-            }
-            if let Some(core) = old.primary().filter(|s| !self.map_view.is_local_core(*s)) {
-                let until_ms = self.now_ms + MIGRATED_PG_CACHE_RETENTION_MS;
-                self.peer_read_state.former_primaries.insert(
-                    pg,
-                    FormerPrimary {
-                        core,
-                        peer_reads_end_at_ms: until_ms,
-                        consecutive_miss_count: 0,
-                    },
-                );
-            }
-        }
+    /// Sets the cores that cache misses ask before S3.
+    pub fn set_peer_read_sources(&mut self, sources: Arc<PeerReadSources>) {
+        let is_source = |core: &CoreRef| sources.values().any(|cores| cores.contains(core));
+        self.peer_read_state.next_probe_at_ms_by_slow_source.retain(|core, _| is_source(core));
+        self.peer_read_state.sources = sources;
     }
 
     /// Answers a placement group's primary, which asks for cached blocks. Replies `NotHere` unless
@@ -231,7 +223,7 @@ impl<B: Buffer> Core<B> {
             file_layout: Arc::new(layout),
             as_of_sealed_generation: None,
             is_for_peer: true,
-            buffer_purpose: BufferPurpose::Fill,
+            buffer_purpose: BufferPurpose::PeerReply,
             read_pattern: ReadPattern::Random,
         };
         self.start_block_range_read(wanted, BlockRangeRequester::Peer(id));

@@ -62,8 +62,8 @@ pub(crate) enum PendingIo {
     FillData(CacheFillTaskId),
     /// A GET from S3, for blocks that the cache lacks.
     Fetch(CacheFillTaskId),
-    /// A request to a placement group's former primary, for blocks that the cache lacks.
-    PeerRead(CacheFillTaskId, PgId),
+    /// A request to another core, for blocks that the cache lacks.
+    PeerRead { fill_id: CacheFillTaskId, source: CoreRef, sent_at_ms: u64 },
     /// An upload to S3.
     Upload(UploadId),
     /// A device read, write or sync for the store's journal or for a checkpoint.

@@ -236,6 +236,9 @@ impl CoreEventLoop {
         let (key, cluster) = (key, *cluster);
         let mut core = Core::new(setup.store, key.clone(), cluster, limits, buffers);
         core.stats.io_fallbacks = setup.io_fallbacks;
+        // The first heartbeat must have the cached data, by which the node gets its groups (R286).
+        *setup.heartbeat_report.lock().unwrap_or_else(std::sync::PoisonError::into_inner) =
+            core.heartbeat_report();
         let _ = setup.on_started.send(sender);
         Self {
             core_index: setup.core_index,
@@ -450,8 +453,16 @@ impl CoreEventLoop {
                 CoreMessage::Resolved { host, ip } => {
                     self.peers.on_host_resolved(&mut self.net, &host, ip, self.now_ms);
                 }
-                CoreMessage::Placement { me, map, sessions, lease_until_ms, cluster_version } => {
+                CoreMessage::Placement {
+                    me,
+                    map,
+                    sessions,
+                    lease_until_ms,
+                    cluster_version,
+                    peer_read_sources,
+                } => {
                     self.core.set_cluster_version(cluster_version);
+                    self.core.set_peer_read_sources(peer_read_sources);
                     if let Some(sessions) = sessions {
                         self.disconnect_ended_sessions(sessions);
                     }

@@ -43,7 +43,9 @@ pub(crate) fn alloc_best_fit_buffer(arena: &Arena, bytes: usize, pool: BufferPoo
 impl BufferAllocator<Buf> for ArenaBuffers {
     fn try_alloc(&mut self, bytes: usize, purpose: BufferPurpose) -> Option<Buf> {
         match purpose {
-            BufferPurpose::Reply => alloc_best_fit_buffer(&self.arena, bytes, BufferPool::Clients),
+            BufferPurpose::Reply | BufferPurpose::PeerReply => {
+                alloc_best_fit_buffer(&self.arena, bytes, BufferPool::Clients)
+            }
             BufferPurpose::Edge | BufferPurpose::Fill => {
                 alloc_best_fit_buffer(&self.arena, bytes, BufferPool::Background)
             }

@@ -55,6 +55,7 @@ pub struct MetaState {
     pub many: bool,
     /// Nodes that keep their lease but get no newer map.
     pub behind: std::collections::BTreeSet<NodeId>,
+    pub peer_read_sources: Vec<(PgId, Vec<CoreRef>)>,
 }
 
 pub struct FakeMeta {
@@ -122,6 +123,7 @@ impl RpcRequestHandler for FakeMeta {
                             must_stop: s.stop,
                             sessions: None,
                             must_ping_bucket: false,
+                            peer_read_sources: s.peer_read_sources.clone(),
                         },
                         s.silent,
                     )
@@ -204,6 +206,7 @@ impl World {
             membership_requests: Default::default(),
             many: false,
             behind: Default::default(),
+            peer_read_sources: Vec::new(),
         }));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("address").to_string();

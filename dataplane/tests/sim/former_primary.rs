@@ -7,14 +7,11 @@ use ebb_dataplane_protocol::data::{PeerRead, encode_checksums};
 pub const FORMER_PRIMARY: u32 = 99;
 
 impl World {
-    /// Gives a new core the map from before it led its groups, and then the current one.
+    /// Tells a new core that the former primary has clean data of each group.
     pub fn move_groups_from_former_primary(&mut self, n: u32) {
-        let mut before = ClusterMap { version: MapVersion(0), ..self.map.clone() };
-        for pg in &mut before.pgs {
-            (pg.members, pg.epoch) = (vec![core(FORMER_PRIMARY)], PgEpoch(0));
-        }
-        let map = Arc::new(before);
-        self.handle(n, CoreEvent::Placement { me: core(n), map, lease_until_ms: 0 });
+        let pgs = (0..self.map.pgs.len() as u16).map(PgId);
+        let sources = Arc::new(pgs.map(|pg| (pg, vec![core(FORMER_PRIMARY)])).collect());
+        self.node(n).core.as_mut().expect("running").set_peer_read_sources(sources);
         self.heartbeat(n);
     }
 

@@ -79,7 +79,7 @@ impl Memory {
 impl BufferAllocator<Slot> for Memory {
     fn try_alloc(&mut self, bytes: usize, purpose: BufferPurpose) -> Option<Slot> {
         let (pool, max) = match purpose {
-            BufferPurpose::Reply => (&self.clients, self.pool_bytes),
+            BufferPurpose::Reply | BufferPurpose::PeerReply => (&self.clients, self.pool_bytes),
             BufferPurpose::Edge | BufferPurpose::Fill => (&self.background, self.pool_bytes),
             BufferPurpose::Flush | BufferPurpose::Copy => (&self.flush, usize::MAX),
             BufferPurpose::Dram => (&self.dram, usize::MAX),

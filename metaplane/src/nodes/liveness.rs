@@ -15,15 +15,16 @@
 //! node itself, an operator, or the planner that adds and removes nodes. The planner removes a
 //! silent node only if it is in no placement group.
 
+use super::cache_reports::CacheReports;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::stats::BucketReach;
-use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, PgId};
+use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, PgEntry, PgId};
 use ebb_metaplane_protocol::admin::NodeStatus;
-use ebb_metaplane_protocol::node::BucketFailure;
+use ebb_metaplane_protocol::node::{BucketFailure, CachedPg};
 use ebb_rpc::awake::Instant;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How long the status keeps warning of a failed S3 request, in ms, unless a later request
@@ -61,6 +62,7 @@ pub(crate) struct LastHeartbeat {
     pub(crate) upload_progress_count: u64,
     pub(crate) clock_ahead_ms: i64,
     pub(crate) bucket_reach: BucketReach,
+    pub(crate) cached_pgs: Vec<CachedPg>,
 }
 
 /// The leader's record of a data node's lease.
@@ -87,6 +89,8 @@ struct LivenessTable {
     leadership_started_at: Instant,
     local_leadership_count: u64,
     heartbeats: HashMap<NodeId, LastHeartbeat>,
+    /// The `cached_pgs` of `heartbeats`, by group. Shared, so that planning holds no lock.
+    cache_reports: Arc<CacheReports>,
     leases: HashMap<NodeId, NodeLease>,
     /// Whether some data node is filling up with dirty data, as reported by the first metadata
     /// shard. Only that shard receives the nodes' heartbeats, so the other shards use this flag.
@@ -110,6 +114,7 @@ impl Default for DataNodeLiveness {
             leadership_started_at: since,
             local_leadership_count: 0,
             heartbeats,
+            cache_reports: Arc::default(),
             leases,
             has_space_pressure,
             is_memory_node_space_low,
@@ -119,6 +124,21 @@ impl Default for DataNodeLiveness {
 }
 
 impl LivenessTable {
+    /// Records or forgets a node's last heartbeat, and returns the previous one.
+    fn replace_heartbeat(
+        &mut self,
+        node: NodeId,
+        new: Option<LastHeartbeat>,
+    ) -> Option<LastHeartbeat> {
+        let old = self.heartbeats.remove(&node);
+        let old_pgs = old.as_ref().map(|h| h.cached_pgs.as_slice());
+        let new_pgs = new.as_ref().map_or(&[][..], |h| &h.cached_pgs);
+        if old_pgs != Some(new_pgs) {
+            Arc::make_mut(&mut self.cache_reports).replace(node, old_pgs, new_pgs);
+        }
+        self.heartbeats.extend(new.map(|heartbeat| (node, heartbeat)));
+        old
+    }
     fn lease(&mut self, node: NodeId) -> &mut NodeLease {
         let from = self.leadership_started_at;
         let lease = || NodeLease {
@@ -183,6 +203,7 @@ impl DataNodeLiveness {
         table.leadership_started_at = Instant::now();
         table.local_leadership_count += 1;
         table.heartbeats.clear();
+        Arc::make_mut(&mut table.cache_reports).kib_by_pg.clear();
         table.leases.clear();
     }
 
@@ -221,7 +242,32 @@ impl DataNodeLiveness {
         node: NodeId,
         heartbeat: LastHeartbeat,
     ) -> Option<LastHeartbeat> {
-        self.table().heartbeats.insert(node, heartbeat)
+        self.table().replace_heartbeat(node, Some(heartbeat))
+    }
+
+    /// The clean data that the nodes have reported.
+    pub(super) fn cache_reports(&self) -> Arc<CacheReports> {
+        Arc::clone(&self.table().cache_reports)
+    }
+
+    /// For the groups that `node` leads, returns the other cores that a cache miss should ask
+    /// (R286). Only nodes with a heartbeat within `limit` count.
+    pub(crate) fn peer_read_sources(
+        &self,
+        map: &ClusterMap,
+        node: NodeId,
+        limit: Duration,
+    ) -> Vec<(PgId, Vec<CoreRef>)> {
+        let table = self.table();
+        let is_alive = |other: NodeId| {
+            table.heartbeats.get(&other).is_some_and(|h| h.node_last_heard_at.elapsed() <= limit)
+        };
+        let of_group = |(pg, entry): (PgId, &PgEntry)| {
+            let primary = entry.primary().filter(|primary| primary.node == node)?;
+            let cores = table.cache_reports.warmest_cores(pg, |c| c != primary && is_alive(c.node));
+            (!cores.is_empty()).then_some((pg, cores))
+        };
+        map.pgs_of_node(node).filter_map(of_group).collect()
     }
 
     /// The membership changes that the nodes requested with their last heartbeats.
@@ -254,7 +300,7 @@ impl DataNodeLiveness {
     pub(crate) fn record_node_registration(&self, node: NodeId, boot_id: u128) {
         let mut table = self.table();
         if table.heartbeats.get(&node).is_some_and(|h| h.boot_id != boot_id) {
-            table.heartbeats.remove(&node);
+            table.replace_heartbeat(node, None);
         }
         if table.lease(node).renewal_denial_count == 0 {
             table.renew_node_lease(node);
@@ -464,7 +510,7 @@ impl DataNodeLiveness {
     /// Forgets the last heartbeat of a node that has stopped, or has left the cluster map.
     /// Otherwise the bytes that the node has reported would count until the next election.
     pub(crate) fn forget_heartbeat(&self, node: NodeId) {
-        self.table().heartbeats.remove(&node);
+        self.table().replace_heartbeat(node, None);
     }
 
     /// Removes the dirty data from the last heartbeat of a node whose lease has expired. The node

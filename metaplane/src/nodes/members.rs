@@ -18,6 +18,7 @@
 //! [`PgMembershipChange::Replace`].
 
 use super::bucket_reach::NodesByBucketReach;
+use super::cache_reports::CacheReports;
 use ebb_dataplane_protocol::replica::{PgMembershipRequest, PgMembershipRequestLists};
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEntry, PgId,
@@ -46,6 +47,8 @@ pub(crate) struct PgMembershipPlanInput<'a> {
     pub(crate) lease_expired_nodes: &'a BTreeSet<NodeId>,
     /// Which nodes reach the first bucket, as a primary must (R267).
     pub(crate) bucket_reach: &'a NodesByBucketReach,
+    /// Which cores have clean data of which placement groups.
+    pub(crate) cache_reports: &'a CacheReports,
     /// The membership changes that primaries have requested.
     pub(crate) membership_requests_by_node: &'a [(NodeId, PgMembershipRequestLists)],
     /// The placement groups that must wait for a node whose lease has ended, because that node may

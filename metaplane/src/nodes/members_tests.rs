@@ -80,6 +80,7 @@ impl ModelCluster {
             alive_nodes: &self.alive,
             lease_expired_nodes: &self.cut_off,
             bucket_reach: &NodesByBucketReach::default(),
+            cache_reports: &CacheReports::default(),
             membership_requests_by_node: &self.membership_requests,
             pgs_with_unfinished_change: &self.busy,
             map_version_by_synced_primary: &self.fully_replicated,
@@ -171,7 +172,7 @@ impl ModelCluster {
     fn fully_replicated(&self) -> bool {
         let nodes: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| self.alive.contains(&n.id)).collect();
-        let wanted = place_pgs(&self.map, &nodes, self.replicas);
+        let wanted = place_pgs(&self.map, &nodes, self.replicas, &Default::default());
         self.map.pgs_in_use().all(|(pg, e)| has_target_members(e, &wanted[&pg]))
     }
 }

@@ -19,10 +19,12 @@
 //!
 //! Before a flush to S3, `seal.rs` makes the primaries freeze the version of the file that is
 //! uploaded. Afterwards `notices.rs` tells the primaries the outcome. `tally.rs` sums the counters
-//! that heartbeats bring. `grants.rs` revokes write grants.
+//! that heartbeats bring, and `cache_reports.rs` keeps what they say of cached data. `grants.rs`
+//! revokes write grants.
 
 pub(crate) mod abandon;
 pub(crate) mod bucket_reach;
+mod cache_reports;
 pub(crate) mod cores;
 mod grants;
 pub(crate) mod liveness;

@@ -54,6 +54,7 @@ impl DataNodeManager {
                 .collect(),
             lease_expired_nodes: &unreachable_nodes.iter().map(|c| c.node).collect(),
             bucket_reach: &bucket_reach,
+            cache_reports: &liveness.cache_reports(),
             membership_requests_by_node: &liveness.membership_requests(),
             pgs_waiting_for_lost_node: &unreachable_nodes
                 .iter()
@@ -77,7 +78,8 @@ impl DataNodeManager {
 
     fn placement_on_active_nodes(&self, map: &ClusterMap) -> Arc<TargetMembers> {
         let mut state = self.pg_migrations.state();
-        state.planner.placement_on_active_nodes(map, self.config.replicas)
+        let cached = self.liveness.cache_reports();
+        state.planner.placement_on_active_nodes(map, self.config.replicas, &cached)
     }
 
     /// Returns [`ebb_metaplane_protocol::ClusterStatus::misplaced_pgs`].

@@ -6,13 +6,14 @@
 //! - A *plan* has the next step of each group towards the placement (`members.rs`). After an empty
 //!   plan, no other is made until an input changes.
 //!
-//! **R209** The leader keeps a placement until the nodes or the pools change, or a group gets a
-//! member on another core of a target's node. After a plan with nothing to do, it makes no other
-//! until an input changes. *Prevents*: Each step of a move changes the targets of other groups. A
-//! quiet cluster uses half a processor for planning. *Checked by*:
-//! `metaplane/src/nodes/members_tests.rs`.
+//! **R209** The leader keeps a placement until the nodes or the pools change, a process first
+//! reports the cache that it has started with, or a group gets a member on another core of a
+//! target's node. After a plan with nothing to do, it makes no other until an input changes.
+//! *Prevents*: Each step of a move changes the targets of other groups. A quiet cluster uses half a
+//! processor for planning. *Checked by*: `metaplane/src/nodes/members_tests.rs`.
 
 use super::bucket_reach::NodesByBucketReach;
+use super::cache_reports::CacheReports;
 use super::members::{PgMembershipChange, PgMembershipPlanInput, plan_membership_changes};
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, NodeId, NodeInfo, NodeState, PgEntry, PgId};
@@ -33,6 +34,7 @@ struct PlacementInputs {
     /// Each node's id, number of cores, capacity and zone.
     nodes: Vec<(NodeId, usize, u64, String)>,
     pgs_in_use: usize,
+    first_cache_report_count: u64,
     default_replicas: u8,
 }
 
@@ -52,6 +54,7 @@ struct QuietInputs {
     alive_nodes: BTreeSet<NodeId>,
     lease_expired_nodes: BTreeSet<NodeId>,
     bucket_reach: NodesByBucketReach,
+    first_cache_report_count: u64,
     waiting_pgs: BTreeSet<PgId>,
     should_run_data_nodes: bool,
     is_cluster_shutting_down: bool,
@@ -71,6 +74,7 @@ impl QuietInputs {
             alive_nodes: known.alive_nodes.clone(),
             lease_expired_nodes: known.lease_expired_nodes.clone(),
             bucket_reach: known.bucket_reach.clone(),
+            first_cache_report_count: known.cache_reports.first_report_count,
             waiting_pgs: known.pgs_waiting_for_lost_node.clone(),
             should_run_data_nodes: known.should_run_data_nodes,
             is_cluster_shutting_down: known.is_cluster_shutting_down,
@@ -102,8 +106,8 @@ impl PgPlanner {
         }
         self.counts.plans += 1;
         let (nodes, replicas) = (known.eligible_nodes(), known.default_replica_count);
-        let placement =
-            keep_or_place(&mut self.placement, known.map, &nodes, replicas, &mut self.counts);
+        let (kept, cached) = (&mut self.placement, known.cache_reports);
+        let placement = keep_or_place(kept, known.map, &nodes, replicas, cached, &mut self.counts);
         let targets = known.target_members_by_pg(&placement);
         let steps = plan_membership_changes(known, &targets);
         self.quiet_inputs = quiet_inputs.filter(|_| targets.is_empty() && steps.is_empty());
@@ -115,15 +119,16 @@ impl PgPlanner {
         &mut self,
         map: &ClusterMap,
         default_replicas: u8,
+        cached: &CacheReports,
     ) -> Arc<TargetMembers> {
         let nodes = Vec::from_iter(map.nodes.iter().filter(|n| n.state == NodeState::Active));
-        let inputs = PlacementInputs::of(map, &nodes, default_replicas);
+        let inputs = PlacementInputs::of(map, &nodes, default_replicas, cached);
         if let Some(placement) = self.placement.as_ref().filter(|p| p.inputs == inputs) {
             self.placement_with_lost_nodes = None;
             return Arc::clone(&placement.targets);
         }
         let kept = &mut self.placement_with_lost_nodes;
-        keep_or_place(kept, map, &nodes, default_replicas, &mut self.counts)
+        keep_or_place(kept, map, &nodes, default_replicas, cached, &mut self.counts)
     }
 
     /// Makes the next plan compute a new placement.
@@ -133,10 +138,20 @@ impl PgPlanner {
 }
 
 impl PlacementInputs {
-    fn of(map: &ClusterMap, nodes: &[&NodeInfo], default_replicas: u8) -> Self {
+    fn of(
+        map: &ClusterMap,
+        nodes: &[&NodeInfo],
+        default_replicas: u8,
+        cached: &CacheReports,
+    ) -> Self {
         let nodes =
             nodes.iter().map(|n| (n.id, n.ports.len(), n.capacity_bytes, n.zone.clone())).collect();
-        Self { nodes, pgs_in_use: map.pgs_in_use().count(), default_replicas }
+        Self {
+            nodes,
+            pgs_in_use: map.pgs_in_use().count(),
+            first_cache_report_count: cached.first_report_count,
+            default_replicas,
+        }
     }
 }
 
@@ -146,9 +161,10 @@ fn keep_or_place(
     map: &ClusterMap,
     nodes: &[&NodeInfo],
     default_replicas: u8,
+    cached: &CacheReports,
     counts: &mut PlannerCounts,
 ) -> Arc<TargetMembers> {
-    let inputs = PlacementInputs::of(map, nodes, default_replicas);
+    let inputs = PlacementInputs::of(map, nodes, default_replicas, cached);
     let is_valid = |p: &Placement| {
         p.inputs == inputs && (p.map_version == map.version || is_reachable(&p.targets, map))
     };
@@ -156,7 +172,7 @@ fn keep_or_place(
         Some(placement) => placement.targets,
         None => {
             counts.placements += 1;
-            Arc::new(place_pgs(map, nodes, default_replicas))
+            Arc::new(place_pgs(map, nodes, default_replicas, &cached.kib_by_pg))
         }
     };
     *kept = Some(Placement { inputs, targets: Arc::clone(&targets), map_version: map.version });

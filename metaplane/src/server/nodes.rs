@@ -12,6 +12,7 @@ use ebb_metaplane_protocol::admin::RequestTotals;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, NodeCall, NodeReply};
 use ebb_rpc::awake::Instant;
 use ebb_voter::raft::clock;
+use std::time::Duration;
 
 impl MetadataShardService {
     pub(super) async fn answer_data_node(
@@ -64,6 +65,7 @@ impl MetadataShardService {
                 wall_clock,
                 sessions,
                 bucket_reach,
+                cached_pgs,
             } => {
                 let cluster_version = self.voter.cluster_version();
                 if !versions.contains(cluster_version) {
@@ -117,6 +119,7 @@ impl MetadataShardService {
                         upload_progress_count,
                         clock_ahead_ms,
                         bucket_reach,
+                        cached_pgs,
                     };
                     let before = self.nodes.liveness.record_heartbeat(node, heard);
                     if before
@@ -133,12 +136,14 @@ impl MetadataShardService {
                 }
                 let lease_ms = if leased && !stop { self.config.timings.lease_ms } else { 0 };
                 let must_ping_bucket = self.nodes.bucket_reach().needs_pings;
+                let lease = Duration::from_millis(self.config.timings.lease_ms);
                 Ok(NodeReply::Lease {
                     lease_ms,
                     map: update,
                     must_stop: stop,
                     sessions,
                     must_ping_bucket,
+                    peer_read_sources: self.nodes.liveness.peer_read_sources(&map, node, lease),
                 })
             }
         }

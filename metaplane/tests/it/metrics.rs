@@ -72,6 +72,7 @@ async fn one_scrape_of_the_leader_has_the_stats_of_100_nodes() {
             wall_clock: UnixNanos(0),
             sessions: None,
             bucket_reach: Default::default(),
+            cached_pgs: Vec::new(),
         };
         call(beat).await;
     }

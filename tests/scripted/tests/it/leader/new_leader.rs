@@ -51,6 +51,7 @@ fn a_new_leader_renews_the_leases_of_nodes_before_it_serves_anything_else() {
             wall_clock: UnixNanos(0),
             sessions: None,
             bucket_reach: Default::default(),
+            cached_pgs: Vec::new(),
         };
         let lease = call(&meta.address, heartbeat).await;
         assert!(matches!(lease, NodeReply::Lease { lease_ms: 1.., must_stop: false, .. }));

@@ -120,6 +120,7 @@ async fn core(
             upload_progress_count: 0,
             wall_clock: UnixNanos(0),
             bucket_reach: Default::default(),
+            cached_pgs: Vec::new(),
         };
         let NodeReply::Lease { map: Some(map), .. } = call(beat).await else { panic!("no lease") };
         let map = ebb_dataplane_protocol::ClusterMap::default().updated(map).expect("whole");
