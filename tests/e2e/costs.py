@@ -69,6 +69,25 @@ def test_epochs_over_a_data_set_larger_than_the_cache_hit_most_of_the_cache():
         check(max(fetched[1:]) <= 200, f"of 384 MiB the epochs fetched {fetched}")
 
 
+def test_growth_from_one_node_to_four_fetches_nothing_again():
+    with cluster(s3="any", nodes=1, size="256MiB") as c:
+        keys = [f"set/{n:03}.tar" for n in range(64)]
+        c.s3.front.set_synthetic_objects(dict.fromkeys(keys, 2 * MIB))
+
+        def fetched_mib(mnt):
+            c.s3.front.forget()
+            for key in keys:
+                check((mnt / key).read_bytes() == b"w" * (2 * MIB), f"{key} differs")
+            return sum(r.received for r in c.s3.front.seen("GET")) / MIB
+
+        check(fetched_mib(c.mount()) >= 128, "the first read comes from S3")
+        for nodes in 2, 4:
+            c.ebb("scale", nodes, "--wait")
+        again = fetched_mib(c.mount("after"))
+        check(again < 128 * 0.05, f"{again:.0f} of 128 MiB came from S3 again")
+        return f"{again:.1f} of 128 MiB came from S3 again"
+
+
 def counts(c):
     """How many HEADs and LISTs were sent since the last call."""
     found = len(c.s3.front.seen("HEAD")), len(c.s3.front.seen("LIST"))

@@ -26,7 +26,17 @@ fn place(map: &ClusterMap, replicas: u8) -> TargetMembers {
 
 /// Gives each group its targets, and checks them. Returns the members that are new.
 fn take_targets(map: &mut ClusterMap, replicas: u8, case: &str) -> Vec<CoreRef> {
-    let (targets, mut added) = (place(map, replicas), Vec::new());
+    take_targets_with_cache(map, replicas, &CachedKibByPg::new(), case)
+}
+
+fn take_targets_with_cache(
+    map: &mut ClusterMap,
+    replicas: u8,
+    cached: &CachedKibByPg,
+    case: &str,
+) -> Vec<CoreRef> {
+    let targets = place_pgs(map, &Vec::from_iter(&map.nodes), replicas, cached);
+    let mut added = Vec::new();
     for (pg, target) in &targets {
         let nodes = BTreeSet::from_iter(target.iter().map(|core| core.node));
         let wanted = map.nodes.len().min(usize::from(replicas));
@@ -231,4 +241,88 @@ fn shares_stay_exact_in_equal_zones_and_new_zones_move_only_copies_that_share_on
     assert_exact_shares(&map, "with zones");
     assert_eq!(map.pgs.iter().filter(shares_a_zone).count(), 0);
     assert!(moved <= must_move * 5 / 4, "{moved} copies moved in place of {must_move}");
+}
+
+/// Returns a cache in which each primary has all data of its groups, which differ in size.
+fn cache_of_primaries(map: &ClusterMap) -> CachedKibByPg {
+    let kib = |pg: PgId| 1000 + (splitmix64(pg.0.into()) % 9000) as u32;
+    map.pgs_in_use().map(|(pg, entry)| (pg, [(entry.members[0], kib(pg))].into())).collect()
+}
+
+/// Each node stops as soon as the one before it has registered, or when that has its groups back.
+#[test]
+fn restarted_nodes_get_the_groups_back_that_they_have_cached() {
+    for seed in 0..24 {
+        let (count, replicas, overlaps) =
+            (3 + seed % 3, 1 + (seed / 3 % 2) as u8, seed / 6 % 2 == 0);
+        let (cores, case) = (1 + seed as usize / 12, format!("seed {seed}"));
+        let all = Vec::from_iter((1..=count).map(|id| node(id, cores, 100)));
+        let mut map = empty_map(120, all.clone());
+        settle(&mut map, replicas, &case);
+        let cached = cache_of_primaries(&map);
+        let mut run_without = |away: u32| {
+            map.nodes = Vec::from_iter(all.iter().filter(|n| n.id != NodeId(away)).cloned());
+            take_targets_with_cache(&mut map, replicas, &cached, &case);
+            let is_warm = |(pg, e): &(PgId, &PgEntry)| cached[pg].contains_key(&e.members[0]);
+            (map.pgs_in_use().filter(is_warm).count(), map.clone())
+        };
+        for away in 1..=count {
+            run_without(away);
+            if !overlaps || away == count {
+                let (warm, map) = run_without(0);
+                assert_exact_shares(&map, &case);
+                // A group can't return to a core while another core of that node is its backup.
+                let least = if cores > 1 && replicas > 1 { 90 } else { 120 };
+                assert!(warm >= least, "{case}: {warm} of 120 primaries are warm");
+            }
+        }
+    }
+}
+
+#[test]
+fn cached_data_changes_no_share_and_makes_no_new_leader_move_a_group() {
+    for seed in 0..120u64 {
+        let (cores, replicas) = ([1, 2, 3, 8][seed as usize % 4], 1 + (seed / 4 % 3) as u8);
+        let (mut map, mut state) = (empty_map(64, []), seed);
+        let mut random = |below: usize| {
+            state = splitmix64(state);
+            state as usize % below
+        };
+        for id in 1..20 {
+            let case = format!("seed {seed}, step {id}");
+            if map.nodes.len() > 1 && random(3) == 0 {
+                map.nodes.remove(random(map.nodes.len()));
+            } else {
+                map.nodes.push(node(id, cores, 100));
+            }
+            let mut random_cache = || {
+                let mut cached = CachedKibByPg::new();
+                for _ in 0..random(300) {
+                    let (node, core) = (NodeId(1 + random(id as usize) as u32), random(cores));
+                    let sizes = cached.entry(PgId(random(64) as u16)).or_default();
+                    sizes.insert(CoreRef { node, core: CoreId(core as u16) }, 1 << random(20));
+                }
+                cached
+            };
+            take_targets_with_cache(&mut map, replicas, &random_cache(), &case);
+            assert_exact_shares(&map, &case);
+            let nodes = Vec::from_iter(&map.nodes);
+            let again = place_pgs(&map, &nodes, replicas, &random_cache());
+            let stays = |(pg, entry): (PgId, &PgEntry)| has_target_members(entry, &again[&pg]);
+            assert!(map.pgs_in_use().all(stays), "{case}: a new leader would move groups");
+        }
+    }
+}
+
+/// The first node has all data of all groups, and the others have none.
+#[test]
+fn growth_moves_no_more_groups_because_of_cached_data() {
+    let mut map = empty_map(64, [node(1, 2, 100)]);
+    settle(&mut map, 1, "one node");
+    let cached = cache_of_primaries(&map);
+    for id in 2..=8 {
+        map.nodes.push(node(id, 2, 100));
+        let added = take_targets_with_cache(&mut map, 1, &cached, "growth");
+        assert!(added.iter().all(|core| core.node == NodeId(id)), "node {id}: {added:?}");
+    }
 }

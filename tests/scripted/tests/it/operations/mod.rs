@@ -13,6 +13,7 @@ mod client;
 mod costs;
 mod evictions;
 mod flushes;
+mod growth;
 mod guest;
 mod half_full;
 mod half_working;
