@@ -157,7 +157,7 @@ impl FileSystem {
                 tokio::time::sleep(COMMIT_RETRY_DELAY).await;
             }
         }
-        // Another client may have appended over bytes that a node had got, but the leader hadn't
+        // Another client may have written over bytes that a node had got, but the leader hadn't
         // counted, when the session ended. Nothing shows that afterwards, so they count as lost.
         let (_, epoch) = self.state.cluster.session.id_and_epoch();
         let is_late = file.as_ref().is_ok_and(|file| file.inode.state().has_late_appends(epoch));

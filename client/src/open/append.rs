@@ -180,7 +180,7 @@ impl OpenInode {
     /// Takes the append lock again, before queued appends are written in a new session. Other
     /// clients may have used the file since the old one ended. Unless the file still ends where
     /// the buffered bytes begin, the inode becomes stale, so that they are never written (R272). So
-    /// it does if earlier bytes have no commit, because others may have appended over those.
+    /// it does if earlier bytes have no commit, because others may have written over those.
     pub(crate) async fn check_late_appends(&self, deadline: awake::Instant) -> Result<()> {
         let cluster = &self.fs_state.cluster;
         let _guard = cluster.lock_in_call(&self.access_grant_renewal_lock, deadline).await?;

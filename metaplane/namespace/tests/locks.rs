@@ -2,7 +2,7 @@
 //! handle or session that they depend on.
 
 use crate::common::{READ, WRITE, World, is_again};
-use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
+use ebb_dataplane_protocol::{InodeId, ProtocolVersion, Sequence, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::command::{Command, CommandReply};
 use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest, new_append_lock_request};
@@ -140,7 +140,27 @@ fn the_end_of_a_file_is_one_sessions_at_a_time() {
     assert!(append(&mut w, b, Some(reader.handle)).is_ok());
     assert!(is_again(&append(&mut w, a, Some(handle))));
     w.done(Command::EndSessions(vec![b]));
+    w.deliver_all();
     assert!(append(&mut w, a, Some(handle)).is_ok());
     w.done(Command::EndSessions(vec![a]));
     assert_eq!(locks(&w), 0);
+}
+
+/// R71: only the fence tells where the file ends. Version 1 doesn't wait for it.
+#[test]
+fn an_append_waits_for_the_fence_of_an_ended_session() {
+    for (version, waits) in [(ProtocolVersion(1), false), (ProtocolVersion(2), true)] {
+        let mut w = World::format_in_version(false, version);
+        let (a, b) = (w.session(), w.session());
+        let [f, other] = ["f", "other"].map(|name| w.put_file(a, ROOT, name, b"data"));
+        let mut file = w.open(a, f, WRITE).expect("open");
+        w.write(&mut file, 4, b"more").expect("written");
+        w.done(Command::EndSessions(vec![a]));
+        let append = |w: &mut World, inode| w.op(b, Op::Append { inode, handle: None });
+        assert_eq!(is_again(&append(&mut w, f)), waits);
+        assert!(append(&mut w, other).is_ok(), "another file doesn't wait");
+        w.deliver_all();
+        let appended = append(&mut w, f);
+        assert!(matches!(appended, Ok(OpOutcome::Opened { attr, .. }) if attr.size == 8));
+    }
 }

@@ -17,7 +17,7 @@
 use crate::StateReader;
 use crate::limits::LOCKS_PER_INODE_MAX;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
+use ebb_dataplane_protocol::{HandleId, InodeId, ProtocolVersion, SessionId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::lock::{
     APPEND_LOCK_OPEN_FILE_ID, APPEND_LOCK_OWNER, ConflictingLock, LockMode, RangeLockRequest,
@@ -302,6 +302,13 @@ impl CommandContext<'_> {
             if self.reader().find_open_handle(session, handle)?.is_none_or(|h| h.inode != inode) {
                 return Err(FsError::Stale);
             }
+        }
+        // The append would land on an ended session's last writes (R71).
+        if self.reader().cluster_version() >= ProtocolVersion(2)
+            && self.reader().may_grow_by_fence(inode)?
+        {
+            let why = "data nodes have yet to say where an ended session's writes end";
+            return Err(crate::retry_later_error(why));
         }
         let opened = match handle {
             None => {

@@ -6,11 +6,28 @@
 use crate::StateReader;
 use crate::state::counters::StateCounter;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::codec;
+use ebb_dataplane_protocol::{InodeId, codec};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
 
+/// Maximum number of queued notifications that one command searches for a file's fence.
+const NOTIFICATIONS_SEARCHED_MAX: usize = 1_000;
+
 impl StateReader<'_> {
+    /// Whether a fence may still grow the file, by writes that an ended session has not committed.
+    pub(crate) fn may_grow_by_fence(&self, inode: InodeId) -> FsResult<bool> {
+        if !self.find_inode(inode)?.is_some_and(|n| n.may_have_incomplete_write_fence()) {
+            return Ok(false);
+        }
+        let queued =
+            self.scan_prefix(&[PG_PRIMARY_NOTIFICATION_TABLE], None, NOTIFICATIONS_SEARCHED_MAX);
+        let is_its_fence = |(_, value): &(_, Vec<u8>)| match codec::decode(value) {
+            Ok(NotificationToPrimary::Fence { inode: fenced, .. }) => fenced == inode,
+            _ => false,
+        };
+        Ok(queued.len() == NOTIFICATIONS_SEARCHED_MAX || queued.iter().any(is_its_fence))
+    }
+
     /// Returns up to `limit` queued notifications to the primaries, with ids above `after_id`,
     /// oldest first.
     ///

@@ -2,6 +2,7 @@
 
 use super::cluster::TestCluster;
 use ebb_client::{FileOwner, FileSystem, InodeId, OpenFlags, OpenResult};
+use ebb_sim::os::{Link, Machine};
 use std::time::Duration;
 
 const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
@@ -129,5 +130,24 @@ fn a_sole_appender_does_not_ask_for_each_write() {
         }
         fs.release(file.handle).await.expect("a close");
         assert_eq!(lines(&fs, "log").await.len(), 100);
+    });
+}
+
+#[test]
+fn an_append_goes_behind_the_uncommitted_line_of_an_ended_session() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let (a, b) = (cluster.fs("a").await, cluster.fs("b").await);
+        let inode = new(&a, "log").await;
+        let mine = open(&a, inode).await;
+        append(&a, &mine, "a long line\n").await;
+        a.sync_data(mine.handle).await.expect("the node has it");
+        let slow = Link { latency: Duration::from_millis(100), ..Link::default() };
+        Machine::find("node-1").expect("a node").set_link(slow);
+        let (theirs, ()) =
+            tokio::join!(open(&b, inode), cluster.end_session(a.cluster().session_id()));
+        append(&b, &theirs, "b\n").await;
+        b.release(theirs.handle).await.expect("a close");
+        assert_eq!(lines(&b, "log").await, ["a long line", "b"]);
     });
 }

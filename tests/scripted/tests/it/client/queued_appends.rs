@@ -434,7 +434,7 @@ fn an_fsync_of_a_log_reports_its_lost_records_after_another_program_has_got_the_
     });
 }
 
-/// Another client may get the claim before the fence of the ended session has counted them (R18).
+/// Another client may write before the fence of the ended session has counted them (R18).
 #[test]
 fn records_without_a_commit_at_the_sessions_end_are_reported_as_lost() {
     ebb_sim::test(|| async {
@@ -453,8 +453,7 @@ fn records_without_a_commit_at_the_sessions_end_are_reported_as_lost() {
         log.append(&other, b"X").await.expect("a record");
         let (fs, _) = client.start(Vec::new()).await;
         assert!(matches!(fs.sync_queued_changes().await, Err(ClientError::ChangesLost(_))));
-        let all = read(&cluster.fs("third").await, "d/log").await;
-        assert!(all == b"abcdeX" || all == b"abXde", "the other client's line stays: {all:?}");
+        assert_eq!(read(&cluster.fs("third").await, "d/log").await, b"abcdeX");
     });
 }
 
