@@ -71,8 +71,7 @@ pub use journal::call::Syscall;
 pub use journal::file::{InheritedJournal, Journal, TakeoverNote};
 pub use journal::sequence::first_unused_id_since_boot;
 pub use local_cache::{
-    WHOLE_FILE_BYTES_MIN, WholeFile, WholeFileId, check_local_cache, check_room_for_warm,
-    clear_local_cache,
+    WHOLE_FILE_BYTES_MIN, WholeFile, check_local_cache, check_room_for_warm, clear_local_cache,
 };
 pub use metadata_cache::lease;
 pub use metadata_cache::lease::MetadataCacheStats as LeaseCounts;

@@ -10,7 +10,6 @@ use futures::future::RemoteHandle;
 use std::fs::File;
 use std::io::SeekFrom;
 use std::ops::Range;
-use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncSeek, AsyncWrite, ReadBuf};
@@ -127,13 +126,7 @@ impl Reader {
             let why = format!("{path}: this client has no local cache; {advice}");
             return Err(Error::new(ErrorKind::Invalid, why));
         }
-        let whole = fs.fetch_whole_file(self.file.handle).await;
-        let Some(whole) = whole.map_err(Error::map_client_error(path))? else { return Ok(None) };
-        // The duplicate shares the lock that keeps the file from being evicted.
-        match whole.as_fd().try_clone_to_owned() {
-            Ok(descriptor) => Ok(Some(descriptor.into())),
-            Err(e) => Err(Error::new(ErrorKind::Other, format!("{path}: {e}"))),
-        }
+        fs.fetch_whole_file(self.file.handle).await.map_err(Error::map_client_error(path))
     }
 
     /// Hints that this range of bytes will be read soon. Returns at once.

@@ -5,7 +5,7 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::journal::call::{run_cancel_safe_interruptible, run_interruptible};
-use crate::local_cache::{WHOLE_FILE_BYTES_MIN, WholeFile, WholeFileId};
+use crate::local_cache::{WHOLE_FILE_BYTES_MIN, WholeFile};
 use crate::open::file::{FileHandle, OpenFlags};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{ClusterId, InodeId};
@@ -16,12 +16,6 @@ impl FileSystem {
     pub async fn whole_file(&self, handle: FileHandle) -> Option<WholeFile> {
         self.state.cluster.local_cache.as_ref()?;
         self.file(handle).ok()?.inode.whole_file().await
-    }
-
-    /// The id of the open file's bytes, as this client last knew them. Does no I/O. `None` if the
-    /// file is dirty, or if this client has changed it.
-    pub fn whole_file_id(&self, handle: FileHandle) -> Option<WholeFileId> {
-        Some(self.file(handle).ok()?.inode.cache_key_and_grant()?.0.id())
     }
 
     /// Like [`Self::whole_file`], but first fetches what the cache lacks. `None` if the client has

@@ -24,7 +24,7 @@ pub use directory::check_room_for_warm;
 pub(crate) use file::CacheKey;
 pub use file::WHOLE_FILE_BYTES_MIN;
 pub(crate) use whole::PART_BYTES;
-pub use whole::{WholeFile, WholeFileId};
+pub use whole::WholeFile;
 
 use crate::base::budget::BufferMemory;
 use crate::base::config::LocalCacheConfig;

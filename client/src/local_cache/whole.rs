@@ -11,7 +11,6 @@ use rustix::fs::{self, FlockOperation};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
 /// A whole file is fetched and verified in parts of this size.
@@ -21,43 +20,13 @@ const PARTS_IN_VERIFICATION_MAX: usize = 4;
 /// A client that waits for another's verification expects at least this many bytes a second.
 const VERIFIED_BYTES_PER_SECOND_MIN: u64 = 128 << 20;
 
-/// Names the content of a [`WholeFile`]. Equal ids mean equal bytes, also in another process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct WholeFileId(pub u128);
-
 /// A read-only descriptor of a file in the local cache, which has exactly the bytes of one object.
 /// They were verified in this boot, and never change.
 ///
 /// The file isn't evicted while the descriptor, a duplicate or a mapping of it exists.
-#[derive(Clone, Debug)]
-pub struct WholeFile {
-    key: CacheKey,
-    file: Arc<File>,
-}
-
-impl WholeFile {
-    /// The id of the content.
-    pub fn id(&self) -> WholeFileId {
-        self.key.id()
-    }
-
-    /// The size in bytes.
-    pub fn size(&self) -> u64 {
-        self.key.size
-    }
-}
-
-impl AsFd for WholeFile {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.file.as_fd()
-    }
-}
+pub type WholeFile = File;
 
 impl CacheKey {
-    pub(crate) fn id(self) -> WholeFileId {
-        WholeFileId(self.hash)
-    }
-
     /// The ranges of the object's parts, in order.
     pub(crate) fn parts(self) -> impl Iterator<Item = Range<u64>> + Send {
         let starts = (0..self.size).step_by(PART_BYTES as usize);
@@ -72,7 +41,7 @@ impl LocalCache {
             let file = directory.open_to_read(key).ok().filter(|file| file.is_whole)?.buffered;
             fs::flock(&file, FlockOperation::NonBlockingLockShared).ok()?;
             let _ = fs::fadvise(&file, 0, None, fs::Advice::Normal);
-            Some(WholeFile { key, file: Arc::new(file) })
+            Some(file)
         };
         if key.can_be_whole() { self.inline_or_on_thread(open).await? } else { None }
     }

@@ -10,8 +10,6 @@ use ebb_bucket::Operation;
 use ebb_client::{Advice, WholeFile};
 use ebb_sim::s3::FaultKind;
 use futures::future::{join, join_all};
-use std::fs::File;
-use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use tempfile::{TempDir, tempdir};
 use tokio::time::{Instant, sleep, timeout};
@@ -27,8 +25,7 @@ async fn start(rig: &Rig) -> (TempDir, Bytes) {
     (tempdir().expect("a directory"), bytes)
 }
 
-fn bytes_of(whole: &WholeFile) -> Vec<u8> {
-    let file = File::from(whole.as_fd().try_clone_to_owned().expect("a descriptor"));
+fn bytes_of(file: &WholeFile) -> Vec<u8> {
     let mut bytes = vec![0; file.metadata().expect("a file").len() as usize];
     file.read_exact_at(&mut bytes, 0).expect("a read");
     bytes
@@ -173,7 +170,7 @@ fn a_whole_file_is_not_handed_out_after_another_clients_close() {
         rig.flush().await;
         warm(&reader).await.expect("a warm right after the flush");
         let new = reader.fs.whole_file(reader.open("f").await).await.expect("a whole file");
-        assert!(new.id() != old.id() && bytes_of(&new) == [b"new", &bytes[3..]].concat());
+        assert!(bytes_of(&new) == [b"new", &bytes[3..]].concat());
         assert!(bytes_of(&old) == bytes, "a whole file has changed");
     });
 }
