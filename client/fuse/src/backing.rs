@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 /// How many ids before its first own one a server process closes, unless the journal has them. The
 /// kernel counts ids up, and each killed process leaves at most one that the journal lacks.
@@ -54,7 +53,7 @@ impl BackingIds {
         let open = self.open.get_mut();
         open.notes.insert(id, Some(note));
         open.unused.extend((!is_used).then_some(id));
-        self.meter.passthrough.backing_ids.store(open.notes.len() as u64, Relaxed);
+        self.meter.passthrough().backing_ids = open.notes.len() as u64;
     }
 
     /// Returns a new backing id for `file`.
@@ -67,7 +66,7 @@ impl BackingIds {
             let earlier = id.saturating_sub(UNJOURNALED_BACKING_IDS_MAX).max(1)..id;
             open.unused.extend(earlier.filter(|id| !open.notes.contains_key(id)));
         }
-        self.meter.passthrough.backing_ids.store(open.notes.len() as u64, Relaxed);
+        self.meter.passthrough().backing_ids = open.notes.len() as u64;
         Ok(id)
     }
 
@@ -85,6 +84,6 @@ impl BackingIds {
                 _ => drop((open.unused.remove(&id), open.notes.remove(&id))),
             }
         }
-        self.meter.passthrough.backing_ids.store(open.notes.len() as u64, Relaxed);
+        self.meter.passthrough().backing_ids = open.notes.len() as u64;
     }
 }

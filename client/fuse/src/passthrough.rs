@@ -16,7 +16,6 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -194,8 +193,8 @@ impl MountState {
     }
 
     fn report_failure(&self, registered: io::Result<u32>) -> Option<u32> {
-        let counters = &self.request_meter.passthrough;
-        registered.inspect_err(|e| counters.report_problem(describe_failure(e))).ok()
+        let meter = &self.request_meter;
+        registered.inspect_err(|e| meter.passthrough().report_problem(describe_failure(e))).ok()
     }
 
     /// Makes a decision that may lead to a change of the file through another node than before.
@@ -211,7 +210,7 @@ impl MountState {
     }
 
     fn count_refusal(&self, _: Refused) -> ClientError {
-        self.request_meter.passthrough.refusals.fetch_add(1, Relaxed);
+        self.request_meter.passthrough().refusals += 1;
         ClientError::Stale
     }
 
@@ -279,7 +278,7 @@ impl MountState {
         }
         let backing_id = decision.map_err(|refused| self.count_refusal(refused))?;
         if backing_id.is_some() {
-            self.request_meter.passthrough.frozen_opens.fetch_add(1, Relaxed);
+            self.request_meter.passthrough().frozen_opens += 1;
             // The kernel may have got its size before the version of this open.
             self.kernel_cache.invalidate_attrs(a.inode);
         }

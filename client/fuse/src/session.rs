@@ -148,7 +148,7 @@ impl FuseSession {
             && let Some(obstacle) = passthrough::obstacle(mount_journal, knows_all_opens)
         {
             config.passthrough = false;
-            config.request_meter.passthrough.report_problem(obstacle.to_owned());
+            config.request_meter.passthrough().report_problem(obstacle.to_owned());
         }
         let records = std::mem::take(&mut self.inherited_takeover_notes);
         let shared =

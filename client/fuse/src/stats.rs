@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 /// The name of the extended attribute from which `ebb stats` reads a mount's stats.
@@ -94,31 +94,12 @@ pub struct PassthroughStats {
     pub problem: Option<String>,
 }
 
-/// The counters behind [`PassthroughStats`].
-#[derive(Debug, Default)]
-pub(crate) struct PassthroughCounters {
-    pub(crate) frozen_opens: AtomicU64,
-    pub(crate) refusals: AtomicU64,
-    pub(crate) backing_ids: AtomicU64,
-    problem: Mutex<Option<String>>,
-}
-
-impl PassthroughCounters {
+impl PassthroughStats {
     /// Records why the option has no effect, and logs it unless that was the last reason, too.
-    pub(crate) fn report_problem(&self, problem: String) {
-        let mut last = self.problem.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.as_ref() != Some(&problem) {
+    pub(crate) fn report_problem(&mut self, problem: String) {
+        if self.problem.as_ref() != Some(&problem) {
             tracing::error!("passthrough has no effect: {problem}");
-            *last = Some(problem);
-        }
-    }
-
-    fn stats(&self) -> PassthroughStats {
-        PassthroughStats {
-            frozen_opens: self.frozen_opens.load(Relaxed),
-            refusals: self.refusals.load(Relaxed),
-            backing_ids: self.backing_ids.load(Relaxed),
-            problem: self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            self.problem = Some(problem);
         }
     }
 }
@@ -205,7 +186,7 @@ struct FuseRequestCounters {
 pub struct FuseRequestMeter {
     mounted_at: Instant,
     counters_by_kind: [FuseRequestCounters; REQUEST_KINDS.len()],
-    pub(crate) passthrough: PassthroughCounters,
+    passthrough: Mutex<PassthroughStats>,
 }
 
 impl Default for FuseRequestMeter {
@@ -213,7 +194,7 @@ impl Default for FuseRequestMeter {
         Self {
             mounted_at: Instant::now(),
             counters_by_kind: std::array::from_fn(|_| FuseRequestCounters::default()),
-            passthrough: PassthroughCounters::default(),
+            passthrough: Mutex::default(),
         }
     }
 }
@@ -224,6 +205,10 @@ impl Default for FuseRequestMeter {
 pub(crate) struct FuseRequestTimer(RequestKind, Instant);
 
 impl FuseRequestMeter {
+    pub(crate) fn passthrough(&self) -> MutexGuard<'_, PassthroughStats> {
+        self.passthrough.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Counts a kernel request when it starts. So a program that reads the stats right after its
     /// call has returned always finds that call counted.
     pub(crate) fn begin_request(&self, call: RequestKind) -> FuseRequestTimer {
@@ -261,7 +246,7 @@ impl FuseRequestMeter {
             calls: calls.collect(),
             client: fs.stats(),
             local_cache: fs.cluster().local_cache_stats(),
-            passthrough: self.passthrough.stats(),
+            passthrough: self.passthrough().clone(),
             resident_bytes,
             resident_bytes_max,
         }
