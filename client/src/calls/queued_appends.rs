@@ -10,7 +10,6 @@
 //!
 //! `open/append.rs` has the check that protects other clients' appends after a session's end.
 
-use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::journal::saved::{KEPT_OPEN_SYSCALL_ID, OpenFileRecord};
@@ -66,9 +65,8 @@ impl FileSystem {
             });
             let fs = self.clone();
             self.state.runtime.spawn(async move {
-                let queue = fs.state.cluster.queue();
-                queue.collect_appends().await;
-                fs.release_kept_open(kept.handle, |sent| queue.end_queued_appends(sent)).await;
+                fs.state.cluster.queue().collect_appends().await;
+                fs.release_kept_open(kept.handle).await;
             });
             Some(())
         });
@@ -117,9 +115,7 @@ impl FileSystem {
         self.state.cluster.queue().lock().delegations.queued_appends = Some(appends);
         let fs = self.clone();
         Some(self.state.runtime.spawn(async move {
-            let queue = fs.state.cluster.queue();
-            fs.release_kept_open(FileHandle(kept_open), |sent| queue.end_queued_appends(sent))
-                .await;
+            fs.release_kept_open(FileHandle(kept_open)).await;
             // The grant may belong to the released handle, which other opens don't share here.
             fs.state.find_open_inode(file).inspect(|open| open.state().access_grant = None);
         }))
@@ -143,33 +139,32 @@ impl FileSystem {
         Some(OpenResult { handle, attr, created: false })
     }
 
-    /// Sends a file's queued appends, by releasing its kept open. `report` gets the result while
-    /// the journal still has that open, so that a crash can't hide a loss.
-    async fn release_kept_open(&self, kept: FileHandle, report: impl FnOnce(&Result<()>)) {
-        let file = self.file(kept);
-        let has_changes = file.as_ref().is_ok_and(|f| f.inode.state().has_uncommitted_changes());
-        if let Ok(file) = &file {
-            // A release would give up. As for a batch, an outage of the leader only delays this.
-            file.inode.drain_write_buffer().await;
-            while file.inode.commit_size_and_attrs().await.is_err_and(|error| error.is_outage())
-                && !self.state.cluster.session.is_closed()
-            {
-                tokio::time::sleep(COMMIT_RETRY_DELAY).await;
-            }
+    /// Sends a file's queued appends, by releasing its kept open. The queue gets the result while
+    /// `file` still holds that open in the journal, so that a crash can't hide a loss.
+    async fn release_kept_open(&self, kept: FileHandle) {
+        let cluster = &self.state.cluster;
+        let Ok(file) = self.file(kept) else {
+            return cluster.queue().end_queued_appends(&Err(ClientError::BadHandle));
+        };
+        let has_changes = file.inode.state().has_uncommitted_changes();
+        // A release would give up. As for a batch, an outage of the leader only delays this.
+        file.inode.drain_write_buffer().await;
+        while file.inode.commit_size_and_attrs().await.is_err_and(|error| error.is_outage())
+            && !cluster.session.is_closed()
+        {
+            tokio::time::sleep(COMMIT_RETRY_DELAY).await;
         }
         // Another client may have written over bytes that a node had got, but the leader hadn't
         // counted, when the session ended. Nothing shows that afterwards, so they count as lost.
-        let (_, epoch) = self.state.cluster.session.id_and_epoch();
-        let is_late = file.as_ref().is_ok_and(|file| file.inode.state().has_late_appends(epoch));
+        let (_, epoch) = cluster.session.id_and_epoch();
+        let is_late = file.inode.state().has_late_appends(epoch);
         let mut sent = self.release(kept).await;
         if has_changes && is_late {
             sent = Err(ClientError::UnsyncedLost);
         }
-        if let Ok(file) = &file {
-            file.inode.state().session_epoch_of_queued_appends = None;
-        }
+        file.inode.state().session_epoch_of_queued_appends = None;
         // The leader delays the file's flush while it has the handle (R107).
         self.state.send_handle_releases();
-        report(&sent);
+        cluster.queue().end_queued_appends(&sent);
     }
 }
