@@ -44,6 +44,10 @@ impl ClusterLink for ClusterClientState {
         self.metadata_progress.record_success(began_at);
     }
 
+    fn acknowledged_write_bytes(&self) -> u64 {
+        self.request_counters.data_node_writes.snapshot().bytes
+    }
+
     fn cluster_map(&self) -> Arc<ClusterMap> {
         self.cluster_map_cache.get()
     }

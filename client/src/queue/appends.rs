@@ -11,6 +11,10 @@ use crate::queue::sender::BATCH_SEND_DELAY_MAX;
 use crate::queue::state::{ChangeQueue, ClientDelegationTable};
 use ebb_dataplane_protocol::InodeId;
 use ebb_rpc::awake;
+use std::time::Duration;
+
+/// How often a call that waits for the queued appends checks its deadline.
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl ChangeQueue<'_> {
     /// Calls `with` while the queue is locked, if appends to `file` may be queued. `with` also gets
@@ -72,19 +76,23 @@ impl ChangeQueue<'_> {
         };
         self.shared.appends_changed_notify.notify_waiters();
         let is_awaited = move |appends: QueuedAppends| appends.kept_open == awaited;
-        let deadline = self.connection.new_call_deadline();
+        let mut deadline = self.connection.new_call_deadline();
+        let mut written = self.connection.acknowledged_write_bytes();
         Some(async move {
             loop {
                 let changed = self.shared.appends_changed_notify.notified();
                 if !self.lock().delegations.queued_appends.is_some_and(is_awaited) {
                     return Ok(());
                 }
-                let limit = self.connection.postponed(deadline);
-                let is_late = awake::timeout_at_excluding_stalls(limit, changed).await.is_err();
-                if is_late && awake::Instant::now() >= self.connection.postponed(deadline) {
+                // The appends may wait behind the client's other writes (R264).
+                let written_now = self.connection.acknowledged_write_bytes();
+                if written_now > written {
+                    (written, deadline) = (written_now, self.connection.new_call_deadline());
+                } else if awake::Instant::now() >= self.connection.postponed(deadline) {
                     let why = "no reply for earlier appends, which may wait for a data node";
                     return Err(ClientError::Metadata(why.into()));
                 }
+                let _ = tokio::time::timeout(PROGRESS_POLL_INTERVAL, changed).await;
             }
         })
     }

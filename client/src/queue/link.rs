@@ -52,6 +52,9 @@ pub(crate) trait ClusterLink: Send + Sync {
     /// Records the success of a batch that began at `began_at`, which postpones younger calls.
     fn record_batch_success(&self, began_at: Instant);
 
+    /// The bytes of all writes of this client that data nodes have acknowledged.
+    fn acknowledged_write_bytes(&self) -> u64;
+
     /// The last cluster map that this client has seen.
     fn cluster_map(&self) -> Arc<ClusterMap>;
 

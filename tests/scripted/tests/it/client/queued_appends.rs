@@ -5,15 +5,15 @@ use super::cluster::{TestCluster, let_time_pass, queueing, random_bytes};
 use super::queued::{OWNER, at_once, close, delegate, make};
 use super::takeover::Client;
 use ebb_client::{
-    ClientError, Cluster, FileHandle, FileSystem, InodeId, Journal, LockMode, RangeLockRequest,
-    Result, SetAttr, Syscall,
+    ClientConfig, ClientError, Cluster, FileHandle, FileSystem, InodeId, Journal, LockMode,
+    RangeLockRequest, Result, SetAttr, Syscall,
 };
-use ebb_sim::os::Machine;
+use ebb_sim::os::{Link, Machine};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 #[derive(Clone, Copy)]
 struct Log {
@@ -279,6 +279,40 @@ fn queued_appends_outlast_an_outage_of_the_leader() {
         cluster.server().resume();
         fs.sync_queued_changes().await.expect("nothing is lost");
         assert_eq!(read(&cluster.fs("other").await, "d/log").await, b"abc");
+    });
+}
+
+#[test]
+fn a_change_outlasts_its_timeout_while_queued_appends_wait_behind_writes_that_move() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let call_timeout = Duration::from_secs(10);
+        let config = ClientConfig { call_timeout, writes_in_flight_max: 1, ..queueing() };
+        let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
+        let large = make(&fs, InodeId::ROOT, "large").await.handle;
+        let log = Log::new(&fs, "d").await;
+        let slow = Link { bytes_per_s: 512 << 10, ..Link::default() };
+        Machine::find("node-1").expect("a node").set_link(slow);
+        fs.write(large, 0, &vec![7; 12 << 20]).await.expect("buffered");
+        log.queue(&fs, b"c").await;
+        let began = Instant::now();
+        make(&fs, log.dir, "_SUCCESS").await;
+        assert!(began.elapsed() > 2 * call_timeout, "the node was not slow");
+        assert_eq!(log.committed_size(&fs).await, 3);
+    });
+}
+
+#[test]
+fn a_change_that_waits_for_queued_appends_fails_after_one_timeout_without_a_leader() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start(1).await;
+        let fs = cluster.queueing_fs("writer").await;
+        let log = Log::new(&fs, "d").await;
+        log.queue(&fs, b"c").await;
+        cluster.server().pause();
+        let change = fs.mkdir(log.dir, b"later", 0o755, OWNER);
+        let changed = timeout(Duration::from_secs(65), change).await.expect("one timeout");
+        assert!(changed.is_err_and(|error| error.is_outage()));
     });
 }
 
