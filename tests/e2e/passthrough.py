@@ -244,6 +244,23 @@ def test_all_names_of_a_frozen_file_show_a_change_and_a_new_name_is_none():
         check_no_backing_id_is_left(m)
 
 
+def test_a_writers_repeat_succeeds_although_its_path_now_leads_to_another_frozen_file():
+    """A link outside of the mount stands for a rename, which a paused server couldn't answer."""
+    with cluster(nodes=1) as c:
+        _, m = whole_files(c, {"first": OLD, "second": OLD})
+        (link := c.dir.parent / "link").symlink_to(m / "first")
+        with open_frozen(m / "first"), open_frozen(m / "second") as second:
+            with harness.paused_process(server_of(m)):
+                writer = subprocess.Popen(["sh", "-c", 'printf new 1<> "$0"', link])
+                wchan = Path(f"/proc/{writer.pid}/wchan")
+                wait_for("its first request", lambda: "request_wait" in wchan.read_text())
+                link.unlink()
+                link.symlink_to(m / "second")
+            check(writer.wait() == 0, "the writer has got an error")
+            check((head(m / "first"), head(m / "second")) == (b"old", b"new"), "wrong bytes")
+            check_is_outdated(second, "the second file")
+
+
 def test_a_file_with_an_ordinary_open_is_not_frozen_and_a_waiting_lock_sees_a_change():
     with cluster(nodes=1) as c:
         plain, m = store(c, {"f": OLD, "locked": OLD}), mount(c, "cached")

@@ -167,7 +167,7 @@ impl FileNodes {
     }
 
     /// Makes sure that the current node can serve any open, for [`FREEZE_PAUSE`].
-    fn pause(&mut self, now: Instant) {
+    pub(crate) fn pause(&mut self, now: Instant) {
         if self.paused_until.replace(now + FREEZE_PAUSE).is_none() {
             (self.unsettled_at, self.is_unsaved) = (Some(now), true);
         }

@@ -22,7 +22,7 @@ impl MountState {
         } = request;
         let inode = InodeId::from_st_ino(node);
         match operation {
-            Operation::Lookup(name) => self.lookup(node, name.to_vec(), reply),
+            Operation::Lookup(name) => self.lookup(node, name.to_vec(), caller_thread_id, reply),
             Operation::Getattr(file) => {
                 self.start_request(RequestKind::Getattr, reply, async move |s, reply| {
                     let found = s
@@ -292,7 +292,7 @@ impl MountState {
         }
     }
 
-    fn lookup(self: &Arc<Self>, node: u64, name: Vec<u8>, reply: Reply) {
+    fn lookup(self: &Arc<Self>, node: u64, name: Vec<u8>, thread: u32, reply: Reply) {
         let parent = InodeId::from_st_ino(node);
         self.start_request(RequestKind::Lookup, reply, async move |s, reply| {
             let found = match &name[..] {
@@ -307,6 +307,7 @@ impl MountState {
                     s.fs.enoent_if_dir_removed(&[parent], s.fs.lookup(parent, name).await).await
                 }
             };
+            let found = found.inspect(|attr| s.pause_if_found_for_retry(attr, thread));
             let found = s.after_growth_in_kernel(found).await;
             s.reply_with_entry("lookup", node, &name, found, reply);
         });

@@ -199,7 +199,11 @@ impl MountState {
 
     /// Makes a decision that may lead to a change of the file through another node than before.
     /// `None`: the table is inactive.
-    fn decide<T>(&self, a: &Attr, f: impl FnOnce(&mut FileNodes, Instant) -> T) -> Option<T> {
+    pub(crate) fn decide<T>(
+        &self,
+        a: &Attr,
+        f: impl FnOnce(&mut FileNodes, Instant) -> T,
+    ) -> Option<T> {
         let decide = |nodes: &mut FileNodes, now| (f(nodes, now), nodes.current_node(a, now));
         let (decision, current) = self.file_nodes.update(a.inode, Some(a), decide)?;
         // Only the node with the inode's number has cached attributes, and may still have a name.

@@ -1,6 +1,6 @@
 //! Handles inodes that other clients have changed or removed while the kernel still uses them.
 
-use crate::file_nodes::NewOpen;
+use crate::file_nodes::{FileNodes, NewOpen};
 use crate::passthrough::Reservation;
 use crate::shim::MountState;
 use ebb_client::{
@@ -116,6 +116,19 @@ impl MountState {
         }
         refused_inode_by_thread.insert(thread, inode);
         ClientError::Stale
+    }
+
+    /// Pauses the file `found` if `thread` looks it up for the retry of a call on another file, as
+    /// after a rename. The kernel wouldn't retry the call after a second refusal (R276).
+    pub(crate) fn pause_if_found_for_retry(&self, found: &Attr, thread: u32) {
+        if found.kind == FileKind::File && self.file_nodes.is_active() {
+            let mut refused = self.lock_last_estale_inodes();
+            if refused.get(&thread).is_some_and(|inode| *inode != found.inode) {
+                refused.remove(&thread);
+                drop(refused);
+                self.decide(found, FileNodes::pause);
+            }
+        }
     }
 
     /// Whether this open or truncate is the kernel's retry after the mount returned ESTALE to
