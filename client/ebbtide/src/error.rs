@@ -32,7 +32,7 @@ pub enum ErrorKind {
     NotEmpty,
     /// The path or another argument is invalid.
     Invalid,
-    /// The data nodes are full, or a quota is used up.
+    /// The data nodes are full, a quota is used up, or the local cache has no room for a file.
     NoSpace,
     /// The client's token doesn't allow the call, has expired, or was revoked.
     Denied,

@@ -1,5 +1,6 @@
 """`map`: a file of the local cache as shared memory."""
 
+import errno
 import mmap
 import os
 import re
@@ -68,8 +69,9 @@ def test_a_file_is_evicted_only_after_its_mapping_has_ended(cached, stored, tmp_
     cached.put(stored, DATA[::-1])
     cached.close()
     ebb("flush", "--wait")
-    with pytest.raises(OSError, match="full"):
+    with pytest.raises(OSError, match="full.*raise cache_size") as raised:
         map_with_all_files_unused()
+    assert raised.value.errno == errno.ENOSPC
     assert bytes(view) == DATA
     del view
     assert bytes(map_with_all_files_unused()) == DATA[::-1]
@@ -115,8 +117,9 @@ def test_a_file_that_is_not_in_s3_is_a_copy_with_a_warning(cached):
 def test_each_error_names_its_cause(client, cached, top):
     cached.put(f"{top}/large", DATA * 2)
     ebb("flush", "--wait")
-    with pytest.raises(OSError, match="cache_size"):
+    with pytest.raises(OSError, match="raise cache_size") as raised:
         cached.map(f"{top}/large")
+    assert raised.value.errno == errno.ENOSPC
     with pytest.raises(OSError, match="no local cache.*cache_dir"):
         client.map(f"{top}/large")
     with ebbtide.Client(cache_dir="/dev/null") as broken:

@@ -88,6 +88,9 @@ pub enum ClientError {
     /// A file could not be fetched into the local cache. The text says what to do.
     #[error("{0}")]
     LocalCache(String),
+    /// The same, because the cache or its file system has no room for the file.
+    #[error("{0}")]
+    LocalCacheFull(String),
     /// Too many symbolic links.
     #[error("too many levels of symbolic links")]
     Loop,
@@ -108,7 +111,7 @@ impl ClientError {
             | Self::OutcomeLost(_) => libc::EIO,
             Self::WrongKey(_) => libc::EACCES,
             Self::Version(_) => libc::EPROTO,
-            Self::NoSpace(_) => libc::ENOSPC,
+            Self::NoSpace(_) | Self::LocalCacheFull(_) => libc::ENOSPC,
             Self::Stale => libc::ESTALE,
             Self::BadHandle => libc::EBADF,
             Self::Path(_) => libc::EINVAL,

@@ -22,7 +22,7 @@ impl FileSystem {
     /// no cache, or if the file is small, dirty, or has changed meanwhile.
     ///
     /// # Errors
-    /// Those of a read, and [`ClientError::LocalCache`] if the cache can't take the file.
+    /// Those of a read, and [`ClientError::LocalCacheFull`] or [`ClientError::LocalCache`].
     #[boxed]
     pub async fn fetch_whole_file(&self, handle: FileHandle) -> Result<Option<WholeFile>> {
         let (file, cache) = (self.file(handle)?, self.state.cluster.local_cache.as_ref());
@@ -39,7 +39,7 @@ impl FileSystem {
     /// all clients of that cache.
     ///
     /// # Errors
-    /// Those of an open and a read, and [`ClientError::LocalCache`] if the file isn't cached now.
+    /// Those of an open and of [`Self::fetch_whole_file`]. A dirty file is an error, too.
     #[boxed]
     pub async fn warm_file(&self, inode: InodeId) -> Result<()> {
         let failure = |why: &str| ClientError::LocalCache(why.to_owned());

@@ -296,7 +296,10 @@ impl LockedDirectory<'_> {
         }
         self.write_usage(usage)?;
         Err(match bytes > self.free_bytes()? || files > self.free_inodes()? {
-            true => io::Error::new(io::ErrorKind::StorageFull, "its file system is nearly full"),
+            true => io::Error::new(
+                io::ErrorKind::StorageFull,
+                "its file system is nearly full: free space there, or choose another cache_dir",
+            ),
             false => io::Error::new(
                 io::ErrorKind::QuotaExceeded,
                 "it is full of files that are in use, or were within 10 minutes: raise cache_size",

@@ -162,10 +162,8 @@ impl LocalCache {
 
     /// Fails if even an empty cache has no room for the object.
     pub(crate) fn check_room_for(&self, key: CacheKey) -> io::Result<()> {
-        match key.space_for(&(0..key.size)) <= self.config.size_bytes {
-            true => Ok(()),
-            false => Err(io::Error::other("the file is larger than the cache: raise cache_size")),
-        }
+        check_room_for_warm(std::iter::once(key.size), self.config.size_bytes)
+            .map_err(|why| io::Error::new(ErrorKind::QuotaExceeded, why))
     }
 
     /// Like [`Self::read`] for whole small files. The result is empty if the cache is unusable.

@@ -15,6 +15,7 @@ use crate::open::readahead::HINT_DISTANCE_BYTES_MAX;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::header::{FLAG_SEQUENTIAL_READ, SEQUENTIAL_GET_BYTES};
 use futures::{StreamExt, stream};
+use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -119,7 +120,7 @@ impl OpenInode {
             }
         }
         let why = "blocks are damaged or removed again and again: check its disk";
-        if is_clean { Err(cache.error(&why)) } else { Ok(false) }
+        if is_clean { Err(cache.error(&io::Error::other(why))) } else { Ok(false) }
     }
 
     /// Stops, and returns `false`, at the first reply that doesn't have the bytes of `key`.
@@ -165,7 +166,11 @@ impl OpenInode {
 }
 
 impl LocalCache {
-    fn error(&self, why: &dyn std::fmt::Display) -> ClientError {
-        ClientError::LocalCache(format!("local cache in {}: {why}", self.config.dir.display()))
+    fn error(&self, error: &io::Error) -> ClientError {
+        let why = format!("local cache in {}: {error}", self.config.dir.display());
+        match error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => ClientError::LocalCacheFull(why),
+            _ => ClientError::LocalCache(why),
+        }
     }
 }
