@@ -3,7 +3,7 @@
 //! All processes of one user share `DIR/ebb-cache-v2-UID`. A process that adds or removes files
 //! holds a lock on that directory. The file `usage` has an upper bound of the space in use. It only
 //! saves scans: if it is missing, damaged or of an earlier boot, a scan replaces it. A scan also
-//! removes the directory `v1` of release 0.1.0, which has another format.
+//! removes the directory `v1` of release 0.1.0, which has another format, once it is unused.
 //!
 //! **R250 Space is counted before it is used**, under a lock on the directory that all processes
 //! share. A scan corrects the count after a boot, and when the cache seems full. The scan evicts
@@ -85,15 +85,20 @@ pub(super) fn old_user_directory(dir: &Path) -> PathBuf {
     dir.join(format!("ebb-cache-v1-{}", nix::unistd::geteuid()))
 }
 
-/// Removes a directory of release 0.1.0, if it is this user's. Returns the bytes that it had. A
-/// client of that release makes it again.
-fn remove_old_directory(path: &Path) -> io::Result<u64> {
+/// Removes a directory of release 0.1.0, if it is this user's, and all its files are at least
+/// `age_seconds_min` old. Returns the bytes that it had. A client of that release makes it again.
+fn remove_old_directory(path: &Path, age_seconds_min: u64) -> io::Result<u64> {
     let uid = nix::unistd::geteuid().as_raw();
     if !path.symlink_metadata().is_ok_and(|stat| stat.is_dir() && stat.uid() == uid) {
         return Ok(0);
     }
-    let stats = std::fs::read_dir(path)?.filter_map(|entry| entry.ok()?.metadata().ok());
-    let bytes = stats.map(|stat| stat.blocks() * 512).sum();
+    let mut bytes = 0;
+    for stat in std::fs::read_dir(path)?.filter_map(|entry| entry.ok()?.metadata().ok()) {
+        if age_seconds(stat.mtime()) < age_seconds_min {
+            return Ok(0);
+        }
+        bytes += stat.blocks() * 512;
+    }
     std::fs::remove_dir_all(path).map(|()| bytes)
 }
 
@@ -270,7 +275,7 @@ impl LockedDirectory<'_> {
     /// Removes all cached data, also locked files, whose readers keep their bytes. Returns the size
     /// of all that was removed.
     pub(super) fn clear(&self) -> io::Result<u64> {
-        let mut freed = remove_old_directory(&self.directory.old_directory)?;
+        let mut freed = remove_old_directory(&self.directory.old_directory, 0)?;
         self.scan(|file| self.remove(&file).map(|()| freed += file.bytes))?;
         self.usage_file.set_len(0)?;
         Ok(freed)
@@ -335,12 +340,13 @@ impl LockedDirectory<'_> {
     /// Counts all files. Evicts the longest unused ones until a tenth of the cache is free, and at
     /// least `needed_bytes`. So one scan serves many stores.
     fn count_and_evict(&self, needed_bytes: u64, bytes_max: u64) -> io::Result<Usage> {
+        let evictable_age = UNUSED_SECONDS_MIN + MTIME_UPDATE_SECONDS;
         // After a failure, the next scan tries again.
-        let _ = remove_old_directory(&self.directory.old_directory);
+        let _ = remove_old_directory(&self.directory.old_directory, evictable_age);
         let (began, mut usage, mut oldest) = (Instant::now(), Usage::default(), BinaryHeap::new());
         self.scan(|file| {
             (usage.bytes, usage.files) = (usage.bytes + file.bytes, usage.files + 1);
-            if age_seconds(file.mtime) >= UNUSED_SECONDS_MIN + MTIME_UPDATE_SECONDS {
+            if age_seconds(file.mtime) >= evictable_age {
                 oldest.push(file);
             }
             if oldest.len() > EVICTIONS_PER_SCAN_MAX {

@@ -296,17 +296,22 @@ async fn a_whole_file_in_use_is_not_evicted_and_keeps_its_bytes_after_a_clear() 
 }
 
 #[tokio::test]
-async fn the_directory_of_the_first_release_is_removed_by_a_clear_and_by_a_scan() {
-    for is_cleared in [true, false] {
+async fn the_directory_of_the_first_release_is_removed_by_a_clear_and_if_unused_by_a_scan() {
+    for (is_cleared, is_used) in [(true, true), (false, true), (false, false)] {
         let dir = tempfile::tempdir().expect("a directory");
         let old = directory::old_user_directory(dir.path());
         std::fs::create_dir(&old).expect("made");
-        std::fs::write(old.join(file_name(7)), object(1, MIB).1).expect("a file");
+        for (hash, minutes) in [(7, 60), (8, if is_used { 9 } else { 12 })] {
+            let path = old.join(file_name(hash));
+            std::fs::write(&path, object(1, MIB).1).expect("a file");
+            let used_at = SystemTime::now() - Duration::from_secs(minutes * 60);
+            File::open(path).and_then(|file| file.set_modified(used_at)).expect("aged");
+        }
         match is_cleared {
             true => assert!(clear_local_cache(dir.path()).expect("cleared") > 0),
             false => store(&cache_in(dir.path(), MIB), &object(1, 100)).await,
         }
-        assert!(!old.exists());
+        assert_eq!(old.join(file_name(7)).exists(), is_used && !is_cleared);
     }
 }
 
