@@ -298,6 +298,17 @@ fn unsafe_code_is_in_three_places_only() {
 }
 
 #[test]
+fn each_command_repeats_a_call_that_the_leader_puts_off() {
+    // `ebb meta add` has a loop of its own, which shows the leader's reason.
+    let is_checked = |path: &str| path.starts_with("client/cli/src/") && !path.ends_with("meta.rs");
+    let mut offenders = Vec::new();
+    for source in sources().iter().filter(|source| is_checked(&source.path)) {
+        offenders.extend(lines(&source.path, &source.text, |line| line.contains(".call(&")));
+    }
+    none("use `call_until_decided` or `call_long`, or a user gets `Again`", &offenders);
+}
+
+#[test]
 fn nothing_is_left_for_later() {
     let words = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
     let macros = [concat!("to", "do!"), concat!("unimple", "mented!")];

@@ -2,14 +2,16 @@
 //! which loses the data that only this node had (PROTOCOL R24).
 
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{STATUS_TIMEOUT, send_admin_call};
+use ebb_cli::admin::{
+    STATUS_TIMEOUT, send_admin_call, send_admin_call_with_timeout, unexpected_reply_error,
+};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::NodeAbandonReport;
-use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus};
 use ebb_rpc::MetaClient;
 use serde::Serialize;
 use std::time::Duration;
@@ -201,14 +203,11 @@ async fn drain_node(cli: &GlobalOptions, name: &str, wait: bool) -> Result<(), C
 
 async fn abandon_node(cli: &GlobalOptions, args: &NodeAbandonArgs) -> Result<(), CliError> {
     let call = AdminCall::Abandon { node: NodeId(args.node), yes: args.yes };
-    let report =
-        match find::admin_meta_client(cli)?.call(&Request::Admin(call), NODE_CALL_TIMEOUT).await {
-            Ok(Response::Admin(Ok(AdminReply::Abandoned(report)))) => report,
-            Ok(Response::Admin(Err(FsError::Invalid(why)))) => return Err(CliError::new(why)),
-            Ok(Response::Admin(Err(e))) => return Err(CliError::new(e.to_string())),
-            Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
-            Err(e) => return Err(CliError::new(e.to_string())),
-        };
+    let meta = find::admin_meta_client(cli)?;
+    let report = match send_admin_call_with_timeout(&meta, call, NODE_CALL_TIMEOUT).await? {
+        AdminReply::Abandoned(report) => report,
+        other => return Err(unexpected_reply_error(&other)),
+    };
     if cli.json {
         return output::print_json(&report);
     }

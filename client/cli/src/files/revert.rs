@@ -33,7 +33,7 @@ pub(crate) async fn revert_command(cli: &GlobalOptions, args: &RevertArgs) -> Re
 async fn revert_refused_changes(cli: &GlobalOptions) -> Result<(), CliError> {
     let call = Request::Admin(AdminCall::Revert);
     let report = flush_report_from_reply(
-        find::admin_meta_client(cli)?.call(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?,
+        find::admin_meta_client(cli)?.call_long(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?,
     )?;
     if cli.json {
         output::print_json(&serde_json::json!({
@@ -65,7 +65,7 @@ async fn drop_stuck_data(cli: &GlobalOptions, path: &str, yes: bool) -> Result<(
     });
     let call = Request::Admin(AdminCall::DropStuckData { inode: top.await?.inode, yes });
     let meta = find::admin_meta_client(cli)?;
-    let report = match meta.call(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await? {
+    let report = match meta.call_long(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await? {
         Response::Admin(Ok(AdminReply::Abandoned(report))) => report,
         Response::Admin(Err(e)) => return Err(e.into()),
         other => return Err(CliError::new(format!("unexpected reply {other:?}"))),

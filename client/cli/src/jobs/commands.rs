@@ -347,7 +347,7 @@ pub(crate) fn job_json(job: &JobInfo) -> serde_json::Value {
 /// Lists all jobs. The query needs no session, so it works during a shutdown.
 pub(crate) async fn fetch_all_jobs(cli: &GlobalOptions) -> Result<Vec<JobInfo>, CliError> {
     let query = Request::Query { session: SessionId(0), query: Query::Jobs };
-    match find::admin_meta_client(cli)?.call(&query, LIST_JOBS_TIMEOUT).await? {
+    match find::admin_meta_client(cli)?.call_until_decided(&query, LIST_JOBS_TIMEOUT).await? {
         Response::Query(reply) => match reply? {
             QueryReply::Jobs(jobs) => Ok(jobs),
             other => Err(CliError::new(format!("unexpected reply {other:?}"))),
