@@ -1,13 +1,15 @@
 //! A program opens a new file, appends and closes it for each record (docs/change/PROTOCOL.md,
 //! R272).
 
-use super::cluster::{TestCluster, let_time_pass, queueing, random_bytes};
+use super::cluster::{TestCluster, let_time_pass, queueing, random_bytes, until};
 use super::queued::{OWNER, at_once, close, delegate, make};
+use super::staged::held_dir;
 use super::takeover::Client;
 use ebb_client::{
     ClientConfig, ClientError, Cluster, FileHandle, FileSystem, InodeId, Journal, LockMode,
     RangeLockRequest, Result, SetAttr, Syscall,
 };
+use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::os::{Link, Machine};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -114,6 +116,29 @@ fn a_recall_waits_for_appends_that_a_node_is_slow_to_take() {
             cluster.rules.release(session);
         };
         assert_eq!(tokio::join!(read(&other, "d/log"), release).0, b"abc");
+    });
+}
+
+/// The commit of the open file's append waits for the log, whose node doesn't answer.
+#[test]
+fn a_recall_waits_five_seconds_at_most_for_a_commit_behind_another_directorys_appends() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start_behind_proxies(1).await;
+        let (fs, other) = (cluster.queueing_fs("writer").await, cluster.fs("other").await);
+        let (log, session) = (Log::new(&fs, "d").await, fs.cluster().session_id());
+        let dir = held_dir(&fs, "e").await.inode;
+        let open = make(&fs, dir, "open").await;
+        fs.append_returning_offset(open.handle, b"mine").await.expect("buffered");
+        fs.sync_data(open.handle).await.expect("the node has it");
+        log.queue(&fs, b"c").await;
+        cluster.rules.lose_next_write_of(session);
+        let began = Instant::now();
+        other.lookup(dir, b"open").await.expect("there");
+        assert_eq!(began.elapsed().as_secs(), 5);
+        cluster.rules.release(session);
+        close(&fs, &open).await;
+        assert_eq!(read(&other, "e/open").await, b"mine");
+        assert_eq!(read(&other, "d/log").await, b"abc");
     });
 }
 
@@ -430,6 +455,68 @@ fn each_record_arrives_once_at_whichever_write_to_the_journal_the_client_dies() 
             if at_death.call == CALL_COUNT {
                 return assert!(writes > 15, "only {writes} writes");
             }
+        }
+    });
+}
+
+#[test]
+fn a_recall_and_a_change_wait_for_the_appends_that_a_takeover_has_restored() {
+    ebb_sim::test(|| async {
+        let cluster = TestCluster::start_behind_proxies(1).await;
+        let other = cluster.fs("other").await;
+        for dir in ["recalled", "changed"] {
+            let (client, (tell, told)) = (Client::of(&cluster), std::sync::mpsc::channel());
+            let program = async move |fs: FileSystem, _| {
+                let log = Log::new(&fs, dir).await;
+                log.queue(&fs, b"c").await;
+                tell.send((log, fs.cluster().session_id())).expect("the test waits");
+            };
+            client.live(program).await;
+            let (log, session) = told.recv().expect("a log");
+            cluster.rules.lose_next_write_of(session);
+            let (fs, _) = client.start(Vec::new()).await;
+            assert_eq!(fs.cluster().session_id(), session);
+            let node = async {
+                cluster.rules.lost(session).await;
+                sleep(Duration::from_secs(3)).await;
+                cluster.rules.release(session);
+            };
+            let size = async {
+                if dir == "recalled" {
+                    return other.lookup(log.dir, b"log").await.expect("there").size;
+                }
+                fs.mkdir(InodeId::ROOT, b"_SUCCESS", 0o755, OWNER).await.expect("made");
+                log.committed_size(&fs).await
+            };
+            assert_eq!(tokio::join!(size, node).0, 3, "{dir}");
+            assert_eq!(read(&other, &format!("{dir}/log")).await, b"abc");
+            fs.close().await.expect("nothing is lost");
+        }
+    });
+}
+
+/// That release would never release a kept open, and would write the others without the claim.
+#[test]
+fn no_append_or_growth_stays_in_a_mount_that_the_previous_release_could_take_over() {
+    ebb_sim::test(|| async {
+        let mut plan = ClusterPlan { begins_with_oldest_version: true, ..TestCluster::plan() };
+        plan.timings.finish_upgrade_after_ms = 20_000;
+        let cluster = TestCluster::start_with(plan).await;
+        let (fs, journal) = Client::of(&cluster).start(Vec::new()).await;
+        for (version, is_local) in [(1, false), (2, true)] {
+            until("the version", || async { (journal.version().0 == version).then_some(()) }).await;
+            let log = Log::new(&fs, &format!("d{version}")).await;
+            assert_eq!(log.append(&fs, b"c").await.expect("a record"), is_local, "a log's close");
+
+            let new = make(&fs, log.dir, "appended").await;
+            let (appended, was_local) = at_once(fs.append_returning_offset(new.handle, b"a")).await;
+            assert_eq!((appended.expect("an append"), was_local), (0, is_local), "an append");
+            close(&fs, &new).await;
+
+            let new = make(&fs, log.dir, "grown").await;
+            let (grown, was_local) = at_once(fs.grow_file_to(new.handle, 9)).await;
+            assert_eq!((grown.is_ok(), was_local), (true, is_local), "a growth");
+            close(&fs, &new).await;
         }
     });
 }

@@ -227,7 +227,7 @@ fn a_file_grows_past_the_limit_of_the_queue_in_each_way() {
     ebb_sim::test(|| async {
         let cluster = TestCluster::start(1).await;
         let (fs, other) = (cluster.queueing_fs("maker").await, cluster.fs("other").await);
-        for (n, size) in (0..6).zip([MIB, MIB + 1].repeat(3)) {
+        for (n, size) in (0..8).zip([MIB, MIB + 1].repeat(4)) {
             let file = make(&fs, held_dir(&fs, &format!("d{n}")).await.inode, "f").await;
             let mut all = bytes(n, 100);
             append(&fs, &file, &all).await;
@@ -236,41 +236,46 @@ fn a_file_grows_past_the_limit_of_the_queue_in_each_way() {
                 match n / 2 {
                     0 => resize(&fs, &file, size).await,
                     1 => fs.grow_file_to(file.handle, size as u64).await.expect("a fallocate"),
-                    _ => _ = append(&fs, &file, &all[100..]).await,
+                    2 => _ = append(&fs, &file, &all[100..]).await,
+                    _ => write(&fs, &file, size - 1, &[0]).await,
                 }
-                close(&fs, &file).await;
             };
-            assert_eq!(at_once(grow).await.1, size == MIB, "file {n}");
+            // Only the leader can refuse a large size, as for a quota. A write is always buffered.
+            assert_eq!(at_once(grow).await.1, size == MIB || n / 2 >= 2, "file {n}");
+            assert_eq!(at_once(close(&fs, &file)).await.1, size == MIB, "file {n}");
             assert!(other.read_file(format!("d{n}/f").as_bytes()).await.expect("read") == all);
         }
     });
 }
 
+/// The other client recalls only the directory to which the file has moved.
 #[test]
 fn a_file_is_renamed_while_it_is_open_twice() {
     ebb_sim::test(|| async {
         let cluster = TestCluster::start(1).await;
         let (fs, other) = (cluster.queueing_fs("maker").await, cluster.fs("other").await);
-        for (name, is_queued) in [("queued", true), ("sent", false)] {
-            let dir = held_dir(&fs, name).await.inode;
-            let first = make(&fs, dir, "tmp").await;
+        for (n, is_queued) in [true, false].repeat(2).into_iter().enumerate() {
+            let to = held_dir(&fs, &format!("to{n}")).await.inode;
+            let from = if n < 2 { to } else { held_dir(&fs, &format!("from{n}")).await.inode };
+            let first = make(&fs, from, "tmp").await;
             let second = open(&fs, &first, WRITE).await;
             match is_queued {
                 true => fs.flush(first.handle).await.expect("a close"),
                 false => _ = append(&fs, &first, b"one ").await,
             }
-            let (renamed, was_queued) = at_once(fs.rename(dir, b"tmp", dir, b"f", 0)).await;
+            let (renamed, was_queued) = at_once(fs.rename(from, b"tmp", to, b"f", 0)).await;
             renamed.expect("renamed");
             assert_eq!(was_queued, is_queued);
             if is_queued {
                 append(&fs, &first, b"one ").await;
             }
-            append(&fs, &second, b"two ").await;
+            append_line(&other, other.lookup(to, b"f").await.expect("there").inode, b"two ").await;
+            append(&fs, &second, b"three ").await;
             close(&fs, &first).await;
-            append(&fs, &second, b"three").await;
+            append(&fs, &second, b"four").await;
             close(&fs, &second).await;
-            let read = other.read_file(format!("{name}/f").as_bytes()).await;
-            assert_eq!(read.expect("read"), "one two three");
+            let read = other.read_file(format!("to{n}/f").as_bytes()).await;
+            assert_eq!(read.expect("read"), "one two three four", "case {n}");
         }
     });
 }

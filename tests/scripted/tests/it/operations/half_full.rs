@@ -1,11 +1,12 @@
 //! Small files on a node that fills up with dirty data: their closes are queued for as long as the
-//! node will have room for them (R254).
+//! node will have room for them (R254), and they are flushed sooner the fuller it is.
 
 use super::client::Client;
-use super::rig::{MIB, Rig, only_if, plan, random_bytes, run};
+use super::rig::{MIB, MINUTE, Rig, only_if, plan, random_bytes, run, wait_for};
 use crate::common::SECOND;
 use ebb_client::FileHandle;
 use ebb_sim::cluster::ClusterPlan;
+use ebb_sim::os::now;
 use ebb_sim::s3::FaultKind;
 use tokio::time::sleep;
 
@@ -83,4 +84,28 @@ fn a_node_that_is_nearly_full_gets_no_queued_files() {
         rig.serve_all();
         m.close(ballast).await;
     });
+}
+
+/// Returns after how many whole seconds a new file is in the bucket. The usual delay is 10 minutes.
+async fn seconds_until_flush_at(rig: &Rig, permille: u16) -> u64 {
+    let m = start(rig, 128).await;
+    rig.choose_faults(|r| only_if(r.key.starts_with(".ebb/tmp"), FaultKind::Hold));
+    let ballast = fill_to(rig, &m, permille).await;
+    let began = now();
+    m.write_synced("young", "text").await;
+    wait_for("the flush", MINUTE, async || rig.has("young", "text")).await;
+    let waited = now() - began;
+    rig.serve_all();
+    m.close(ballast).await;
+    waited.as_secs()
+}
+
+#[test]
+fn a_young_file_waits_five_seconds_for_its_flush_while_a_node_is_two_thirds_full() {
+    run(async |rig| assert_eq!(seconds_until_flush_at(rig, 660).await, 5));
+}
+
+#[test]
+fn a_young_file_is_flushed_after_a_second_when_a_node_is_seventy_percent_full() {
+    run(async |rig| assert_eq!(seconds_until_flush_at(rig, 700).await, 1));
 }
