@@ -461,6 +461,15 @@ def test_a_mapping_outlives_a_cache_that_is_full_or_cleared():
         check_no_backing_id_is_left(m)
 
 
+def test_a_whole_file_that_is_damaged_in_the_cache_is_not_frozen_until_a_warm_repairs_it():
+    with cluster(nodes=1) as c:
+        _, m = whole_files(c, {"f": OLD})
+        write(next((c.dir.parent / "cache").glob("*/*.sums")).with_suffix(""), b"bad")
+        check(head(m / "f") == b"old" and stats(m)["frozen_opens"] == 0, "damage was passed on")
+        c.ebb("warm", "--local", m)
+        wait_for("a frozen open", lambda: head(m / "f") == b"old" and stats(m)["frozen_opens"])
+
+
 def check_works_as_before(c, m, why):
     c.ebb("warm", "--local", m)
     for _ in range(3):
