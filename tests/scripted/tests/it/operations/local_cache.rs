@@ -406,3 +406,21 @@ fn the_bucket_has_an_idle_writers_first_change_at_a_write_through_close() {
         }
     });
 }
+
+#[test]
+fn an_idle_writer_of_a_replaced_object_gets_an_error_and_changes_nothing() {
+    run(async |rig| {
+        let (dir, new) = (tempdir().expect("a directory"), random_bytes(SIZE));
+        let (writer, _, _) = start_with_cached_file(rig, &dir).await;
+        let (file, other) = (writer.open_to_write("f").await, rig.mount().await);
+        rig.put("f", new.clone());
+        wait_for("the new object", MINUTE, async || {
+            other.try_read("f").await.is_ok_and(|read| read == new)
+        })
+        .await;
+        let written = Box::pin(writer.fs.write(file, 0, b"late")).await;
+        assert_eq!(errno(written.and(Box::pin(writer.fs.flush(file)).await)), libc::ESTALE);
+        rig.flush().await;
+        assert!(rig.has("f", &new));
+    });
+}
