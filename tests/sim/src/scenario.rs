@@ -2,8 +2,8 @@
 
 use crate::cluster::{ClusterPlan, Limits, SecondBucketPlan, SimCluster};
 use crate::faults::{FaultKind, FaultPlan};
-use crate::oracles::{require, status};
-use crate::os::{pick, rng, with_separate_rng};
+use crate::oracles::{clean_extents, require, status};
+use crate::os::{Process, pick, rng, with_separate_rng};
 use crate::s3::S3Features;
 use crate::workload::{Surge, Workload, WorkloadPlan};
 use clap::ValueEnum;
@@ -126,6 +126,7 @@ fn slowdown(surge: Surge) -> FaultKind {
 /// Runs a workload under faults. Then ends the faults, and checks all that the cluster promises.
 pub async fn run_plans(cluster: ClusterPlan, workload: WorkloadPlan, faults: FaultPlan) {
     let cluster = SimCluster::start(cluster).await;
+    Process::current().spawn_detached(clean_extents::watch(cluster.clone()));
     let may_remove_bucket = faults.kinds.contains(&FaultKind::RemoveBucket);
     let workload = Workload::start(&cluster, WorkloadPlan { may_remove_bucket, ..workload }).await;
     faults.inject(&cluster).await;

@@ -566,6 +566,14 @@ impl CommandContext<'_> {
         }
         if n.is_new || n.layout.content_id != n.content_id_at_load {
             n.command_sequences.last_object_sequence = self.command_sequence;
+            // The simulator compares the nodes' cached bytes with this object.
+            tracing::trace!(
+                target: "ebb::content",
+                inode = n.id.0,
+                content_id = n.layout.content_id.0,
+                etag = n.layout.backing_object.as_ref().map_or("", |b| b.etag.as_str()),
+                "an inode has a new content"
+            );
         }
         if n.parent_at_load != Some(n.parent) {
             if n.nlink > 0 {

@@ -5,6 +5,7 @@
 //! down until [`Server::start`].
 
 use super::program::{Cause, DISK_LATENCY_MAX, Program, ProgramError};
+use crate::node::NodeDevices;
 use crate::os::{self, Machine, Process};
 use crate::s3::S3Server;
 use ebb_dataplane_protocol::auth::ClusterKey;
@@ -217,6 +218,14 @@ impl Server {
         self.lose_power();
         if let Program::Node { devices, .. } = &self.0.program {
             devices.wipe_one(core);
+        }
+    }
+
+    /// Returns the devices of a data node.
+    pub fn devices(&self) -> Option<&NodeDevices> {
+        match &self.0.program {
+            Program::Node { devices, .. } => Some(devices),
+            Program::Meta { .. } => None,
         }
     }
 

@@ -4,7 +4,7 @@
 
 use super::FaultKind;
 use crate::cluster::{Limits, Server, Severity, SimCluster};
-use crate::os::{Link, Machine, Process, ROUND_TIME_DEFAULT, count, pick, rng};
+use crate::os::{self, Link, Machine, Process, ROUND_TIME_DEFAULT, count, pick, rng};
 use crate::s3::{FaultScope, S3Faults, S3Server};
 use ebb_bucket::Operation;
 use ebb_metaplane_protocol::AdminCall;
@@ -24,6 +24,11 @@ pub(super) const UNTIL_THE_END: Duration = Duration::MAX;
 pub(super) const S3_CUT_OFF_LENGTH: Duration = Duration::from_secs(55);
 /// The most data nodes that a resize asks for.
 const NODES_MAX: u32 = 5;
+/// How long [`FaultKind::MoveBack`] waits for an object to be replaced, and how often it looks.
+const REPLACEMENT_WAIT_MAX: Duration = Duration::from_secs(10);
+const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// After this time, the groups of a killed node have other members.
+const TIME_UNTIL_GROUPS_MOVE: Duration = Duration::from_secs(8);
 
 struct Fault<'a> {
     cluster: &'a SimCluster,
@@ -57,6 +62,7 @@ pub(super) async fn inject(cluster: &SimCluster, kind: FaultKind, length: Durati
         FaultKind::MildSlowUploads => fault.s3(slow_s3(FaultScope::LargeUploads, 50_000)).await,
         FaultKind::MildSlowReads => fault.s3(draw_slow_reads(cluster)).await,
         FaultKind::Resize => fault.resize().await,
+        FaultKind::MoveBack => fault.move_back().await,
         FaultKind::RemoveBucket => fault.remove_bucket(),
         FaultKind::S3CutOff => Fault { length: S3_CUT_OFF_LENGTH, ..fault }.s3_cut_off().await,
         FaultKind::PacketLoss => fault.packet_loss().await,
@@ -227,6 +233,33 @@ impl Fault<'_> {
         let call = self.cluster.admin(AdminCall::SetDesiredNodes { nodes });
         let _ = timeout(CALL_TIMEOUT, call).await;
         sleep(self.length).await;
+    }
+
+    async fn move_back(&self) {
+        let Some(first) = self.cluster.nodes().choose(&mut rng()).cloned() else { return };
+        self.report(format_args!("{} gets SIGTERM, until an object is replaced", first.name()));
+        first.stop().await;
+        let uploader = timeout(REPLACEMENT_WAIT_MAX, self.node_that_replaces_an_object()).await;
+        first.start();
+        if let Ok(uploader) = uploader {
+            uploader.kill();
+            self.report(format_args!("{} is killed after its upload", uploader.name()));
+            sleep(self.length + TIME_UNTIL_GROUPS_MOVE).await;
+            uploader.start();
+        }
+    }
+
+    /// Waits until a data node's upload replaces an object of the first bucket. Returns that node.
+    async fn node_that_replaces_an_object(&self) -> Server {
+        loop {
+            let since = os::now();
+            sleep(UPLOAD_POLL_INTERVAL).await;
+            let change = self.cluster.s3().latest_change();
+            let by = change.filter(|c| c.time >= since && c.before.is_some()).and_then(|c| c.by);
+            if let Some(node) = self.cluster.nodes().into_iter().find(|n| Some(n.machine()) == by) {
+                return node;
+            }
+        }
     }
 
     fn remove_bucket(&self) {

@@ -69,6 +69,9 @@ pub enum FaultKind {
     MildSlowReads,
     /// The operator asks for another number of data nodes, which may be zero.
     Resize,
+    /// A data node gets SIGTERM. It starts again when another node has replaced an object, and that
+    /// one gets SIGKILL before it hears the result. So groups return with a notice that is open.
+    MoveBack,
     /// The operator removes the second bucket, and adds it again.
     RemoveBucket,
     /// A leader, a data node or both don't reach the first bucket, until their work can move.
@@ -95,6 +98,7 @@ impl FaultKind {
     fn applies_to(self, cluster: &ClusterPlan) -> bool {
         match self {
             Self::Resize | Self::DeviceError | Self::LostOnlyCopy => cluster.nodes > 0,
+            Self::MoveBack => cluster.nodes > 1,
             Self::RemoveBucket => cluster.second_bucket.is_some(),
             Self::LostDisk => cluster.replicas > 1 || cluster.servers >= 3 && cluster.voters == 0,
             _ => true,

@@ -5,7 +5,7 @@
 use super::TinyCoreLimits;
 use crate::os::{self, count, rng};
 use ebb_dataplane::environment::Device;
-use ebb_store::{BLOCK_SIZE, BlockingDeviceIo};
+use ebb_store::{BLOCK_SIZE, BlockingDeviceIo, CleanExtent, list_clean_extents};
 use rand::Rng;
 use rand::seq::SliceRandom;
 use std::collections::BTreeMap;
@@ -101,6 +101,25 @@ impl NodeDevices {
 
     pub fn failed_write_count(&self) -> u64 {
         self.lock().failed_write_count
+    }
+
+    /// Returns the clean extents that a restart would find, each with its core. A device without a
+    /// store has none.
+    pub fn clean_extents(&self) -> Vec<(usize, CleanExtent)> {
+        let mut found = Vec::new();
+        for (core, disk) in self.lock().disks.iter().enumerate() {
+            let extents = list_clean_extents(&mut DiskView(disk)).unwrap_or_default();
+            found.extend(extents.into_iter().map(|extent| (core, extent)));
+        }
+        found
+    }
+
+    /// Returns bytes of a core's device, from the start of a block on.
+    pub fn peek(&self, core: usize, offset: u64, length: usize) -> Vec<u8> {
+        let mut bytes = vec![0; length.next_multiple_of(BLOCK_SIZE)];
+        self.lock().disks[core].read(offset, &mut bytes);
+        bytes.truncate(length);
+        bytes
     }
 
     /// Sets the limits with which the node's cores start from now on.
@@ -233,6 +252,28 @@ impl Disk {
             }
             self.durable.insert(number, bytes.into());
         }
+    }
+}
+
+/// Reads a disk for an oracle, and changes nothing.
+struct DiskView<'a>(&'a Disk);
+
+impl BlockingDeviceIo for DiskView<'_> {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.0.size_bytes)
+    }
+
+    fn read_at(&mut self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        self.0.read(offset, into);
+        Ok(())
+    }
+
+    fn write_at(&mut self, _: u64, _: &[u8]) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -12,10 +12,12 @@
 //!
 //! `history.rs` checks calls on contended names, `objects.rs` requests to gateways, `exclusion.rs`
 //! locks and appends, `order.rs` checkpoints in the bucket, and `status.rs` what the cluster says
-//! about itself. `heap.rs` and `cluster/log_reads.rs` check the bounds of memory.
+//! about itself. `heap.rs` and `cluster/log_reads.rs` check the bounds of memory, and
+//! `clean_extents.rs` the nodes' caches.
 
 pub mod bucket;
 pub mod calls;
+pub mod clean_extents;
 pub mod content;
 pub mod exclusion;
 pub mod file;

@@ -29,4 +29,4 @@ pub use scheduler::{
     Outcome, RunOptions, SeededRng, fail, now, pick, rng, run, sleep, with_separate_rng,
 };
 pub use tcp::transfer;
-pub use trace::{count, note};
+pub use trace::{count, etag_of_content, note};

@@ -250,6 +250,11 @@ impl S3Server {
         self.state().requests.clone()
     }
 
+    /// Returns the latest change of an object.
+    pub fn latest_change(&self) -> Option<Change> {
+        self.state().changes.last().cloned()
+    }
+
     /// Returns all changes of objects so far, in order.
     pub fn changes(&self) -> Vec<Change> {
         self.state().changes.clone()
