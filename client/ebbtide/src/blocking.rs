@@ -110,6 +110,16 @@ impl Client {
         self.runtime.block_on(self.client.create_dir(path))
     }
 
+    /// Keeps a path in the cluster's cache. See [`crate::Client::keep_warm`].
+    pub fn keep_warm(&self, path: &str) -> Result<()> {
+        self.runtime.block_on(self.client.keep_warm(path))
+    }
+
+    /// Undoes [`Self::keep_warm`].
+    pub fn stop_keeping_warm(&self, path: &str) -> Result<()> {
+        self.runtime.block_on(self.client.stop_keeping_warm(path))
+    }
+
     /// Removes a file, or an empty directory. See [`crate::Client::delete`].
     pub fn delete(&self, path: &str) -> Result<()> {
         self.runtime.block_on(self.client.delete(path))

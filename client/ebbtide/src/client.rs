@@ -481,6 +481,19 @@ impl Client {
         Writer::create_unnamed_file(self, path, how).await
     }
 
+    /// Has the cluster fetch a file or directory, and keep it in its cache, as `ebb warm --keep`
+    /// does. Doesn't wait for the fetch. With a token, fails with [`ErrorKind::Denied`].
+    pub async fn keep_warm(&self, path: &str) -> Result<()> {
+        let kept = self.fs()?.set_path_kept(path.as_bytes(), true).await;
+        kept.map(drop).map_err(Error::map_client_error(path))
+    }
+
+    /// Undoes [`Self::keep_warm`]. The data stays in the cache until its space is needed.
+    pub async fn stop_keeping_warm(&self, path: &str) -> Result<()> {
+        let kept = self.fs()?.set_path_kept(path.as_bytes(), false).await;
+        kept.map(drop).map_err(Error::map_client_error(path))
+    }
+
     /// The number of this client's session, as `ebb status --verbose` shows it. It changes if the
     /// cluster has ended the session, after 30 s without contact.
     pub fn session_id(&self) -> u64 {

@@ -339,6 +339,17 @@ class AsyncFiles(PathScope):
         connection, path = self._resolve(path)
         await wait(connection.create_dir(path))
 
+    async def keep_warm(self, path: Path) -> None:
+        """Has the cluster fetch a file or directory, and keep it in its cache, as
+        `ebb warm --keep` does. Doesn't wait for the fetch. Needs the cluster's key."""
+        connection, path = self._resolve(path)
+        await wait(connection.keep_warm(path))
+
+    async def stop_keeping_warm(self, path: Path) -> None:
+        """Undoes `keep_warm`. The data stays in the cache until its space is needed."""
+        connection, path = self._resolve(path)
+        await wait(connection.stop_keeping_warm(path))
+
     async def delete(self, path: Path) -> None:
         """Removes a file, or an empty directory."""
         connection, path = self._resolve(path)

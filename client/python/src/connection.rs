@@ -423,6 +423,18 @@ impl Connection {
         })
     }
 
+    fn keep_warm(&self, py: Python<'_>, path: String) -> PyResult<Call> {
+        self.wrap_client_future_for_python(py, async move |client| {
+            Ok(client.keep_warm(&path).await?)
+        })
+    }
+
+    fn stop_keeping_warm(&self, py: Python<'_>, path: String) -> PyResult<Call> {
+        self.wrap_client_future_for_python(py, async move |client| {
+            Ok(client.stop_keeping_warm(&path).await?)
+        })
+    }
+
     fn delete(&self, py: Python<'_>, path: String) -> PyResult<Call> {
         self.wrap_client_future_for_python(py, async move |client| Ok(client.delete(&path).await?))
     }

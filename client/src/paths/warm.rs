@@ -1,22 +1,28 @@
-//! Fetches subtrees into the local cache, for the mount option `warm`.
+//! Fetches subtrees into the local cache, for the mount option `warm`. Also has the cluster keep
+//! a path in the data nodes' caches.
 
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::local_cache::{WHOLE_FILE_BYTES_MIN, check_room_for_warm};
-use crate::paths::path::WalkEntry;
+use crate::paths::path::{WalkEntry, components};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::attr::FileKind;
+use ebb_metaplane_protocol::user_table::UserTableChange;
 use futures::{StreamExt, stream};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// Maximum number of files that are warmed at the same time. The opens of these files wait.
 const FILES_IN_WARM_MAX: usize = 16;
 /// Maximum memory of the list of files.
 const WARM_LIST_BYTES_MAX: usize = 32 << 20;
+/// Timeout of a change of the kept paths. The leader replies when the bucket has their list.
+const KEEP_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The files of one warm.
 #[derive(Default)]
@@ -32,6 +38,19 @@ struct FileToWarm {
 }
 
 impl FileSystem {
+    /// Has the cluster keep an existing path in its cache, or stop that (R287). Needs the cluster's
+    /// key. Returns the path as the cluster's status has it.
+    pub async fn set_path_kept(&self, path: &[u8], is_kept: bool) -> Result<String> {
+        if is_kept {
+            self.resolve(path).await?;
+        }
+        let path = String::from_utf8(components(path)?.join(&b'/'))
+            .map_err(|_| ClientError::Path("a kept path must be UTF-8".into()))?;
+        let change = if is_kept { UserTableChange::Keep } else { UserTableChange::StopKeeping };
+        let call = AdminCall::Change(change(path.clone()));
+        self.cluster().send_admin_call(call, KEEP_CALL_TIMEOUT).await.map(|_| path)
+    }
+
     /// Fetches the files at and below `paths` into the local cache. Follows symbolic links to
     /// files. Sends to `begun` when the opens of the first files wait.
     ///

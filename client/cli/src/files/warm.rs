@@ -1,12 +1,13 @@
 //! `ebb warm` has the data nodes fetch a subtree from S3, and shows how far they have come. With
-//! `--local`, a mount fetches the subtree into its local cache.
+//! `--keep`, they keep it. With `--local`, a mount fetches the subtree into its local cache.
 
 use super::flush::send_admin_call_per_subtree;
-use super::session::resolve_subtree_roots;
+use super::session::{error_with_path, resolve_subtree_roots, strip_ebb_prefix, with_session};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
+use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::InodeId;
 use ebb_fuse::MountStats;
 use ebb_metaplane_protocol::warm::WarmProgress;
@@ -37,6 +38,13 @@ pub(crate) struct WarmArgs {
     /// Fetch the files into the local cache of their mount, and wait for that
     #[arg(long)]
     pub local: bool,
+    /// Keep the data in the cache: it is evicted last, and fetched again after a loss. Needs the
+    /// cluster's key
+    #[arg(long, conflicts_with = "local")]
+    pub keep: bool,
+    /// Stop keeping this path, and fetch nothing
+    #[arg(long, conflicts_with_all = ["local", "keep", "wait"])]
+    pub no_keep: bool,
 }
 
 /// Runs the command `ebb warm`.
@@ -46,6 +54,9 @@ pub(crate) async fn warm_cache_command(
 ) -> Result<(), CliError> {
     if args.local {
         return warm_local_cache(Path::new(&args.path), cli.json).await;
+    }
+    if args.keep || args.no_keep {
+        return change_kept_paths(cli, args).await;
     }
     let subtrees = resolve_subtree_roots(cli, &args.path).await?;
     let meta = find::admin_meta_client(cli)?;
@@ -57,6 +68,28 @@ pub(crate) async fn warm_cache_command(
         return Ok(());
     }
     show_progress(cli.json, CliError::s3, async || fetch_progress(&meta, &subtrees).await).await
+}
+
+/// Runs `ebb warm --keep` or `--no-keep`.
+async fn change_kept_paths(cli: &GlobalOptions, args: &WarmArgs) -> Result<(), CliError> {
+    let path = with_session(cli, async |fs| {
+        let changed = fs.set_path_kept(strip_ebb_prefix(&args.path), args.keep).await;
+        changed.map_err(error_with_path(&args.path))
+    })
+    .await?;
+    if !args.wait {
+        if args.keep && !cli.json {
+            output::print_note("ebb: the nodes fetch and keep it; `ebb status` shows how far");
+        }
+        return Ok(());
+    }
+    let meta = find::admin_meta_client(cli)?;
+    let next = async || -> Result<WarmProgress, CliError> {
+        let status = fetch_cluster_status_with_timeout(&meta, PROGRESS_CALL_TIMEOUT).await?;
+        let kept = status.kept.into_iter().find(|kept| kept.path == path);
+        Ok(kept.ok_or_else(|| CliError::new(format!("/{path} is no longer kept")))?.progress)
+    };
+    show_progress(cli.json, CliError::new, next).await
 }
 
 /// Shows the progress until it is done. `failure` makes the error if not all was fetched.
@@ -74,7 +107,7 @@ async fn show_progress(
         bar.set_length(progress.total_bytes);
         bar.set_position(progress.fetched_bytes + progress.failed_bytes);
         if is_json && shown.as_ref() != Some(&progress) {
-            print_as_json_line(&progress)?;
+            output::print_json_line(&serde_json::json!(progress))?;
         }
         if progress.is_done {
             break progress;
@@ -187,17 +220,4 @@ async fn fetch_progress(meta: &MetaClient, subtrees: &[InodeId]) -> Result<WarmP
         sum = sum.merged_with(progress);
     }
     Ok(sum)
-}
-
-fn print_as_json_line(progress: &WarmProgress) -> Result<(), CliError> {
-    let line = serde_json::json!({
-        "files": progress.file_count,
-        "bytes": progress.total_bytes,
-        "fetched_bytes": progress.fetched_bytes,
-        "failed_bytes": progress.failed_bytes,
-        "listed": progress.is_listed,
-        "done": progress.is_done,
-        "error": progress.first_error,
-    });
-    output::print_json_line(&line)
 }

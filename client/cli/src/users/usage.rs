@@ -108,7 +108,16 @@ pub(crate) fn byte_seconds_json(used: StorageByteMillis) -> serde_json::Value {
 
 pub(crate) fn bill_line_json(line: &BillLine) -> serde_json::Value {
     let user = Some(&line.user).filter(|user| !user.is_empty());
-    serde_json::json!({ "user": user, "path": line.path, "byte_seconds": byte_seconds_json(line.used) })
+    let mut byte_seconds = byte_seconds_json(line.used);
+    let [.., kept] = columns_of_line(line);
+    byte_seconds["kept"] = kept.into();
+    serde_json::json!({ "user": user, "path": line.path, "byte_seconds": byte_seconds })
+}
+
+/// The byte-seconds of a line: stored, on devices, in memory, and kept.
+fn columns_of_line(line: &BillLine) -> [f64; 4] {
+    let [stored, device, memory] = usage_as_byte_seconds(line.used);
+    [stored, device, memory, (line.kept / 1_000) as f64]
 }
 
 /// A sentence about the storage and the cache that a job has used so far.
@@ -160,28 +169,28 @@ pub(crate) async fn usage_command(
         return output::print_json(&lines.iter().map(bill_line_json).collect::<Vec<_>>());
     }
     if args.csv {
-        output::print_line("user,path,stored_byte_s,cached_device_byte_s,cached_memory_byte_s")?;
-        return lines.iter().try_for_each(|BillLine { user, path, used, .. }| {
-            let [stored, device, memory] = usage_as_byte_seconds(*used);
-            output::print_line(&format!("{user},{},{stored},{device},{memory}", csv_field(path)))
+        output::print_line(
+            "user,path,stored_byte_s,cached_device_byte_s,cached_memory_byte_s,kept_byte_s",
+        )?;
+        return lines.iter().try_for_each(|line| {
+            let [stored, device, memory, kept] = columns_of_line(line);
+            let (user, path) = (&line.user, csv_field(&line.path));
+            output::print_line(&format!("{user},{path},{stored},{device},{memory},{kept}"))
         });
     }
     let width = lines.iter().map(|line| line.path.chars().count() + 2).fold(16, usize::max);
-    let row = |name: &str, amounts: [String; 3]| {
-        let [stored, device, memory] = amounts;
-        output::print_line(&format!("{name:<width$} {stored:>14} {device:>14} {memory:>14}"))
+    let row = |name: &str, amounts: [String; 4]| {
+        let amounts = amounts.map(|amount| format!("{amount:>14}")).join(" ");
+        output::print_line(&format!("{name:<width$} {amounts}"))
     };
-    row("", ["stored", "on devices", "in memory"].map(String::from))?;
+    row("", ["stored", "on devices", "in memory", "kept"].map(String::from))?;
     for of_user in lines.chunk_by(|a, b| a.user == b.user) {
-        let user = of_user.first().map(|line| line.user.as_str()).filter(|user| !user.is_empty());
-        let sum =
-            of_user.iter().fold(StorageByteMillis::default(), |sum, line| sum.plus(line.used));
-        row(user.unwrap_or("(operators)"), usage_as_byte_seconds(sum).map(format_byte_seconds))?;
+        let mut sum = of_user[0].clone();
+        of_user[1..].iter().for_each(|line| sum.add_usage_of(line));
+        let user = if sum.user.is_empty() { "(operators)" } else { &sum.user };
+        row(user, columns_of_line(&sum).map(format_byte_seconds))?;
         for line in of_user {
-            row(
-                &format!("  {}", line.path),
-                usage_as_byte_seconds(line.used).map(format_byte_seconds),
-            )?;
+            row(&format!("  {}", line.path), columns_of_line(line).map(format_byte_seconds))?;
         }
     }
     Ok(())

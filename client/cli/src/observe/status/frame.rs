@@ -16,6 +16,8 @@ use ebb_metaplane_protocol::buckets::BucketState;
 /// Number of terminal columns that the text in a data node's line takes. The usage bar gets the
 /// rest.
 const NODE_TEXT_COLUMNS: usize = 72;
+/// Maximum number of kept paths that are listed without `--verbose`.
+const KEPT_ROWS_MAX: usize = 5;
 
 /// The data for one screen of `ebb status` or `ebb top`.
 pub(super) struct StatusScreen {
@@ -38,7 +40,7 @@ impl StatusScreen {
         };
         render_safety_verdict(text, &cluster.safety);
         text.add_empty_line();
-        render_cluster_summary(text, cluster);
+        render_cluster_summary(text, cluster, self.verbose);
         render_hit_rate_and_s3_cost(text, &cluster.traffic);
         if let Some(url) = &self.metrics_url {
             text.add_labelled_row("metrics", url);
@@ -76,7 +78,7 @@ fn render_safety_verdict(text: &mut StyledText, safety: &DataSafetyReport) {
     }
 }
 
-fn render_cluster_summary(text: &mut StyledText, cluster: &OperatorOverview) {
+fn render_cluster_summary(text: &mut StyledText, cluster: &OperatorOverview, verbose: bool) {
     let status = &cluster.status;
     // A data node's failure may concern any bucket.
     let is_first_failing = cluster
@@ -95,6 +97,7 @@ fn render_cluster_summary(text: &mut StyledText, cluster: &OperatorOverview) {
     let age = format_duration_ms(status.outside_age_ms.next_multiple_of(1_000) + 1_000);
     text.add_labelled_row("outside", &format!("changes by other tools show within {age}"));
     text.add_labelled_row("dirty", &describe_dirty_data(status));
+    render_kept_paths(text, status, verbose);
     text.add_labelled_row("groups", &describe_placement_groups(status));
     if let Some(copies) = describe_replication(status) {
         text.add_labelled_row("copies", &copies);
@@ -111,6 +114,21 @@ fn render_cluster_summary(text: &mut StyledText, cluster: &OperatorOverview) {
             "jobs",
             &format!("{}, with hints for {capacity} and {peak}/s", jobs.jobs),
         );
+    }
+}
+
+fn render_kept_paths(text: &mut StyledText, status: &ClusterStatus, verbose: bool) {
+    let rows_max = if verbose { usize::MAX } else { KEPT_ROWS_MAX };
+    for (at, kept) in status.kept.iter().take(rows_max).enumerate() {
+        let (path, run) = (&kept.path, &kept.progress);
+        let (cached, all) = (format_bytes(run.fetched_bytes), format_bytes(run.total_bytes));
+        let so_far = if run.is_done { "" } else { " so far" };
+        let label = if at == 0 { "kept" } else { "" };
+        text.add_labelled_row(label, &format!("/{path}: {cached} of {all} cached{so_far}"));
+    }
+    if status.kept.len() > rows_max {
+        let more = status.kept.len() - rows_max;
+        text.add_labelled_row("", &format!("and {more} more, which --verbose lists"));
     }
 }
 

@@ -13,6 +13,7 @@ use ebb_metaplane_protocol::admin::{AutoscaleLimits, RequestTotals, VoterRole, V
 use ebb_metaplane_protocol::buckets::{BucketCall, BucketStatus};
 use ebb_metaplane_protocol::history::{AutoscaleDecision, ClusterLoadHistory, ClusterLoadSample};
 use ebb_metaplane_protocol::job::JobInfo;
+use ebb_metaplane_protocol::keep::KeptStatus;
 use ebb_metaplane_protocol::user_table::{User, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Query, QueryReply};
 use serde::Serialize;
@@ -180,6 +181,7 @@ pub(crate) struct OperatorOverview {
     /// nodes is fixed.
     pub(crate) sizing: Option<(AutoscaleLimits, String)>,
     pub(crate) nodes: Vec<DataNodeOverview>,
+    pub(crate) kept: Vec<KeptStatus>,
     pub(crate) traffic: TrafficSummary,
     /// The metadata leader's full status, for the details that only `ebb status` and `ebb top`
     /// show.
@@ -216,6 +218,7 @@ impl OperatorOverview {
                 .iter()
                 .map(|node| DataNodeOverview::from_status(&status, node))
                 .collect(),
+            kept: status.kept.clone(),
             sizing: status.sizing.clone(),
             bucket: status.bucket.clone(),
             buckets,

@@ -212,6 +212,17 @@ function showBuckets(buckets) {
   show($("bucket-list"), buckets.map(row));
 }
 
+// The warnings say why a path isn't complete.
+function showKept(kept) {
+  const row = (run) =>
+    line(
+      h("a", { href: files.linkTo(`/${run.path}`) }, h("bdi", {}, `/${run.path}`)),
+      `${bytes(run.fetched_bytes)} of ${bytes(run.bytes)}${run.done ? "" : " so far"}`,
+    );
+  $("kept").hidden = !kept.length;
+  show($("kept-list"), kept.map(row));
+}
+
 const further = (list, noun) =>
   list.count > list.rows.length &&
   h(
@@ -268,7 +279,7 @@ function showUsers({ users, volumes, cluster }) {
     );
   };
   show($("users-title"), cluster ? "Users" : "Volumes");
-  $("show-bill").hidden = !owners.size;
+  $("show-bill").hidden = !owners.size && !cluster?.kept.length;
   show(
     $("user-list"),
     [...owners.values()].map(row),
@@ -303,6 +314,7 @@ async function showBill() {
       ),
       cell(used.stored),
       cell(used.cached_device + used.cached_memory),
+      cell(used.kept),
     );
   show(
     $("bill"),
@@ -316,7 +328,7 @@ async function showBill() {
           "tr",
           {},
           h("th", { class: "wide" }, "Last 30 days"),
-          ["Stored", "Cached"].map((name) => h("th", { class: "number" }, name)),
+          ["Stored", "Cached", "Kept"].map((name) => h("th", { class: "number" }, name)),
         ),
       ),
       h("tbody", {}, lines.slice(0, 50).map(row)),
@@ -354,6 +366,7 @@ function showAll(top) {
     show($("warnings"));
   }
   showBuckets(cluster?.buckets ?? []);
+  showKept(cluster?.kept ?? []);
   showJobs(top);
   showUsers(top);
 }
