@@ -95,11 +95,12 @@ impl CsiControllerService {
             ));
         }
         capabilities.iter().try_for_each(|c| MountOptions::from_capability(c).map(drop))?;
-        let [folder, replicas, durability] = settings::extract_known_settings(
+        let [folder, replicas, durability, keep] = settings::extract_known_settings(
             "parameter",
             &parameters,
-            ["path", "replicas", "durability"],
+            ["path", "replicas", "durability", "keep"],
         )?;
+        let is_kept = settings::parse_keep(keep)?;
         let namespace = settings::kubernetes_injected_parameter(&parameters, "pvc/namespace")
             .unwrap_or_default();
         require_field("namespace: start the provisioner with --extra-create-metadata", namespace)?;
@@ -129,12 +130,15 @@ impl CsiControllerService {
             self.cluster.change_user_table(change).await?;
         }
         let session = self.cluster.open_session(None).await?;
-        let made = create_volume_directory(
+        let mut made = create_volume_directory(
             &session.0,
             &path,
             [(REPLICAS_XATTR, replicas), (DURABILITY_XATTR, durability)],
         )
         .await;
+        if made.is_ok() && is_kept {
+            made = session.0.set_path_kept(path.as_bytes(), true).await.map(drop);
+        }
         if let Err(e) = made.map_err(to_grpc_status) {
             // After `InvalidArgument` the CSI provisioner doesn't retry, and forgets the volume. So
             // remove the half-created volume now.

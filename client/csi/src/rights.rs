@@ -66,11 +66,13 @@ pub(crate) async fn authorize_pod(
     context: &StringMap,
     needed: AccessRight,
 ) -> Result<PodVolumeAccess> {
-    let [path, namespaces, warm] = settings::extract_known_settings(
+    let [path, namespaces, warm, keep] = settings::extract_known_settings(
         "attribute of a volume",
         context,
-        ["path", PV_ATTRIBUTE_ALLOWED_NAMESPACES, "warm"],
+        ["path", PV_ATTRIBUTE_ALLOWED_NAMESPACES, "warm", "keep"],
     )?;
+    // The controller applies this attribute, and ignores a malformed one.
+    settings::parse_keep(keep)?;
     let folder = settings::validate_folder_path(path.unwrap_or(id))?.to_owned();
     let warm_paths = settings::parse_warm_paths(&folder, warm.unwrap_or_default())?;
     let found =

@@ -78,6 +78,12 @@ pub(crate) fn parse_warm_paths(folder: &str, list: &str) -> Result<Vec<String>> 
     Ok(paths)
 }
 
+/// Parses the value of `keep`, in a StorageClass or a PersistentVolume.
+pub(crate) fn parse_keep(value: Option<&str>) -> Result<bool> {
+    let parsed = value.unwrap_or("false").parse();
+    parsed.map_err(|_| Status::invalid_argument("keep must be \"true\" or \"false\""))
+}
+
 /// A hash of a text, as 32 hexadecimal digits.
 pub(crate) fn short_sha256_hex(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..16])

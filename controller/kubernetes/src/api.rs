@@ -7,12 +7,12 @@ use crate::Result;
 use ebb_controller::pods::{self, PvcState, StatefulSetState};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Event, Node, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Event, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// Name of the StatefulSet's annotation that holds the number of replicas that a controller has
@@ -184,6 +184,20 @@ impl KubernetesApi {
         let machines = kube::Api::<Node>::all(self.client.clone());
         let machine = with_timeout(machines.get_metadata_opt(name)).await?;
         Ok(machine.and_then(|m| m.metadata.labels?.remove(ZONE_LABEL)).unwrap_or_default())
+    }
+
+    /// Returns the folders of the driver's PersistentVolumes that have the attribute `keep`,
+    /// without a slash at either end.
+    pub(crate) async fn paths_of_kept_volumes(&self, driver: &str) -> Result<BTreeSet<String>> {
+        let volumes = kube::Api::<PersistentVolume>::all(self.client.clone());
+        let volumes = with_timeout(volumes.list(&ListParams::default())).await?;
+        let kept_path = |volume: PersistentVolume| {
+            let source = volume.spec?.csi.filter(|source| source.driver == driver)?;
+            let attributes = source.volume_attributes?;
+            let path = attributes.get("path").unwrap_or(&source.volume_handle).trim_matches('/');
+            (attributes.get("keep")? == "true" && !path.is_empty()).then(|| path.to_owned())
+        };
+        Ok(volumes.items.into_iter().filter_map(kept_path).collect())
     }
 
     async fn patch_stateful_set(&self, change: Value) -> Result<()> {

@@ -12,9 +12,10 @@
 //!    StatefulSet or deletes pods and PVCs through [`api`].
 //!
 //! [`uninstall`] is Helm's hook, which flushes everything to S3 before the persistent volumes are
-//! deleted.
+//! deleted. [`keep`] applies the attribute `keep` of PersistentVolumes.
 
 mod api;
+mod keep;
 mod run;
 mod uninstall;
 mod zones;

@@ -5,6 +5,7 @@ use crate::Result;
 use crate::api::{
     APPLIED_NODE_COUNT_ANNOTATION, KubernetesApi, StatefulSetSnapshot, UNINSTALLING_ANNOTATION,
 };
+use crate::keep::{KEPT_PATHS_ANNOTATION, apply_keep_attributes};
 use crate::zones::ZoneAssigner;
 use clap::Args;
 use ebb_controller::ControllerError;
@@ -28,6 +29,8 @@ const BUSY_RECONCILE_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which the controller reads the StatefulSet from the Kubernetes API server. The
 /// controller reads it earlier when a planned change needs the StatefulSet's current state.
 const API_SERVER_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which the controller reads the PersistentVolumes, for their attribute `keep`.
+const VOLUME_POLL_INTERVAL: Duration = Duration::from_secs(20);
 /// Interval after which a persisting warning is reported in another Kubernetes event. Kubernetes
 /// keeps events for an hour.
 const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(1_800);
@@ -51,6 +54,9 @@ pub(crate) struct Settings {
     /// Storage capacity of each data node, in bytes
     #[arg(long)]
     node_bytes: u64,
+    /// Name of the CSI driver in Kubernetes
+    #[arg(long, default_value = "csi.ebbtide.dev")]
+    driver: String,
 }
 
 struct Controller {
@@ -65,6 +71,7 @@ struct Controller {
     /// Kubernetes API server. `None` unless this controller holds the leader-election Lease.
     stateful_set_snapshot: Option<StatefulSetSnapshot>,
     next_poll_at: Instant,
+    next_volume_poll_at: Instant,
     /// Whether the last poll of the Kubernetes API server failed. Normally the controller polls at
     /// once when it wants to change pods or the node count. While this is true, it waits for
     /// `next_poll_at` instead.
@@ -90,6 +97,7 @@ pub(crate) async fn run(api: KubernetesApi, meta: MetaClient, settings: Settings
         started_at,
         stateful_set_snapshot: None,
         next_poll_at: started_at,
+        next_volume_poll_at: started_at,
         is_api_unreachable: false,
         holds_lease: false,
         has_checked_for_down_cluster: false,
@@ -173,7 +181,23 @@ impl Controller {
                 self.create_warning_events([format!("the zones can't be assigned: {e}")]).await?;
             }
         }
-        self.reconcile_nodes_and_pods(&status, is_fresh).await
+        let pause = self.reconcile_nodes_and_pods(&status, is_fresh).await?;
+        if is_fresh && Instant::now() >= self.next_volume_poll_at {
+            self.keep_volumes(&status).await?;
+        }
+        Ok(pause)
+    }
+
+    /// Applies the attribute `keep` of PersistentVolumes, and reports failures as events.
+    async fn keep_volumes(&mut self, status: &ClusterStatus) -> Result<()> {
+        let snapshot = self.stateful_set_snapshot.as_ref();
+        let applied = snapshot.and_then(|snapshot| snapshot.annotation(KEPT_PATHS_ANNOTATION));
+        let driver = &self.settings.driver;
+        let warnings = apply_keep_attributes(&self.api, &self.meta, status, driver, applied)
+            .await
+            .unwrap_or_else(|e| vec![format!("the volumes' attribute `keep` can't be read: {e}")]);
+        self.next_volume_poll_at = Instant::now() + VOLUME_POLL_INTERVAL;
+        self.create_warning_events(warnings).await
     }
 
     /// Sends the Helm chart's node count settings to the metadata plane, if they have changed or

@@ -32,12 +32,13 @@ metadata: {{- include "ebbtide.metadata" (list $ "controller") | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .Release.Name }}-controller}
 subjects: [{kind: ServiceAccount, name: {{ .Release.Name }}-controller}]
 ---
-# For the zone in each machine's label.
+# For the zone in each machine's label, and the attribute `keep` of PersistentVolumes.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: {{ .Release.Namespace }}-{{ .Release.Name }}-controller}
 rules:
 - {apiGroups: [""], resources: [nodes], verbs: [get]}
+- {apiGroups: [""], resources: [persistentvolumes], verbs: [list]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -66,6 +67,7 @@ spec:
         - run
         - --min={{ int .Values.data.min }}
         - --max={{ int .Values.data.max }}
+        - --driver={{ .Values.driver.name }}
         - --node-bytes={{ include "ebbtide.nodeBytes" . }}
         {{- if ne (toString .Values.data.nodes) "auto" }}
         - --nodes={{ int .Values.data.nodes }}
