@@ -24,6 +24,7 @@ mod nodes;
 mod order;
 mod other_servers;
 mod outside;
+mod parking;
 mod progress;
 mod restarts;
 mod rig;
