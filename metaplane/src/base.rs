@@ -7,14 +7,16 @@ use crate::peers::ShardLeaderClients;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{
     ClusterId, ClusterMap, ClusterMapUpdate, FileAccessGrant, InodeId, MapVersion, ProtocolVersion,
-    SignedGrant,
+    SessionId, SignedGrant,
 };
 use ebb_metaplane_protocol::shards::ShardIdentity;
 use ebb_metaplane_protocol::user_table::UserTable;
-use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, UnixNanos};
 use ebb_namespace::StateReader;
 use ebb_voter::Voter;
+use ebb_voter::raft::clock::now;
 use ebb_voter::raft::propose::ProposeError;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -190,6 +192,25 @@ pub(crate) fn unexpected_reply_error(reply: &CommandReply) -> FsError {
     }
 }
 
+/// When each session's last watch call came to this shard. Unlike a renewal, this is never assumed.
+#[derive(Debug, Default)]
+pub(crate) struct SessionContacts(Mutex<HashMap<SessionId, UnixNanos>>);
+
+impl SessionContacts {
+    /// The table forgets the sessions that were silent for a minute before it would grow.
+    pub(crate) fn record_contact(&self, session: SessionId) {
+        let (mut all, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), now());
+        if all.len() == all.capacity() && !all.contains_key(&session) {
+            all.retain(|_, at| now.0.abs_diff(at.0) < 60_000_000_000);
+        }
+        all.insert(session, now);
+    }
+
+    pub(crate) fn last_heard_at(&self, session: SessionId) -> Option<UnixNanos> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&session).copied()
+    }
+}
+
 /// The state that all components of one metadata shard share. `MetadataShardService`, `Flusher`,
 /// `BucketManager` and `DataNodeManager` dereference to this struct. The other components have it
 /// in a field `context`.
@@ -205,6 +226,7 @@ pub(crate) struct ShardContext {
     pub(crate) disk_space: DiskSpace,
     pub(crate) loop_wakeups: LeaderLoopWakeups,
     pub(crate) event_counters: ShardEventCounters,
+    pub(crate) session_contacts: SessionContacts,
     /// The decoded cluster map, with its [`StateReader::map_edit_count`].
     pub(crate) decoded_map: Mutex<(u64, Arc<ClusterMap>)>,
     pub(crate) decoded_user_table: Mutex<Arc<UserTable>>,

@@ -253,6 +253,7 @@ impl ProcessResources {
             disk_space: Default::default(),
             loop_wakeups: Default::default(),
             event_counters: Default::default(),
+            session_contacts: Default::default(),
             decoded_map: Default::default(),
             decoded_user_table: Default::default(),
         });

@@ -373,6 +373,13 @@ pub struct NodeAbandonReport {
     /// Up to 1000 of the affected files: those that fall back to their last version in S3, and
     /// those that are lost completely.
     pub files: Vec<FileAtRiskOfLoss>,
+    /// Number of removed files that come back, because their deletes have waited for an affected
+    /// file (R283).
+    #[rkyv(with = Since<2>)]
+    pub restored_count: u64,
+    /// The paths of up to 1000 of them.
+    #[rkyv(with = Since<2>)]
+    pub restored_paths: Vec<String>,
 }
 
 impl NodeAbandonReport {
@@ -385,6 +392,9 @@ impl NodeAbandonReport {
         self.lost += other.lost;
         self.files.extend(other.files);
         self.files.truncate(Self::FILES_MAX);
+        self.restored_count += other.restored_count;
+        self.restored_paths.extend(other.restored_paths);
+        self.restored_paths.truncate(Self::FILES_MAX);
     }
 }
 
@@ -687,6 +697,22 @@ pub struct WriteBackProblems {
     pub is_refused_by_s3: bool,
     /// The most recent conflicts with other programs that write to the bucket.
     pub key_conflicts: Vec<S3KeyConflict>,
+    /// The changes that wait for others, so that the bucket gets them in order.
+    #[rkyv(with = Since<2>)]
+    pub order: Box<BucketOrderStatus>,
+}
+
+/// What waits for the order in the bucket, and how often that order has given way (R282).
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
+)]
+pub struct BucketOrderStatus {
+    /// For some volumes and top-level directories, one waiting change and the file before it.
+    pub waits: Vec<String>,
+    /// Number of changes that were sent out of order, since the leaders' processes started.
+    pub exception_count: u64,
+    /// One of the last such changes, with the reason.
+    pub last_exception: Option<String>,
 }
 
 /// A file that was renamed, because another program put an object at the file's S3 key.
@@ -705,6 +731,9 @@ impl WriteBackProblems {
         self.overdue_flush_warnings.extend(other.overdue_flush_warnings);
         self.is_refused_by_s3 |= other.is_refused_by_s3;
         self.key_conflicts.extend(other.key_conflicts);
+        self.order.waits.extend(other.order.waits);
+        self.order.exception_count += other.order.exception_count;
+        self.order.last_exception = self.order.last_exception.take().or(other.order.last_exception);
     }
 }
 

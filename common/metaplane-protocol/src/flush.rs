@@ -3,6 +3,7 @@
 
 use crate::attr::{Attr, FileKind};
 use crate::xattr::Xattrs;
+use ebb_dataplane_protocol::codec::{Needs, Since};
 use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
 use ebb_dataplane_protocol::{ContentId, FileLayout, Generation, InodeId, Lineage, STRIPE_BYTES};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -62,6 +63,10 @@ pub struct WriteGenerationSealResult {
     /// [`SHORT_LIVED_PUT_SIGNATURE_TTL_S`] from now. `None`: the S3 server doesn't support
     /// signatures that expire so soon.
     pub put_signature_expires_at_unix_s: Option<u64>,
+    /// The sequence number of the last command when the leader found that the file need not wait
+    /// for other changes (R280). `None`: this flush has no order.
+    #[rkyv(with = Since<2>)]
+    pub order_checked_at: Option<u64>,
 }
 
 /// What the leader must do next to flush an inode, once the set of writes to upload is closed.
@@ -98,6 +103,8 @@ pub enum FlushPlan {
     Rescue(Box<ObjectUploadPlan>),
     /// No S3 request is needed: the inode was unlinked meanwhile, or its flush was aborted.
     Gone,
+    /// This file has changed since the leader checked its order, so it is dirty again (R280).
+    OutOfTurn(#[rkyv(with = Needs<2>)] InodeId),
 }
 
 /// All that the leader needs to write one inode's object to S3.

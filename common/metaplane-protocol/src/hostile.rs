@@ -309,6 +309,17 @@ fn log_entries() -> Vec<Vec<u8>> {
     ];
     let reply = CommandReply::Keys(vec!["a".into()]);
     let lost = LogEntry { leader_time: UnixNanos(1), commands: vec![Command::SetBucketLost(true)] };
+    let seal = crate::flush::WriteGenerationSealResult {
+        inode: InodeId(2),
+        sealed_generation: Generation(3),
+        has_dirty_data: true,
+        written_end_offset: 4,
+        request_nonce: 5,
+        put_signature_expires_at_unix_s: None,
+        order_checked_at: Some(6),
+    };
+    let sealed =
+        LogEntry { leader_time: UnixNanos(1), commands: vec![Command::FlushSealed(vec![seal])] };
     let kept_paths = vec![keep::KeptPath { path: "a".into(), requested_at: 3 }];
     let user_table = Box::new(user_table::UserTable { kept_paths, ..Default::default() });
     let (owner, user, used) = Default::default();
@@ -321,6 +332,7 @@ fn log_entries() -> Vec<Vec<u8>> {
         codec::encode(&keep, ProtocolVersion::NEWEST),
         codec::encode(&reply, ProtocolVersion::NEWEST),
         codec::encode(&lost, ProtocolVersion::NEWEST),
+        codec::encode(&sealed, ProtocolVersion::NEWEST),
     ]
 }
 

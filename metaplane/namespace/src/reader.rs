@@ -533,8 +533,13 @@ impl StateReader<'_> {
     ///
     /// Always false for an inode without an S3 key, such as a job's temporary file.
     pub fn is_write_through(&self, inode: InodeId) -> FsResult<bool> {
-        Ok(self.nearest_ancestor_xattr_setting(inode, write_through_setting)? == Some(true)
+        Ok(self.are_entries_write_through(inode)?
             && self.find_inode(inode)?.is_some_and(|n| n.has_s3_key()))
+    }
+
+    /// Like [`Self::is_write_through`], but also for a directory that has no key of its own.
+    pub(crate) fn are_entries_write_through(&self, dir: InodeId) -> FsResult<bool> {
+        Ok(self.nearest_ancestor_xattr_setting(dir, write_through_setting)? == Some(true))
     }
 
     /// Searches from an inode up to the root directory, and returns the first setting that

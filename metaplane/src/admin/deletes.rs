@@ -8,6 +8,8 @@ use super::flush::{
 use crate::base::fs_error;
 use crate::bucket::keys::start_after_to_include_key;
 use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
+use crate::flush::failures::S3WriteFailure;
+use crate::flush::order::Blocker;
 use ebb_dataplane_protocol::{InodeId, ProtocolVersion};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::admin::FlushReport;
@@ -111,7 +113,15 @@ impl RequestedFlushes {
         {
             let why = match self.flusher.flush_tracker.failures_by_s3_key.get(&key) {
                 Some(failure) => failure.message_with_advice(),
-                None => "removed or renamed here, but not yet deleted from the bucket".to_owned(),
+                None => {
+                    match self.flusher.pull_blockers_of_deletes(std::slice::from_ref(&key)).pop() {
+                        Some(Some(blocker)) => {
+                            format!("its delete {}", self.flusher.describe_wait(blocker))
+                        }
+                        _ => "removed or renamed here, but not yet deleted from the bucket"
+                            .to_owned(),
+                    }
+                }
             };
             report.failed_paths_and_reasons.push((self.context.key_text(&key), why));
         }
@@ -160,8 +170,10 @@ impl RequestedFlushes {
     ) -> FsResult<()> {
         let failures = &self.flusher.flush_tracker.failures_by_s3_key;
         let asked_at = deletes.asked_at;
-        let is_refused = |key: &String| {
-            failures.get(key).is_some_and(|f| f.cause.is_refusal() && f.last_failed_at >= asked_at)
+        let is_refusal = |f: S3WriteFailure| f.cause.is_refusal() && f.last_failed_at >= asked_at;
+        let is_refused = |(key, blocker): (&String, &Option<Blocker>)| {
+            let of_blocker = blocker.and_then(|blocker| self.flusher.failure_of_blocker(blocker));
+            failures.get(key).is_some_and(is_refusal) || of_blocker.is_some_and(is_refusal)
         };
         let (mut progressed, mut sender) = (Instant::now(), None::<JoinHandle<()>>);
         while !due.is_empty() && !deletes.has_stalled {
@@ -171,8 +183,11 @@ impl RequestedFlushes {
             let bucket = waiting.map(|key| self.bucket_manager.bucket_of(key));
             let deleted_count = || bucket.as_ref().map(|b| b.deleted_count.load(Ordering::Relaxed));
             let (due_before, deleted_before) = (due.len(), deleted_count());
+            let uploaded_before = self.flusher.upload_progress();
+            self.flusher.pull_blockers_of_deletes(&due);
             due = self.wait_for_object_deletes(due, Instant::now() + FLUSH_RETRY_DELAY_MAX).await?;
-            if due.iter().all(is_refused) {
+            let blockers = self.flusher.pull_blockers_of_deletes(&due);
+            if due.iter().zip(&blockers).all(is_refused) {
                 break;
             }
             let must_send = sender.is_some()
@@ -181,7 +196,9 @@ impl RequestedFlushes {
             if must_send && sender.as_ref().is_none_or(JoinHandle::is_finished) {
                 sender = Some(self.spawn_deletes(due.clone()));
             }
-            if due.len() < due_before || deleted_count() != deleted_before {
+            let is_uploading = self.flusher.upload_progress() != uploaded_before
+                && blockers.iter().flatten().any(|b| self.flusher.failure_of_blocker(*b).is_none());
+            if due.len() < due_before || deleted_count() != deleted_before || is_uploading {
                 progressed = Instant::now();
             }
             deletes.has_stalled = progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT;

@@ -10,6 +10,7 @@ use crate::clients::delegations::Delegations;
 use crate::clients::unlinked::UnlinkedFiles;
 use crate::flush::failures::FailureCause;
 use crate::flush::flusher::is_ready_to_flush;
+use crate::flush::order::Order;
 use crate::flush::result::FlushResult;
 use crate::flush::round::why_flush_is_held_up;
 use crate::flush::{Flusher, REQUESTED_FLUSH_STALL_TIMEOUT};
@@ -17,7 +18,7 @@ use crate::peers::FORWARDED_ADMIN_CALL_TIMEOUT;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, FsResult, Request, Response};
-use ebb_namespace::{S3KeyScan, StateReader, SubtreeWalkCursor};
+use ebb_namespace::{ChangeId, S3KeyScan, StateReader, SubtreeWalkCursor};
 use ebb_rpc::awake::Instant;
 use futures::future::join_all;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -120,7 +121,7 @@ impl RequestedFlushes {
         let term = self.context.voter.leading_term();
         self.delegations.wait_for_queued_changes(root).await?;
         let scope = self.key_scope_of(root)?;
-        self.flush_subtree(term, root, &mut report).await?;
+        self.flush_subtree(term, root, Order::PullUnlessBusy, &mut report).await?;
         match &scope {
             KeyScope::Nothing => return Ok(report),
             // After a failure, two shards could ask each other without end.
@@ -181,6 +182,7 @@ impl RequestedFlushes {
         &self,
         term: Option<u64>,
         root: InodeId,
+        order: Order,
         report: &mut FlushReport,
     ) -> FsResult<()> {
         // A directory rename changes the S3 keys of all files below the directory, and a background
@@ -195,13 +197,18 @@ impl RequestedFlushes {
         }
         let own = self.context.read_state(|r| r.needs_flush(root))?.then_some(root);
         let below = self.collect_in_subtree(root, |r, walk| {
-            r.next_dirty_inodes_in_subtree(walk, INODES_PER_TREE_WALK_STEP)
+            let found = r.next_dirty_inodes_in_subtree(walk, INODES_PER_TREE_WALK_STEP)?;
+            let rank_of = |id| r.unstored_change(&ChangeId::Store(id)).ok()?.map(|c| c.rank);
+            Ok(Vec::from_iter(found.into_iter().map(|id| (rank_of(id), id))))
         });
-        let mut dirty = Vec::from_iter(own);
-        dirty.extend(below.await?);
+        // The files that others wait for come first (R280).
+        let mut ranked = below.await?;
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let mut dirty = Vec::from_iter(own.into_iter().chain(ranked.into_iter().map(|(_, id)| id)));
         let mut no_node_since = None;
         for these in dirty.chunks(INODES_PER_TREE_WALK_STEP) {
-            self.flush_with_retries(term, these.to_vec(), &mut no_node_since, report).await?;
+            self.flush_with_retries(term, these.to_vec(), order, &mut no_node_since, report)
+                .await?;
         }
         // Each name of a hard-linked file has its own S3 object. So a new hard link must be
         // flushed, even if the file itself is clean.
@@ -212,7 +219,7 @@ impl RequestedFlushes {
                 .voter
                 .read_local_state_then_yield(|_, r| r.hard_links_needing_flush(these));
             let links = links.await.map_err(fs_error)??;
-            self.flush_with_retries(term, links, &mut no_node_since, report).await?;
+            self.flush_with_retries(term, links, order, &mut no_node_since, report).await?;
         }
         // The walk finds nothing if its root has just gone to another metadata shard.
         let moved = self.context.remote_shard_of_inode(root).map(|shard| (root, shard));
@@ -265,7 +272,9 @@ impl RequestedFlushes {
                 found.extend(page.await.map_err(fs_error)??);
                 if found.len() >= INODES_PER_TREE_WALK_STEP || scan.is_done {
                     let inodes = found.iter().map(|(_, inode)| *inode).collect();
-                    self.flush_with_retries(term, inodes, &mut no_node_since, report).await?;
+                    let order = Order::PullUnlessBusy;
+                    self.flush_with_retries(term, inodes, order, &mut no_node_since, report)
+                        .await?;
                     self.wait_for_release_by_other_shards(term, std::mem::take(&mut found), report)
                         .await?;
                 }
@@ -281,13 +290,15 @@ impl RequestedFlushes {
         &self,
         term: Option<u64>,
         inodes: Vec<InodeId>,
+        order: Order,
         no_node_since: &mut Option<Instant>,
         report: &mut FlushReport,
     ) -> FsResult<()> {
         let mut waiting: BTreeSet<InodeId> = inodes.into_iter().collect();
         let mut failures: HashMap<InodeId, FileFlushFailure> = HashMap::new();
         let (mut pause, mut refused) = (FLUSH_RETRY_DELAY_MIN, HashSet::new());
-        let begun = Instant::now();
+        let (begun, asked_at) = (Instant::now(), std::time::Instant::now());
+        let mut uploaded = self.flusher.upload_progress();
         while !waiting.is_empty() {
             self.context.check_still_leader(term)?;
             let ids: Vec<InodeId> = waiting.iter().copied().collect();
@@ -351,8 +362,11 @@ impl RequestedFlushes {
             let mut failed = false;
             let mut results = self.flusher.fetch_missing_attrs_from_s3(inodes_needing_attrs).await;
             for batch in ready.chunks(INODES_PER_TREE_WALK_STEP) {
-                results.extend(self.flusher.flush_inodes_and_key_occupants(batch.to_vec()).await);
+                results.extend(
+                    self.flusher.flush_inodes_and_key_occupants(batch.to_vec(), order).await,
+                );
             }
+            let uploaded_before = std::mem::replace(&mut uploaded, self.flusher.upload_progress());
             for (id, result) in results {
                 refused.extend(matches!(result, FlushResult::Refused(_)).then_some(id));
                 let (attempts, why) = match result {
@@ -365,6 +379,19 @@ impl RequestedFlushes {
                     FlushResult::Skipped => {
                         paused = true;
                         (0, "it can't be flushed now".into())
+                    }
+                    // The file fails with its blocker, and has time while uploads go on.
+                    FlushResult::Waits(blocker) => {
+                        let failure = self.flusher.failure_of_blocker(blocker);
+                        if failure.is_none() && uploaded != uploaded_before {
+                            failures.remove(&id);
+                        }
+                        let failure = failure.filter(|f| f.last_failed_at >= asked_at);
+                        refused
+                            .extend(failure.as_ref().filter(|f| f.cause.is_refusal()).map(|_| id));
+                        paused = true;
+                        let why = format!("it {}", self.flusher.describe_wait(blocker));
+                        (usize::from(failure.is_some()), why)
                     }
                     // The controller starts a node, which takes longer than a few attempts.
                     FlushResult::Failed(FailureCause::NoDataNode, why) => {

@@ -46,6 +46,7 @@ impl Sessions {
                 return Err(FsError::SessionExpired);
             }
         }
+        self.context.session_contacts.record_contact(session);
         if watch.watch_call_number == 0 {
             return Ok(RecallWatchReply::default());
         }

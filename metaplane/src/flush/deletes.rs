@@ -8,10 +8,14 @@
 //!
 //! In all cases each key has its own nonce in the Raft log, and its own outcome. Each
 //! request has a short-lived signature, if the server supports that (R32).
+//!
+//! A delete is due some seconds after the removal, so that it doesn't compete with the program that
+//! removes files. It also waits for the earlier stores of its scope (R280).
 
 use super::Flusher;
 use super::failures::FailureCause;
 use super::keys::S3RequestOutcome;
+use super::order::{Blocker, Order, OrderCheck, Turn, is_reached};
 use super::store::is_precondition_enforced_by_s3;
 use crate::base::increment_counter;
 use crate::bucket::attributes;
@@ -22,10 +26,13 @@ use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_metaplane_protocol::flush::{
     LATE_PUT_EFFECT_DELAY_MAX_MS, PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult,
 };
-use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, UnixNanos};
+use ebb_namespace::ChangeId;
+use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
 use futures::StreamExt;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
 
 /// Maximum number of deletes in one Raft command, and in one DeleteObjects request.
 const DELETES_PER_BATCH_MAX: usize = 200;
@@ -34,6 +41,50 @@ const DELETE_BATCHES_IN_FLIGHT_MAX: usize = 5;
 /// Fewer keys than this are deleted one by one, which takes no longer. A lost reply then leaves
 /// only one key in doubt.
 const DELETES_PER_BATCH_MIN: usize = 16;
+/// A delete is due after `flush_after_ms`, or after this many ms if that is sooner.
+const DELETE_DELAY_MS_MAX: u64 = 5_000;
+/// Above this many pending deletes in a metadata shard, those of the largest scope don't wait.
+const WAITING_DELETES_MAX: u64 = 1_000_000;
+/// The loop's pause after a pass, for each delete that has stayed.
+const PAUSE_PER_WAITING_DELETE: Duration = Duration::from_micros(30);
+
+/// One pass over a bucket's pending deletes.
+#[derive(Debug, Default)]
+pub(super) struct DeletePass {
+    /// Whether a caller waits, so that all deletes are due.
+    is_awaited: bool,
+    waiting_count_by_scope: BTreeMap<String, u32>,
+    /// The scope that had most waiting deletes in the last pass, and how many of them must go.
+    excess: Option<(String, u64)>,
+}
+
+impl DeletePass {
+    pub(super) fn awaited() -> Self {
+        Self { is_awaited: true, ..Self::default() }
+    }
+
+    pub(super) fn into_next(self, is_awaited: bool, pending_count: u64) -> Self {
+        let largest = self.waiting_count_by_scope.into_iter().max_by_key(|(_, count)| *count);
+        let excess = pending_count.saturating_sub(WAITING_DELETES_MAX);
+        Self { is_awaited, excess: largest.map(|(scope, _)| (scope, excess)), ..Self::default() }
+    }
+
+    pub(super) fn pause(&self) -> Duration {
+        PAUSE_PER_WAITING_DELETE * self.waiting_count_by_scope.values().sum()
+    }
+
+    /// Counts a delete that would wait. Returns `false` if there are too many, so that it must go.
+    fn try_add_waiter(&mut self, scope: &str) -> bool {
+        if let Some((largest, excess @ 1..)) = &mut self.excess
+            && largest == scope
+        {
+            *excess -= 1;
+            return false;
+        }
+        *self.waiting_count_by_scope.entry(scope.to_owned()).or_default() += 1;
+        true
+    }
+}
 
 /// What S3 has answered about the delete of one key.
 type DeleteReply = Result<(), S3Error>;
@@ -88,6 +139,65 @@ impl Flusher {
     pub(super) fn late_delete_delay_max_ms(&self, key: &str) -> Option<u64> {
         let is_short_lived = self.capabilities_at(key).short_lived_requests;
         is_short_lived.then_some(LATE_PUT_EFFECT_DELAY_MAX_MS)
+    }
+
+    /// Removes from `work` the deletes that aren't due, or must wait for their turn.
+    pub(super) fn retain_due_deletes(
+        &self,
+        work: &mut Vec<PendingS3KeyOp>,
+        pass: &mut DeletePass,
+        order: Order,
+    ) -> FsResult<()> {
+        let delay_ns =
+            self.config.timings.flush_after_ms.min(DELETE_DELAY_MS_MAX) as i64 * 1_000_000;
+        // The deletes of one second become due together, and so share their requests.
+        let step_ns = delay_ns.clamp(1, 1_000_000_000);
+        let now = UnixNanos(now().0 / step_ns * step_ns);
+        let mut check = OrderCheck::new(self, true);
+        self.read_state(|r| {
+            work.retain(|w| {
+                let id = ChangeId::Delete(w.key.clone());
+                let is_delete = w.kind == PendingS3KeyOpKind::Delete;
+                let Some(change) = r.unstored_change(&id).ok().flatten().filter(|_| is_delete)
+                else {
+                    return true;
+                };
+                let is_due =
+                    pass.is_awaited || is_reached(UnixNanos(change.last.0 + delay_ns), now);
+                if r.is_delete_unordered(&w.key) == Ok(true)
+                    || is_due && !matches!(check.turn_of(r, &id, order), Turn::After(_))
+                {
+                    return true;
+                }
+                let must_go = !pass.try_add_waiter(&change.scope);
+                if must_go {
+                    check.count_exception(r, &change, "too many deletes wait");
+                }
+                must_go
+            });
+            Ok(())
+        })
+    }
+
+    /// Pulls the files for which the deletes of `keys` wait. Returns such a file for each key.
+    pub(crate) fn pull_blockers_of_deletes(&self, keys: &[String]) -> Vec<Option<Blocker>> {
+        let mut check = OrderCheck::new(self, false);
+        let read = self.voter.read_local_state(|_, r| {
+            let blocker_of = |key: &String| match check.turn_of(
+                r,
+                &ChangeId::Delete(key.clone()),
+                Order::PullUnlessBusy,
+            ) {
+                Turn::After(blocker) if r.is_delete_unordered(key) != Ok(true) => Some(blocker),
+                _ => None,
+            };
+            Vec::from_iter(keys.iter().map(blocker_of))
+        });
+        let blockers = read.unwrap_or_default();
+        if blockers.iter().any(Option::is_some) {
+            self.loop_wakeups.flush_due.notify_one();
+        }
+        blockers
     }
 
     /// Sends the deletes among `work`, which are of one bucket, and commits their outcomes.

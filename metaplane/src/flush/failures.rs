@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 const S3_REFUSAL_RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
-const S3_REFUSAL_RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+pub(super) const S3_REFUSAL_RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 /// How long automatic retries go on after S3 first refuses a change that uploads no new bytes, such
 /// as a rename.
 const REFUSED_CHANGE_RETRY_TIME_MAX: Duration = Duration::from_secs(15 * 60);

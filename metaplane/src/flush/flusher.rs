@@ -14,27 +14,25 @@
 //! After a failure, an inode waits before its next attempt (`failures.rs`).
 
 use super::Flusher;
-use super::failures::{FailureCause, FailureTable};
 use super::group::{PlannedUpload, UploadBatch};
 use super::lanes::{FlushBatchPermit, UploadSizeClass};
-use super::pace::UploadThrottle;
+use super::order::{Blocker, CheckedTurns, Order, Target};
 use super::result::FlushResult;
 use super::round::{DirtyQueueScan, FlushUrgency, InodesDueForFlush, VolumeOrTopLevelDir};
-use super::uploads::RunningMultipartUploads;
+use super::tracker::{ActiveInodeFlush, FlushingInodesGuard};
 use crate::base::StopSignal;
 use crate::bucket::open::OpenBucket;
 use crate::nodes::seal::{GenerationToSeal, SealedGenerationRanges};
-use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, UnixNanos};
-use ebb_namespace::{DirtyInode, FlushStage, StateReader, UnflushedInodeChange};
+use ebb_namespace::{DirtyInode, FlushStage, StateReader};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
 use tokio::sync::Semaphore;
 
 /// Maximum number of inodes in one flush batch. Applying each Raft command of a batch takes some
@@ -43,9 +41,6 @@ pub(crate) const FLUSH_BATCH_INODES_MAX: usize = 200;
 /// Maximum number of flush batches that one bucket's flush loop runs at once. A batch stops
 /// counting when its small uploads have ended, even if large uploads still run.
 pub(super) const CONCURRENT_FLUSH_BATCHES_MAX: usize = 4;
-/// Maximum number of requested flushes that read a point-in-time view. While a view is open, the
-/// state's file can't use its freed pages again.
-const TREE_VIEWS_MAX: usize = 4;
 /// While a data node is running out of space, dirty data is flushed once it is this many ms old, if
 /// the normal delay is longer. The delay isn't zero, because very new data is likely to be
 /// overwritten and uploaded again.
@@ -56,186 +51,9 @@ const MILD_PRESSURE_FLUSH_DELAY_MS: i64 = 5_000;
 /// The flush loop measures how long it spends reading the queue of dirty inodes, and then pauses
 /// this many times as long. So a long queue takes at most a third of a processor.
 const PAUSE_TO_QUEUE_READ_TIME_RATIO: u32 = 2;
-/// How long a file's flush may keep failing before its PUTs get signatures with S3's full lifetime.
-/// By default a PUT's signature expires within seconds, so that S3 can't execute a lost request
-/// much later. But that early expiry may be the cause of the failures.
-const SHORT_LIVED_SIGNATURE_FALLBACK_DELAY: Duration = Duration::from_secs(60);
 /// Maximum length of a chain of inodes in which each inode needs the S3 key that the next inode's
 /// object occupies.
 const S3_KEY_DEPENDENCY_CHAIN_MAX: usize = 16;
-
-/// The record of one inode whose flush is running.
-#[derive(Debug)]
-pub(super) struct ActiveInodeFlush {
-    pub(super) started_at: Instant,
-    size_class: UploadSizeClass,
-    /// Each bucket has its own limits on large uploads (R243).
-    bucket: BucketId,
-    /// The volume or top-level directory that contains the inode. The number of concurrent large
-    /// uploads is limited, and each of these subtrees gets a fair share of that limit. `None` if
-    /// the upload is expected to be small, and so doesn't count.
-    volume_or_top_level_dir: Option<VolumeOrTopLevelDir>,
-    /// Whether the upload has needed a placement group that has no data node.
-    pub(super) lacks_data_node: bool,
-}
-
-/// The flush state of this process: the inodes that are being flushed, and the flushes and deletes
-/// that have failed.
-#[derive(Debug)]
-pub(crate) struct FlushTracker {
-    active_by_inode: Mutex<HashMap<InodeId, ActiveInodeFlush>>,
-    /// The last observed progress of flushes, and when it was seen to rise. Progress is the sum of
-    /// the counters `flushed_inodes` and `upload_progress_count`. If the sum stops rising, `ebb
-    /// status` warns of stalled flushes.
-    pub(super) last_progress_count_and_time: Mutex<(u64, Instant)>,
-    upload_throttle: Mutex<UploadThrottle>,
-    pub(crate) flush_failures: FailureTable<InodeId>,
-    /// For each inode whose flush has failed, the unflushed change that the flush was trying to
-    /// write to S3.
-    pub(super) failed_change_by_inode: Mutex<HashMap<InodeId, UnflushedInodeChange>>,
-    pub(super) share_states: Mutex<super::stuck::ShareStates>,
-    /// The failed deletes, and the S3 requests whose outcome is unknown, by S3 key.
-    pub(crate) failures_by_s3_key: FailureTable<String>,
-    pub(super) multipart_uploads: RunningMultipartUploads,
-    /// Limits the memory, one permit per byte, for the upload parts that the leader downloads and
-    /// uploads itself because the S3 server can't copy parts.
-    pub(super) leader_part_copy_memory_permits: Semaphore,
-    /// The most recent conflicts with other writers of the bucket, the newest first.
-    pub(super) recent_s3_write_conflicts: Mutex<VecDeque<super::overdue::RecentConflict>>,
-    /// The size of the largest PUT that gets a short-lived signature. It falls if the nodes' last
-    /// uploads were so slow that the signature might expire during a PUT (`group.rs`).
-    pub(super) short_lived_put_bytes_max: AtomicU64,
-    /// Limits the temporary objects from which parts of very large files are copied.
-    pub(super) temporary_object_permits: Semaphore,
-    /// Limits the point-in-time views from which requested flushes read their trees.
-    pub(crate) tree_view_permits: Semaphore,
-    /// While this is set, every dirty inode is flushed, whatever its age.
-    pub(crate) is_flushing_everything: AtomicBool,
-}
-
-impl FlushTracker {
-    pub(crate) fn new() -> Self {
-        Self {
-            active_by_inode: Mutex::default(),
-            last_progress_count_and_time: Mutex::new((0, Instant::now())),
-            upload_throttle: Mutex::default(),
-            flush_failures: FailureTable::default(),
-            failed_change_by_inode: Mutex::default(),
-            share_states: Mutex::default(),
-            failures_by_s3_key: FailureTable::default(),
-            multipart_uploads: RunningMultipartUploads::default(),
-            leader_part_copy_memory_permits: Semaphore::new(
-                super::parts::LEADER_PART_COPY_MEMORY_BYTES_MAX,
-            ),
-            recent_s3_write_conflicts: Mutex::default(),
-            short_lived_put_bytes_max: AtomicU64::new(u64::MAX),
-            temporary_object_permits: Semaphore::new(super::parts::TEMPORARY_OBJECTS_MAX),
-            tree_view_permits: Semaphore::new(TREE_VIEWS_MAX),
-            is_flushing_everything: AtomicBool::new(false),
-        }
-    }
-
-    /// Resets the in-memory flush state when this process becomes the Raft leader. Forgets the
-    /// failures recorded in earlier terms, and any request to flush all dirty inodes. Flushes that
-    /// still run end by themselves.
-    pub(crate) fn reset_for_new_leadership(&self) {
-        self.flush_failures.retain(|_| false);
-        self.failures_by_s3_key.retain(|_| false);
-        *self.share_states.lock().unwrap_or_else(PoisonError::into_inner) = Default::default();
-        self.is_flushing_everything.store(false, Ordering::Release);
-    }
-
-    /// Whether any flush is running. A flush counts as running until its result has been added to
-    /// the event counters, such as `flushed_inodes`.
-    pub(crate) fn has_active_flushes(&self) -> bool {
-        !self.lock_active_flushes().is_empty()
-    }
-
-    pub(super) fn lock_active_flushes(&self) -> MutexGuard<'_, HashMap<InodeId, ActiveInodeFlush>> {
-        self.active_by_inode.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn upload_throttle(&self) -> MutexGuard<'_, UploadThrottle> {
-        self.upload_throttle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Marks inodes as being flushed, and returns a guard that removes the marks. Skips inodes that
-    /// are already being flushed.
-    ///
-    /// With `limit_for_nodes`, also applies each size class's limit on concurrent uploads, for that
-    /// number of data nodes. An inode is skipped if its class has no free slot. The last quarter of
-    /// the slots is reserved for volumes and top-level directories that use less than a quarter
-    /// (R122).
-    fn mark_inodes_flushing(
-        &self,
-        inodes: Vec<(InodeId, ActiveInodeFlush)>,
-        limit_for_nodes: Option<usize>,
-    ) -> FlushingInodesGuard<'_> {
-        let mut active = self.lock_active_flushes();
-        let mut in_lane: HashMap<(UploadSizeClass, BucketId), usize> = HashMap::new();
-        let mut of_tree: HashMap<(UploadSizeClass, Option<VolumeOrTopLevelDir>), usize> =
-            HashMap::new();
-        for flush in active.values().filter(|flush| flush.size_class != UploadSizeClass::Small) {
-            *in_lane.entry((flush.size_class, flush.bucket)).or_default() += 1;
-            *of_tree.entry((flush.size_class, flush.volume_or_top_level_dir)).or_default() += 1;
-        }
-        let mut claimed = Vec::new();
-        for (inode, flush) in inodes {
-            let (uploads_max, all) = (
-                flush.size_class.concurrent_uploads_max(limit_for_nodes.unwrap_or(0)),
-                in_lane.entry((flush.size_class, flush.bucket)).or_default(),
-            );
-            let own = of_tree.entry((flush.size_class, flush.volume_or_top_level_dir)).or_default();
-            let fits =
-                *all < uploads_max && is_user_within_table_fair_share(uploads_max, *all, *own);
-            if !active.contains_key(&inode) && (fits || limit_for_nodes.is_none()) {
-                (*all, *own) = (*all + 1, *own + 1);
-                active.insert(inode, flush);
-                claimed.push(inode);
-            }
-        }
-        FlushingInodesGuard(self, claimed)
-    }
-
-    fn unmark_inodes_flushing(&self, inodes: &[InodeId]) {
-        let mut active = self.lock_active_flushes();
-        for id in inodes {
-            active.remove(id);
-        }
-    }
-    pub(crate) fn is_inode_being_flushed(&self, inode: InodeId) -> bool {
-        self.lock_active_flushes().contains_key(&inode)
-    }
-    pub(super) fn is_inode_in_backoff(&self, inode: InodeId) -> bool {
-        self.flush_failures.is_in_backoff(&inode, std::time::Instant::now())
-    }
-
-    /// Whether an inode's next PUT may use a signature that expires within seconds. Returns `false`
-    /// if the last PUT failed with an expired signature, or if the inode's flushes have been
-    /// failing for a minute.
-    fn can_use_short_lived_signature(&self, inode: InodeId) -> bool {
-        let failure = self.flush_failures.get(&inode);
-        failure.is_none_or(|f| {
-            f.first_failed_at.elapsed() < SHORT_LIVED_SIGNATURE_FALLBACK_DELAY
-                && f.cause != FailureCause::SignatureExpired
-        })
-    }
-
-    /// Makes all failed uploads and deletes due for a retry at once, because a user asks for that.
-    pub(crate) fn retry_all_failures_now(&self) {
-        self.flush_failures.end_backoff_where(|_| true);
-        self.failures_by_s3_key.end_backoff_where(|_| true);
-    }
-}
-
-/// A guard for inodes that are marked as being flushed. Dropping the guard removes the marks,
-/// however the flush ends.
-pub(super) struct FlushingInodesGuard<'a>(&'a FlushTracker, pub(super) Vec<InodeId>);
-impl Drop for FlushingInodesGuard<'_> {
-    fn drop(&mut self) {
-        self.0.unmark_inodes_flushing(&self.1);
-    }
-}
 
 /// A batch of inodes that are ready for upload to S3, grouped by upload size. Their content is
 /// fixed for this flush, and the state machine has planned each upload.
@@ -305,7 +123,7 @@ impl Flusher {
             {
                 continue;
             }
-            scan = scan.into_next_pass();
+            scan = scan.into_next_pass(self.order_tracker().take_pulled_files(bucket.id()));
             if let Err(e) =
                 self.spawn_flushes_of_due_inodes(bucket, &batch_permits, &mut scan, &stop).await
             {
@@ -385,7 +203,12 @@ impl Flusher {
                     }
                 };
                 flusher
-                    .flush_by_size_class(ready, Some(&FlushBatchPermit::new(batch_permit)), ended)
+                    .flush_by_size_class(
+                        ready,
+                        Order::Keep,
+                        Some(&FlushBatchPermit::new(batch_permit)),
+                        ended,
+                    )
                     .await;
             });
         }
@@ -396,11 +219,12 @@ impl Flusher {
     pub(crate) async fn flush_inodes_and_key_occupants(
         &self,
         inodes: Vec<InodeId>,
+        order: Order,
     ) -> Vec<(InodeId, FlushResult)> {
         // A batch ends with its slowest upload, so it has only one bucket (R243).
         let mut batches = Vec::new();
         for (_, inodes) in self.group_by_bucket(&inodes) {
-            batches.push(self.flush_by_size_class(inodes, None, |_, _| {}));
+            batches.push(self.flush_by_size_class(inodes, order, None, |_, _| {}));
         }
         futures::future::join_all(batches).await.concat()
     }
@@ -415,11 +239,12 @@ impl Flusher {
     async fn flush_by_size_class(
         &self,
         inodes: Vec<InodeId>,
+        order: Order,
         batch_permit: Option<&FlushBatchPermit>,
         ended: impl Fn(InodeId, &FlushResult) + Sync,
     ) -> Vec<(InodeId, FlushResult)> {
         let PlannedFlushBatch { small_uploads: small, large_upload_batches: large } =
-            self.plan_flush_batch(inodes, false, batch_permit).await;
+            self.plan_flush_batch(inodes, Target::OwnKey(order), batch_permit).await;
         let note = |results: &[(InodeId, FlushResult)]| {
             self.record_flush_results(results);
             results.iter().for_each(|(inode, result)| ended(*inode, result));
@@ -432,7 +257,9 @@ impl Flusher {
             note(&results);
             for (inode, result) in &mut blocked {
                 let FlushResult::Blocked(blocker) = result else { continue };
-                *result = self.flush_key_occupants_then_inode(*inode, *blocker, batch_permit).await;
+                *result = self
+                    .flush_key_occupants_then_inode(*inode, *blocker, order, batch_permit)
+                    .await;
             }
             note(&blocked);
             batch_permit.into_iter().for_each(FlushBatchPermit::release);
@@ -447,12 +274,13 @@ impl Flusher {
     /// `blocker`, so `blocker` is flushed first, which moves that object away.
     ///
     /// The blocker's own key may be occupied too, so the last inode of such a chain is flushed
-    /// first. If the chain is a cycle, or a blocker is unlinked, the blocking object moves to a
-    /// temporary key.
+    /// first. If the chain is a cycle, or a blocker is unlinked or must wait (R280), the blocking
+    /// object moves to a temporary key.
     async fn flush_key_occupants_then_inode(
         &self,
         inode: InodeId,
         blocker: Option<InodeId>,
+        order: Order,
         batch_permit: Option<&FlushBatchPermit>,
     ) -> FlushResult {
         let mut chain = vec![inode];
@@ -469,7 +297,8 @@ impl Flusher {
                 let (path, why) = (self.path_text(at), failure.error_message);
                 return FlushResult::Refused(format!("the object of {path} has its key: {why}"));
             }
-            let result = self.flush_single_inode(at, via_temporary, batch_permit).await;
+            let target = if via_temporary { Target::TemporaryKey } else { Target::OwnKey(order) };
+            let result = self.flush_single_inode(at, target, batch_permit).await;
             match result {
                 FlushResult::Refused(_) => {
                     self.record_flush_results(&[(at, result)]);
@@ -483,8 +312,8 @@ impl Flusher {
                 // The blocking inode was skipped, as happens for an unlinked file that is still
                 // open. Its object occupies an S3 key that another file needs, but has no new path
                 // to move to. So move the object to a temporary key.
-                FlushResult::Skipped if !via_temporary => {
-                    self.flush_single_inode(at, true, batch_permit).await;
+                FlushResult::Skipped | FlushResult::Waits(_) if !via_temporary => {
+                    self.flush_single_inode(at, Target::TemporaryKey, batch_permit).await;
                 }
                 _ => {}
             }
@@ -493,7 +322,9 @@ impl Flusher {
             // still occupied, that flush returns `Blocked` again.
             match chain.pop() {
                 Some(first) if chain.is_empty() => {
-                    return self.flush_single_inode(first, false, batch_permit).await;
+                    return self
+                        .flush_single_inode(first, Target::OwnKey(order), batch_permit)
+                        .await;
                 }
                 Some(waiting) => next = Some(waiting),
                 None => break,
@@ -505,17 +336,18 @@ impl Flusher {
     async fn flush_single_inode(
         &self,
         inode: InodeId,
-        via_temporary: bool,
+        target: Target,
         batch_permit: Option<&FlushBatchPermit>,
     ) -> FlushResult {
         if let Some(shard) = self.remote_shard_of_inode(inode) {
             // This inode's S3 object is in the way of another file's upload, but the inode was
             // renamed to another metadata shard. Only that shard can flush the inode, and so move
             // the object off its old key.
+            let via_temporary = target == Target::TemporaryKey;
             return self.ask_shard_to_flush_renamed_inode(shard, inode, via_temporary).await;
         }
         let PlannedFlushBatch { small_uploads: small, large_upload_batches: large } =
-            self.plan_flush_batch(vec![inode], via_temporary, batch_permit).await;
+            self.plan_flush_batch(vec![inode], target, batch_permit).await;
         if let Some(batch_permit) = batch_permit.filter(|_| !large.is_empty()) {
             batch_permit.release();
         }
@@ -533,12 +365,12 @@ impl Flusher {
     pub(crate) async fn flush_batch(
         &self,
         inodes: Vec<InodeId>,
-        via_temporary: bool,
+        target: Target,
     ) -> Vec<(InodeId, FlushResult)> {
         let mut batches = Vec::new();
         for (_, inodes) in self.group_by_bucket(&inodes) {
             batches.push(async move {
-                let planned = self.plan_flush_batch(inodes, via_temporary, None).await;
+                let planned = self.plan_flush_batch(inodes, target, None).await;
                 self.upload_planned_batch(planned).await
             });
         }
@@ -547,7 +379,7 @@ impl Flusher {
 
     /// Runs the steps of a flush before the upload:
     ///
-    /// 1. Marks the inodes as being flushed.
+    /// 1. Leaves out the inodes that must wait, and marks the others as being flushed.
     /// 2. Tells the primaries to keep the files' present content unchanged for the upload.
     /// 3. Gets each upload's plan from the state machine.
     ///
@@ -556,7 +388,7 @@ impl Flusher {
     async fn plan_flush_batch(
         &self,
         inodes: Vec<InodeId>,
-        via_temporary: bool,
+        target: Target,
         batch_permit: Option<&FlushBatchPermit>,
     ) -> PlannedFlushBatch<'_> {
         // An error here means a damaged record. It is ignored, because the flush itself reports it.
@@ -583,15 +415,20 @@ impl Flusher {
                 lacks_data_node: false,
             }
         };
-        let staying = inodes.iter().filter(|inode| !self.departures.contains(**inode));
-        let expected = staying.map(|inode| (*inode, flush_of(*inode))).collect();
+        let turns = self.check_turns(&inodes, target);
+        let result_of =
+            |inode| turns.blocker_of(inode).map_or(FlushResult::Skipped, FlushResult::Waits);
+        let may_go = |inode: &InodeId| {
+            turns.blocker_of(*inode).is_none() && !self.departures.contains(*inode)
+        };
+        let expected = inodes.iter().copied().filter(may_go).map(|id| (id, flush_of(id))).collect();
         let mut small = UploadBatch {
             flushing_inodes: self
                 .flush_tracker
                 .mark_inodes_flushing(expected, batch_permit.map(|_| self.active_node_count())),
             size_class: UploadSizeClass::Small,
             uploads: Vec::new(),
-            results: inodes.into_iter().map(|inode| (inode, FlushResult::Skipped)).collect(),
+            results: inodes.into_iter().map(|inode| (inode, result_of(inode))).collect(),
         };
         let mut uploads = Vec::new();
         let mut ready = Vec::new();
@@ -606,7 +443,9 @@ impl Flusher {
             }
         }
         if !ready.is_empty() {
-            match self.seal_inodes_and_plan_uploads(&ready, via_temporary, &mut small.results).await
+            match self
+                .seal_inodes_and_plan_uploads(&ready, target, &turns, &mut small.results)
+                .await
             {
                 Ok(planned) => uploads = planned,
                 Err(e) => small.fail_unfinished(&e.to_string()),
@@ -667,11 +506,12 @@ impl Flusher {
     async fn seal_inodes_and_plan_uploads(
         &self,
         inodes: &[InodeId],
-        via_temporary: bool,
+        target: Target,
+        turns: &CheckedTurns,
         results: &mut HashMap<InodeId, FlushResult>,
     ) -> FsResult<Vec<PlannedUpload>> {
-        let begin =
-            Command::FlushBegin { inodes: inodes.to_vec(), via_temporary_key: via_temporary };
+        let via_temporary_key = target == Target::TemporaryKey;
+        let begin = Command::FlushBegin { inodes: inodes.to_vec(), via_temporary_key };
         let reply = self.submit_server_command(begin).await?;
         let CommandReply::Tickets(tickets) = reply else { return Err(unexpected_reply(&reply)) };
         let to_seal: Vec<GenerationToSeal> = tickets
@@ -726,6 +566,7 @@ impl Flusher {
                     .copied()
                     .filter(|_| self.flush_tracker.can_use_short_lived_signature(t.inode))
                     .filter(|_| !self.is_large_on_slow_link(t.inode, found.written_end_offset)),
+                order_checked_at: turns.checked_at(t.inode),
             });
             seal_results.insert(t.inode, found);
         }
@@ -745,6 +586,9 @@ impl Flusher {
             match plan {
                 FlushPlan::Clean => drop(results.insert(inode, FlushResult::Done(0))),
                 FlushPlan::Gone => drop(results.insert(inode, FlushResult::Done(0))),
+                FlushPlan::OutOfTurn(_) => {
+                    results.insert(inode, FlushResult::Waits(Blocker::Unknown));
+                }
                 FlushPlan::Blocked { blocker } => {
                     results.insert(inode, FlushResult::Blocked(blocker));
                 }

@@ -7,10 +7,11 @@
 
 use super::Flusher;
 use super::failures::FailureCause;
-use super::flusher::{CONCURRENT_FLUSH_BATCHES_MAX, FlushingInodesGuard};
+use super::flusher::CONCURRENT_FLUSH_BATCHES_MAX;
 use super::lanes::UploadSizeClass;
 use super::result::FlushResult;
 use super::store::object_length_of;
+use super::tracker::FlushingInodesGuard;
 use crate::base::increment_counter;
 use crate::nodes::seal::SealedGenerationRanges;
 use ebb_bucket::{SMALL_PUT_BYTES_MAX, SOCKET_BUFFER_BYTES_MIN};

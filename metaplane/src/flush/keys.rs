@@ -15,8 +15,9 @@
 
 use super::Flusher;
 use super::checksums::are_checksums_obsolete;
+use super::deletes::DeletePass;
 use super::failures::FailureCause;
-use super::pace::DeleteThrottle;
+use super::order::Order;
 use super::result::FlushResult;
 use super::store::{UploadWithUnknownOutcome, is_precondition_enforced_by_s3};
 use crate::base::{StopSignal, fs_error};
@@ -189,7 +190,7 @@ impl Flusher {
     }
 
     /// Makes the leader send the pending S3 deletes at once, because a caller waits for them.
-    /// Normally deletes are delayed while clients are removing files.
+    /// They still wait for their turns (R280).
     pub(crate) fn trigger_s3_deletes_now(&self) {
         for bucket in self.bucket_manager.open_buckets() {
             bucket.are_deletes_urgent.store(true, Ordering::Release);
@@ -206,26 +207,21 @@ impl Flusher {
         mut unanswered: UnansweredRequestsByNonce,
     ) {
         let tick = self.config.timings.idle_loop_interval();
-        let (mut delete_throttle, mut pause) = (DeleteThrottle::default(), tick);
-        // The previous leader may have left S3 deletes pending. Start them now, bypassing
-        // `DeleteThrottle`, which normally postpones deletes while clients are removing files.
-        self.trigger_s3_deletes_now();
-        while !stop.is_stopped_after_wakeup(&bucket.key_ops_due, pause).await {
+        let mut pass = DeletePass::default();
+        while !stop.is_stopped_after_wakeup(&bucket.key_ops_due, tick).await {
             let is_awaited = bucket.are_deletes_urgent.swap(false, Ordering::AcqRel);
-            let Ok(Ok(left)) = self.voter.read_local_state(|_, r| r.pending_work_counts()) else {
-                continue;
-            };
-            let held = delete_throttle.remaining_delay(
-                left.pending_s3_key_op_count,
-                is_awaited,
-                Instant::now(),
-            );
-            pause = held.unwrap_or(tick);
-            if held.is_some() || !self.bucket_manager.owns(bucket) {
+            let Ok(left) = self.read_state(|r| r.pending_work_counts()) else { continue };
+            if !self.bucket_manager.owns(bucket) {
                 continue;
             }
-            if let Err(e) = self.process_pending_s3_key_ops(bucket, &stop, &mut unanswered).await {
+            pass = pass.into_next(is_awaited, left.pending_s3_key_op_count);
+            let work = self.process_pending_s3_key_ops(bucket, &stop, &mut unanswered, &mut pass);
+            if let Err(e) = work.await {
                 tracing::debug!(error = %e, "working on S3 keys failed; retrying");
+            }
+            // Each command wakes this loop, and waiting deletes are read again in each pass.
+            if stop.is_stopped_after_sleep(pass.pause()).await {
+                return;
             }
         }
     }
@@ -235,6 +231,7 @@ impl Flusher {
         bucket: &OpenBucket,
         stop: &StopSignal,
         unanswered: &mut UnansweredRequestsByNonce,
+        pass: &mut DeletePass,
     ) -> FsResult<()> {
         let failures = &self.flush_tracker.failures_by_s3_key;
         let mut after: Option<String> = None;
@@ -269,6 +266,7 @@ impl Flusher {
             }
             self.persist_remaining_signature_ttls(&work, unanswered).await?;
             work.retain(|w| !failures.is_in_backoff(&w.key, Instant::now()));
+            self.retain_due_deletes(&mut work, pass, Order::Keep)?;
             self.send_due_s3_deletes(&work).await?;
             self.check_dangling_request_outcomes(&work).await?;
             self.resolve_unanswered_s3_requests(work, unanswered).await?;
@@ -282,7 +280,7 @@ impl Flusher {
     /// another key.
     ///
     /// Reads up to [`PENDING_S3_KEYS_PER_BATCH`] pending keys, starting at `first`, and deletes
-    /// those for which `which` returns true.
+    /// those for which `which` returns true. They have no order.
     pub(crate) async fn send_matching_s3_deletes_now(
         &self,
         first: &str,
@@ -295,7 +293,7 @@ impl Flusher {
     }
 
     /// Like [`Self::send_matching_s3_deletes_now`], for the next batch of the sorted `keys`,
-    /// however many other pending keys lie between them.
+    /// however many other pending keys lie between them. These deletes keep their order.
     pub(crate) async fn send_s3_deletes_now(&self, mut keys: Vec<String>) -> FsResult<()> {
         keys.retain(|key| self.may_delete_now(key));
         let bucket = keys.first().map(|key| BucketId::of_key(key));
@@ -306,6 +304,7 @@ impl Flusher {
             let Some(last) = page.last() else { break };
             rest = &rest[rest.partition_point(|key| *key <= last.key).max(1)..];
             page.retain(|w| w.key >= *first && keys.binary_search(&w.key).is_ok());
+            self.retain_due_deletes(&mut page, &mut DeletePass::awaited(), Order::Pull)?;
             work.append(&mut page);
         }
         self.send_due_s3_deletes(&work).await

@@ -4,7 +4,8 @@
 //! The flush of one dirty file:
 //!
 //! 1. `round.rs` takes the file from the dirty queue, unless `pace.rs` says that it is still being
-//!    written. If the file is known only from a listing, `attr_fetches.rs` asks S3 first.
+//!    written, or `order.rs` that other files must come first. If the file is known only from a
+//!    listing, `attr_fetches.rs` asks S3 first.
 //! 2. `flusher.rs` tells the data nodes to keep the file's present content unchanged for this
 //!    flush, and gets an upload plan from the state machine.
 //! 3. `lanes.rs` classifies the upload by size, and `group.rs` runs the uploads of one class.
@@ -14,7 +15,7 @@
 //!    up the outcome of requests that got no reply.
 //! 6. `result.rs` says how the flush has ended. After a failure, `failures.rs` decides by its cause
 //!    when to retry, and `overdue.rs` tells the user. `stuck.rs` counts the data whose upload keeps
-//!    failing.
+//!    failing. `tracker.rs` has the running and the failed flushes.
 //!
 //! `rescue.rs` saves the dirty ranges of a file whose object is lost. `spill.rs` uploads files that
 //! are normally not stored in the bucket, such as temporary files. `anywhere.rs` reaches inodes in
@@ -33,6 +34,7 @@ mod group;
 pub(crate) mod keys;
 mod landed;
 mod lanes;
+pub(crate) mod order;
 pub(crate) mod overdue;
 mod pace;
 mod parts;
@@ -43,15 +45,16 @@ pub(crate) mod round;
 mod spill;
 mod store;
 pub(crate) mod stuck;
+mod tracker;
 mod uploads;
 
 use crate::base::ShardContext;
 use crate::bucket::BucketManager;
 use crate::bucket::open::OpenBucket;
 use crate::nodes::DataNodeManager;
-use flusher::FlushTracker;
 use std::sync::Arc;
 use std::time::Duration;
+use tracker::FlushTracker;
 
 /// How long a requested flush waits for a blocked upload or delete. The cause may be an S3 key that
 /// another file still uses, an unanswered S3 request, or a data node that doesn't reply or has yet

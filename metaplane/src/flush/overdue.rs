@@ -12,7 +12,6 @@ use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict, WriteBackProblem
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::UnflushedInodeChange;
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -102,7 +101,7 @@ impl Flusher {
         let failures = &self.flush_tracker.flush_failures;
         for (inode, result) in results {
             let why = match result {
-                FlushResult::Skipped => continue,
+                FlushResult::Skipped | FlushResult::Waits(_) => continue,
                 FlushResult::Done(_) => {
                     failures.forget(inode);
                     continue;
@@ -270,9 +269,7 @@ impl Flusher {
     /// Returns a warning if the running flushes have made no progress for a while. Such flushes
     /// aren't recorded as failures until they time out.
     fn flush_stall_warning(&self, now: Instant) -> Option<String> {
-        let counts =
-            [&self.event_counters.flushed_inodes, &self.event_counters.upload_progress_count];
-        let count = counts.iter().map(|count| count.load(Ordering::Relaxed)).sum();
+        let count = self.upload_progress();
         let mut progress = self
             .flush_tracker
             .last_progress_count_and_time
@@ -345,7 +342,12 @@ impl Flusher {
             .collect();
         let is_refused_by_s3 = self.flush_tracker.flush_failures.has_permanent_s3_failure()
             || self.flush_tracker.failures_by_s3_key.has_permanent_s3_failure();
-        WriteBackProblems { overdue_flush_warnings: warnings, is_refused_by_s3, key_conflicts }
+        WriteBackProblems {
+            overdue_flush_warnings: warnings,
+            is_refused_by_s3,
+            key_conflicts,
+            order: Box::new(self.order_status()),
+        }
     }
 
     /// Implements `ebb revert` for this metadata shard. Undoes the changes that S3 has refused and

@@ -11,22 +11,19 @@
 //! This module reads no clock: the caller passes the time. Cooldowns are only in memory, so a new
 //! leader begins without any.
 //!
-//! [`DeleteThrottle`] similarly delays S3 deletes while a client is removing files.
-//!
 //! **R107 A file that is still being written waits** *(it concerns cost, not safety)*. The flush
 //! loop leaves out a file with an open handle that got a write grant, and a file whose pause after
 //! its last store isn't over (`metaplane/src/flush/pace.rs`). Neither waits longer than
 //! `flush_after_max_ms`, nor while a node is half full of dirty data. Retries, and all other causes
-//! of a flush, don't wait. In the same way deletes wait while their number grows, 5 s at most. A
-//! file's size makes no difference. One round of the loop takes only a share of each volume, and of
-//! each top-level directory outside of volumes (`flush/round.rs`). *Prevents*: a synced file waits
-//! behind another user's untar.
+//! of a flush, don't wait, nor does a file that a later change pulls (R282). A file's size makes no
+//! difference. One round of the loop takes only a share of each volume, and of each top-level
+//! directory outside of volumes (`flush/round.rs`). *Prevents*: a synced file waits behind another
+//! user's untar.
 
 use crate::config::MetaServerTimings;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::UnixNanos;
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
 
 /// Maximum number of files that have a recorded cooldown, the minimum time before their next upload
 /// to S3. At the limit, half of the records are dropped, shortest cooldowns first.
@@ -110,59 +107,9 @@ impl UploadThrottle {
     }
 }
 
-/// Deletes of S3 objects begin when clients have removed no file for this long.
-const S3_DELETE_DEBOUNCE_TIME: Duration = Duration::from_millis(100);
-/// Maximum time for which deletes of S3 objects are delayed while clients keep removing files.
-const DELETE_DELAY_MAX: Duration = Duration::from_secs(5);
-
-/// Delays deletes in S3 while the number of pending deletes grows. The deletes would compete for
-/// the Raft log and the processors with the program that removes the files.
-#[derive(Debug, Default)]
-pub(super) struct DeleteThrottle {
-    previous_pending_delete_count: u64,
-    /// When the number of pending S3 deletes began to grow, and when it last grew. It grows while
-    /// clients are removing files. `None` while deletes aren't being delayed.
-    first_and_last_backlog_growth_at: Option<(Instant, Instant)>,
-}
-
-impl DeleteThrottle {
-    /// Returns how much longer S3 deletes should be delayed, or `None` if they may start now.
-    /// `pending` is the number of S3 keys with a pending delete or an unanswered request.
-    /// `is_awaited` means that a caller waits for the deletes, which ends the delay.
-    pub(super) fn remaining_delay(
-        &mut self,
-        pending: u64,
-        is_awaited: bool,
-        now: Instant,
-    ) -> Option<Duration> {
-        if pending > std::mem::replace(&mut self.previous_pending_delete_count, pending) {
-            self.first_and_last_backlog_growth_at.get_or_insert((now, now)).1 = now;
-        }
-        let (first, last) = self.first_and_last_backlog_growth_at?;
-        let end = (last + S3_DELETE_DEBOUNCE_TIME).min(first + DELETE_DELAY_MAX);
-        self.first_and_last_backlog_growth_at.take_if(|_| is_awaited || end <= now);
-        self.first_and_last_backlog_growth_at.map(|_| end - now)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn deletes_wait_while_more_come_but_not_for_long_and_not_for_a_waiting_caller() {
-        let (mut removals, begun) = (DeleteThrottle::default(), Instant::now());
-        let mut works = |pending, is_awaited, ms| {
-            removals
-                .remaining_delay(pending, is_awaited, begun + Duration::from_millis(ms))
-                .is_none()
-        };
-        assert!(!works(1, false, 0) && works(1, false, 100), "one removal");
-        assert!(works(1, false, 101), "a delete that fails is tried again");
-        let rounds = (2..1_200).filter(|n| works(*n, false, 1_000 + n * 10));
-        assert_eq!(Vec::from_iter(rounds), [502, 1_003], "a removal every 10 ms");
-        assert!(works(1_200, true, 13_000));
-    }
 
     const DAY_S: i64 = 24 * 3_600;
     const FILE: InodeId = InodeId(7);

@@ -1,6 +1,7 @@
 //! How the flush of one inode has ended. `failures.rs` has the causes of a failure.
 
 use super::failures::FailureCause;
+use super::order::Blocker;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::S3MutationResult;
 
@@ -16,6 +17,8 @@ pub(crate) enum FlushResult {
     /// The upload must wait, because another inode's S3 object is still at this inode's key, or an
     /// S3 request for that key has no result yet. The value is that other inode, if it is known.
     Blocked(Option<InodeId>),
+    /// Nothing was done, because other changes must reach the bucket first (R280).
+    Waits(Blocker),
     /// Nothing was done. For example, the inode was not dirty, another task is already flushing it,
     /// or too many uploads of its size class are running.
     Skipped,

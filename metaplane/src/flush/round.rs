@@ -11,13 +11,14 @@
 use super::Flusher;
 use super::flusher::{FLUSH_BATCH_INODES_MAX, is_ready_to_flush};
 use super::lanes::UploadSizeClass;
+use super::order::{Order, OrderCheck, Turn};
 use super::pace::DirtyFile;
 use super::result::FlushResult;
 use crate::base::fs_error;
 use crate::bucket::open::OpenBucket;
 use ebb_dataplane_protocol::{InodeId, VolumeId};
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
-use ebb_namespace::{DirtyInode, FlushStage, StateReader};
+use ebb_namespace::{ChangeId, DirtyInode, FlushStage, StateReader};
 use ebb_voter::raft::clock::now;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
@@ -97,9 +98,11 @@ pub(super) struct InodesDueForFlush {
 pub(super) struct DirtyQueueScan {
     /// The last entry of the dirty queue that was read.
     queue_cursor: Option<(UnixNanos, InodeId)>,
-    /// The young inodes with a failed flush that this pass has yet to look at. `None` until the
-    /// pass has reached the end of the queue.
-    young_failed_inodes: Option<BTreeSet<InodeId>>,
+    /// The files that are due at once, because later changes wait for them.
+    pulled_files: BTreeSet<InodeId>,
+    /// The young inodes that are pulled or have failed, and that this pass has yet to look at.
+    /// `None` until the pass has reached the end of the queue.
+    young_due_inodes: Option<BTreeSet<InodeId>>,
     /// The number of inodes due for a flush that this pass has seen so far. They are counted per
     /// volume or top-level directory, and separately for each size class of uploads.
     due_inode_counts: HashMap<(VolumeOrTopLevelDir, UploadSizeClass), u64>,
@@ -118,8 +121,8 @@ pub(super) struct DirtyQueueScan {
 }
 
 impl DirtyQueueScan {
-    pub(super) fn into_next_pass(self) -> Self {
-        Self { earlier_held_up_since: self.held_up_since, ..Self::default() }
+    pub(super) fn into_next_pass(self, pulled_files: BTreeSet<InodeId>) -> Self {
+        Self { earlier_held_up_since: self.held_up_since, pulled_files, ..Self::default() }
     }
 
     fn note_held_up_flush(&mut self, dirty: &DirtyInode) {
@@ -158,6 +161,22 @@ impl DirtyQueueScan {
     }
 }
 
+/// Whether other changes must reach the bucket before this inode. It then takes no share of the
+/// pass. A pulled file pulls its own blockers, because its waiter needs them, too.
+fn waits_for_its_turn(
+    r: StateReader<'_>,
+    check: &mut OrderCheck<'_>,
+    scan: &DirtyQueueScan,
+    urgency: FlushUrgency,
+    dirty: &DirtyInode,
+) -> bool {
+    let is_needed = urgency == FlushUrgency::All || scan.pulled_files.contains(&dirty.inode);
+    let order = if is_needed { Order::Pull } else { Order::Keep };
+    // A HEAD of the file changes nothing in the bucket.
+    !dirty.needs_attrs_from_s3
+        && matches!(check.turn_of(r, &ChangeId::Store(dirty.inode), order), Turn::After(_))
+}
+
 impl Flusher {
     /// Returns the next batch of inodes to flush, continuing in a bucket's dirty queue where `scan`
     /// last stopped. An empty batch means that this pass over the queue is finished.
@@ -186,12 +205,15 @@ impl Flusher {
                 let is_at_end = page.is_empty();
                 let read = &self.event_counters.dirty_queue_entries_read;
                 read.fetch_add(page.len() as u64, Ordering::Relaxed);
+                let mut order = OrderCheck::new(self, false);
                 for dirty in page {
                     if due.dirty_inodes.len() == FLUSH_BATCH_INODES_MAX {
                         break;
                     }
                     scan.queue_cursor = Some((dirty.dirtied_at, dirty.inode));
-                    self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, &mut due);
+                    if !waits_for_its_turn(r, &mut order, scan, urgency, &dirty) {
+                        self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, &mut due);
+                    }
                 }
                 scan.time_spent_reading_queue += begun.elapsed();
                 Ok(is_at_end)
@@ -202,7 +224,7 @@ impl Flusher {
                 self.flush_tracker.flush_failures.mark_as_held_up(&inode);
             }
             if is_at_end {
-                self.add_young_failed_inodes(bucket, scan, urgency, older_than, &mut due).await?;
+                self.add_young_due_inodes(bucket, scan, urgency, older_than, &mut due).await?;
                 break;
             }
         }
@@ -212,7 +234,8 @@ impl Flusher {
     /// Adds the inodes whose flush has failed, although they became dirty after `older_than`.
     /// Otherwise such a failure would stay in the status, and count against a bucket that works
     /// again. They come from the table of failures, because the queue before them may be long.
-    async fn add_young_failed_inodes(
+    /// Adds the young pulled files in the same way.
+    async fn add_young_due_inodes(
         &self,
         bucket: &OpenBucket,
         scan: &mut DirtyQueueScan,
@@ -220,14 +243,14 @@ impl Flusher {
         older_than: UnixNanos,
         due: &mut InodesDueForFlush,
     ) -> FsResult<()> {
-        let mut inodes = scan.young_failed_inodes.take().unwrap_or_else(|| {
+        let mut inodes = scan.young_due_inodes.take().unwrap_or_else(|| {
             let (begun, failed) = (Instant::now(), self.lock_failed_changes_by_inode());
             let young = failed.iter().filter(|(inode, change)| {
                 change.bucket == bucket.id()
                     && change.dirtied_at > older_than
                     && !self.flush_tracker.is_inode_in_backoff(**inode)
             });
-            let inodes = young.map(|(inode, _)| *inode).collect();
+            let inodes = young.map(|(inode, _)| inode).chain(&scan.pulled_files).copied().collect();
             scan.time_spent_reading_queue += begun.elapsed();
             inodes
         });
@@ -235,9 +258,12 @@ impl Flusher {
             let step = self.voter.read_local_state_then_yield(|_, r| -> FsResult<()> {
                 let (begun, room) =
                     (Instant::now(), FLUSH_BATCH_INODES_MAX - due.dirty_inodes.len());
+                let mut order = OrderCheck::new(self, false);
                 for inode in std::iter::from_fn(|| inodes.pop_first()).take(room) {
                     let young = r.dirty_inode(inode)?.filter(|d| d.dirtied_at > older_than);
-                    if let Some(dirty) = young {
+                    if let Some(dirty) = young
+                        && !waits_for_its_turn(r, &mut order, scan, urgency, &dirty)
+                    {
                         self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, due);
                     }
                 }
@@ -246,7 +272,7 @@ impl Flusher {
             });
             step.await.map_err(fs_error)??;
         }
-        scan.young_failed_inodes = Some(inodes);
+        scan.young_due_inodes = Some(inodes);
         Ok(())
     }
 
@@ -254,7 +280,8 @@ impl Flusher {
     /// - its flush is already running, or waits for truncates to reach the data nodes;
     /// - it waits for its attributes from S3, or for a retry after a failure;
     /// - it is still being written, or was uploaded recently (only with [`FlushUrgency::Usual`]).
-    ///   A failed flush is retried even then, because the status shows it until it succeeds;
+    ///   A failed flush is retried even then, because the status shows it until it succeeds.
+    ///   A pulled file doesn't wait, either;
     /// - its volume or top-level directory has used up its fair share of this pass (not with
     ///   [`FlushUrgency::All`]).
     fn add_inode_to_batch_if_due(
@@ -292,7 +319,10 @@ impl Flusher {
             is_reupload = r.has_s3_object_at_current_path(inode).unwrap_or(false);
             let file = DirtyFile { inode, dirtied_at, is_open_for_writing: is_open, is_reupload };
             let throttle = self.flush_tracker.upload_throttle();
-            if !has_failed && throttle.should_delay(file, now(), &self.config.timings) {
+            if !has_failed
+                && !scan.pulled_files.contains(&inode)
+                && throttle.should_delay(file, now(), &self.config.timings)
+            {
                 return;
             }
         }

@@ -1,6 +1,7 @@
 //! Frees space on full data nodes by *spilling* files: uploading them to temporary S3 keys
 //! (PROTOCOL R89, I11). This applies to files that a normal flush never uploads: temporary files of
-//! jobs, and unlinked files that are still open.
+//! jobs, and unlinked files that are still open. It also applies to files that must wait for others
+//! (R280), so that the order in the bucket keeps no node full, and none from leaving.
 //!
 //! After a spill the file's data is clean, so nodes may evict the data and fetch it again. The
 //! temporary object is deleted with its file.
@@ -9,11 +10,13 @@
 
 use super::Flusher;
 use super::flusher::FLUSH_BATCH_INODES_MAX;
+use super::order::{Order, OrderCheck, Target, Turn};
 use super::result::FlushResult;
 use crate::base::{StopSignal, fs_error};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{CoreRef, InodeId};
 use ebb_metaplane_protocol::FsResult;
+use ebb_namespace::ChangeId;
 use ebb_rpc::awake::Instant;
 use futures::future::join_all;
 use std::cmp::Reverse;
@@ -154,7 +157,8 @@ impl Flusher {
     }
 
     /// Uploads unlinked files and files below `.ebb/jobs` to temporary S3 keys, so that data nodes
-    /// can drop their data. Returns the number of failures.
+    /// can drop their data. Does the same for files that wait for their turn (R280). Returns the
+    /// number of failures.
     ///
     /// Skips all other files, because a normal flush stores them under their paths. Also skips
     /// inodes that are in another metadata shard.
@@ -162,11 +166,18 @@ impl Flusher {
         &self,
         mut inodes: Vec<InodeId>,
     ) -> FsResult<u64> {
+        let mut check = OrderCheck::new(self, false);
         let read = self.voter.read_local_state(|_, r| {
-            inodes.retain(|inode| r.s3_key_of_inode_id(*inode) == Ok(None))
+            inodes.retain(|&inode| {
+                let has_data =
+                    || r.unflushed_change(inode).ok().flatten().is_some_and(|c| !c.can_revert);
+                let turn = check.turn_of(r, &ChangeId::Store(inode), Order::Pull);
+                r.s3_key_of_inode_id(inode) == Ok(None)
+                    || matches!(turn, Turn::After(_)) && has_data()
+            })
         });
         read.map_err(fs_error)?;
-        let results = self.flush_batch(inodes, true).await;
+        let results = self.flush_batch(inodes, Target::TemporaryKey).await;
         self.record_flush_results(&results);
         let mut failed = 0;
         for (_, result) in results {
@@ -177,7 +188,7 @@ impl Flusher {
                 FlushResult::Failed(..) | FlushResult::Refused(_) | FlushResult::Blocked(_) => {
                     failed += 1
                 }
-                FlushResult::Skipped => {}
+                FlushResult::Skipped | FlushResult::Waits(_) => {}
             }
         }
         Ok(failed)

@@ -120,6 +120,11 @@ impl Flusher {
         files.sort_unstable();
         files = self.files_still_stuck_below(top, &files).await?;
         let mut report = NodeAbandonReport::default();
+        let inodes = files.iter().map(|(inode, _)| *inode).collect();
+        let nodes = &self.node_manager;
+        nodes
+            .restore_removed_files(&mut report, inodes, SmallFileBytes::Drop, is_confirmed)
+            .await?;
         if !is_confirmed {
             for (inode, _) in &files {
                 report.merge(self.report_of_loss(inode)?);

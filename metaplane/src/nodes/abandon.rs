@@ -210,6 +210,8 @@ impl DataNodeManager {
         let mut inodes_at_risk = self.dirty_inodes_only_on_node(node, sequence_at_expiry)?;
         let mut report = NodeAbandonReport::default();
         self.add_to_data_loss_report(&mut report, inodes_at_risk.iter(), SmallFileBytes::Keep)?;
+        let files = Vec::from_iter(inodes_at_risk.iter().copied());
+        self.restore_removed_files(&mut report, files, SmallFileBytes::Keep, is_confirmed).await?;
         if !is_confirmed {
             return Ok(report);
         }
@@ -270,6 +272,37 @@ impl DataNodeManager {
             Ok(found)
         });
         found.map_err(fs_error)?
+    }
+
+    /// Adds to `report` the removed files whose deletes wait for one of the `files` that are about
+    /// to lose their data. With `is_confirmed`, takes these deletes back (R283).
+    pub(crate) async fn restore_removed_files(
+        &self,
+        report: &mut NodeAbandonReport,
+        mut files: Vec<InodeId>,
+        small_file_bytes: SmallFileBytes,
+        is_confirmed: bool,
+    ) -> FsResult<()> {
+        let keys = self.read_state(|r| {
+            files.retain(|file| {
+                matches!(r.preview_file_data_loss(*file, small_file_bytes), Ok(Some(_)))
+            });
+            r.deletes_waiting_for(&files)
+        })?;
+        let listed = keys.iter().take(NodeAbandonReport::FILES_MAX);
+        report.merge(NodeAbandonReport {
+            restored_count: keys.len() as u64,
+            restored_paths: listed.map(|key| format!("/{}", self.key_text(key))).collect(),
+            ..NodeAbandonReport::default()
+        });
+        if !is_confirmed {
+            return Ok(());
+        }
+        for some in keys.chunks(INODES_ABANDONED_PER_COMMAND_MAX) {
+            let revert = Command::Revert { inodes: Vec::new(), deletes: some.to_vec() };
+            self.submit_server_command(revert).await?;
+        }
+        Ok(())
     }
 
     /// Adds to `report` what these files would lose with their unflushed data.

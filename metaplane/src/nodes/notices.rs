@@ -345,6 +345,7 @@ impl DataNodeManager {
                 match sealed.remove(&item.inode) {
                     Some(Ok(found)) => reports.push(WriteGenerationSealResult {
                         put_signature_expires_at_unix_s: None,
+                        order_checked_at: None,
                         inode: item.inode,
                         sealed_generation: item.write_generation,
                         has_dirty_data: !found.dirty_byte_ranges.is_empty(),

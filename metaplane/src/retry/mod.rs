@@ -163,7 +163,7 @@ impl<'a> Retries<'a> {
                 let files = buckets.read_state(|r| r.subtree_files_with_inline_data(inode))?;
                 service.flusher.departures.forget(&files);
                 for some in files.chunks(FLUSH_BATCH_INODES_MAX) {
-                    service.flusher.flush_inodes_and_key_occupants(some.to_vec()).await;
+                    service.flusher.flush_in_shard_counting_failures(some.to_vec()).await?;
                 }
             }
 

@@ -9,6 +9,7 @@ use crate::base::fs_error;
 use crate::bucket::path_prefix::S3PathPrefix;
 use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::flush::failures::S3WriteFailure;
+use crate::flush::order::Order;
 use crate::flush::overdue::path_has_conflict_suffix;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, SessionId};
@@ -100,7 +101,7 @@ impl MetadataShardService {
         let mut progressed = Instant::now();
         loop {
             let mut report = FlushReport::default();
-            self.admin.flushes.flush_subtree(term, root, &mut report).await?;
+            self.admin.flushes.flush_subtree(term, root, Order::Ignore, &mut report).await?;
             if report.dirty_inode_count == 0 {
                 return self.check_no_s3_write_conflicts_since(root, asked);
             }
@@ -279,7 +280,8 @@ impl MetadataShardService {
     pub(super) async fn flush_subtree_once(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let mut report = FlushReport::default();
         self.clients.delegations.wait_for_queued_changes(root).await?;
-        self.admin.flushes.flush_subtree(self.voter.leading_term(), root, &mut report).await?;
+        let term = self.voter.leading_term();
+        self.admin.flushes.flush_subtree(term, root, Order::PullUnlessBusy, &mut report).await?;
         if report.dirty_inode_count == 0 {
             Ok(())
         } else {

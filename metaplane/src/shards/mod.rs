@@ -192,13 +192,16 @@ impl MetadataShardService {
             }
             ShardCall::Messages(from, messages) => {
                 let released = messages.iter().filter_map(|m| m.body.released_s3_key());
-                let released = released.map(str::to_owned).collect();
+                let released = Vec::from_iter(released.map(str::to_owned));
                 let take = Command::Shard(ShardCommand::TakeMessages(from, messages));
                 self.submit_server_command(take).await?;
                 // The other shard's messages may ask this shard to delete S3 objects, such as the
                 // old object of a file that was renamed away from here. Wait for these deletes, but
                 // for `S3_DELETE_WAIT_MAX` at most. So when the sender gets the reply, the objects
-                // are normally gone.
+                // are normally gone. A delete that waits for its turn must not hold up the messages.
+                let blockers = self.flusher.pull_blockers_of_deletes(&released);
+                let free = released.into_iter().zip(blockers).filter(|(_, by)| by.is_none());
+                let released = free.map(|(key, _)| key).collect();
                 self.admin
                     .flushes
                     .wait_for_object_deletes(released, Instant::now() + S3_DELETE_WAIT_MAX)

@@ -110,5 +110,13 @@ pub(crate) fn print_files_that_lose_data(r: &NodeAbandonReport) -> Result<String
     if listed_files < r.reverted + r.lost {
         output::print_line(&format!("… and {} more", r.reverted + r.lost - listed_files))?;
     }
-    Ok(format!("{} files go back to their last object in S3, {} are lost", r.reverted, r.lost))
+    for path in &r.restored_paths {
+        output::print_line(&format!("{path}: was removed, and comes back from S3"))?;
+    }
+    let restored = match r.restored_count {
+        0 => String::new(),
+        count => format!(", {count} removed files come back"),
+    };
+    let (reverted, lost) = (r.reverted, r.lost);
+    Ok(format!("{reverted} files go back to their last object in S3, {lost} are lost{restored}"))
 }

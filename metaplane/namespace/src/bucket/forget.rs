@@ -213,6 +213,7 @@ impl CommandContext<'_> {
             }
             let was_pending = i64::from(state.needs_s3_delete_or_lookup());
             self.kv.add_to_counter(StateCounter::PendingKeys, -was_pending)?;
+            self.update_order_of_delete(&String::from_utf8_lossy(&k[1..]), false)?;
             self.kv.delete(k);
         }
         unmappable.iter().for_each(|(k, _)| self.kv.delete(k));

@@ -385,10 +385,11 @@ impl CommandContext<'_> {
     /// - `expected_s3_object`, the etag that the key should have in S3, follows from the key's
     ///   inode. Without an inode, the key is expected to be absent.
     pub(crate) fn save_s3_key_state(&mut self, s3_key: &str, state: &S3KeyState) -> FsResult<()> {
-        let was = self
-            .reader()
-            .stored_s3_key_state(s3_key)?
-            .is_some_and(|k| k.needs_s3_delete_or_lookup());
+        let old = self.reader().stored_s3_key_state(s3_key)?;
+        let was = old.as_ref().is_some_and(S3KeyState::needs_s3_delete_or_lookup);
+        if state.needs_delete != old.is_some_and(|old| old.needs_delete) {
+            self.update_order_of_delete(s3_key, state.needs_delete)?;
+        }
         let k = key(S3_KEY_STATE_TABLE, &[s3_key.as_bytes()]);
         let idle = state.in_flight_request.is_none()
             && !state.needs_delete

@@ -107,6 +107,10 @@ impl StateReader<'_> {
                     );
                 }
             }
+            ORDER_TABLE if self.is_order_record_stale(k)? => {
+                let what = format!("{} is no pending change", super::quoted_name(&k[1..]));
+                return wrong(Invariant::Queue, what);
+            }
             PG_DIRTY_INODE_TABLE => {
                 let id = InodeId(u64_at(k, 3)?);
                 let pg = PgId(u16_at(k, 1)?);

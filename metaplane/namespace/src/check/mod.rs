@@ -40,7 +40,7 @@ const RECORDS_PER_PAGE: usize = 1_000;
 const TRACKED_TRUNCATED_INODES_MAX: usize = 1 << 20;
 
 /// All tables of the store, in the order in which `ebb fsck` checks them.
-const TABLES_IN_CHECK_ORDER: [u8; 51] = [
+const TABLES_IN_CHECK_ORDER: [u8; 52] = [
     PG_PRIMARY_NOTIFICATION_TABLE,
     CLUSTER_MAP_TABLE,
     INODE_TABLE,
@@ -48,6 +48,7 @@ const TABLES_IN_CHECK_ORDER: [u8; 51] = [
     HARD_LINK_TABLE,
     INODE_BY_HARD_LINK_TAG_TABLE,
     DIRTY_QUEUE_TABLE,
+    ORDER_TABLE,
     SESSION_TABLE,
     SESSION_BY_CLIENT_TABLE,
     ENDED_SESSION_TABLE,
@@ -216,6 +217,7 @@ impl NamespaceChecker {
             HARD_LINK_TABLE
             | INODE_BY_HARD_LINK_TAG_TABLE
             | DIRTY_QUEUE_TABLE
+            | ORDER_TABLE
             | PG_DIRTY_INODE_TABLE
             | INODE_BY_S3_KEY_TABLE
             | SESSION_BY_CLIENT_TABLE

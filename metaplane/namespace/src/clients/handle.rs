@@ -10,7 +10,10 @@ use crate::state::kv::Kv;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
 use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, OpenHandleInfo};
-use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
+
+/// Maximum number of one file's handles that a quick check reads.
+const HANDLES_SCANNED_MAX: usize = 64;
 
 /// Returns the key and value of a handle's two records: in the handle table, and in the index by
 /// session.
@@ -75,7 +78,6 @@ impl StateReader<'_> {
     /// Whether a session other than `session` has the inode open. Reads only a limited number of
     /// handles, and returns `true` to be safe if the inode has that many or more.
     pub(crate) fn is_open_by_other_session(&self, inode: InodeId, session: SessionId) -> bool {
-        const HANDLES_SCANNED_MAX: usize = 64;
         let some = self.scan_prefix(
             &key(HANDLES_BY_INODE_TABLE, &[&be_bytes(inode.0)]),
             None,
@@ -110,6 +112,23 @@ impl StateReader<'_> {
     /// Whether the inode has an open handle through which a client was granted permission to write.
     pub fn is_open_for_writing(&self, inode: InodeId) -> FsResult<bool> {
         self.has_write_handle(inode, None)
+    }
+    /// Returns the sessions that have a file open for writing, each with the time of its open. It
+    /// reads only the file's oldest handles. The holder of a delegation needs no handle for a new
+    /// file whose bytes it has not sent yet.
+    pub fn writers_of_file(&self, inode: InodeId) -> FsResult<Vec<(SessionId, UnixNanos)>> {
+        let mut writers = Vec::new();
+        let prefix = key(HANDLES_BY_INODE_TABLE, &[&be_bytes(inode.0)]);
+        for (k, v) in self.scan_prefix(&prefix, None, HANDLES_SCANNED_MAX) {
+            let h = self.find_open_handle(SessionId(u64_at(&v, 0)?), HandleId(u64_at(&k, 9)?))?;
+            let h = h.filter(|h| h.was_granted_write_access);
+            writers.extend(h.map(|h| (h.session, h.opened_at)));
+        }
+        if let Some(n) = self.find_inode(inode)?.filter(|n| n.awaits_client_inline_data()) {
+            let holder = self.delegation_holder_by_id_except(n.parent, SessionId(0))?;
+            writers.extend(holder.map(|session| (session, n.dirtied_at)));
+        }
+        Ok(writers)
     }
     fn has_write_handle(
         &self,

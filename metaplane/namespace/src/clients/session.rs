@@ -413,6 +413,7 @@ impl CommandContext<'_> {
                         inode,
                         object_lineage_at_open: Default::default(),
                         was_granted_write_access: write,
+                        opened_at: self.now,
                     };
                     self.close_handle(handle, &h)?;
                 }

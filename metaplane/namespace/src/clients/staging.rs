@@ -229,6 +229,7 @@ impl CommandContext<'_> {
                     inode: n.id,
                     object_lineage_at_open: n.layout.object_lineage,
                     was_granted_write_access: true,
+                    opened_at: self.now,
                 })?;
                 (n, handle)
             }

@@ -268,6 +268,12 @@ impl CommandContext<'_> {
             self.save_inode(n)?;
             return Ok(FlushPlan::Clean);
         }
+        if let Some(checked_at) = s.order_checked_at
+            && self.reader().has_lost_its_turn(n.id, checked_at, self.now)?
+        {
+            self.abort_flush(n, f)?;
+            return Ok(FlushPlan::OutOfTurn(s.inode));
+        }
         if depends_on_lost_backing_object(&n) {
             // The file's old S3 object is lost, so the whole file can't be uploaded. Rescue its
             // dirty ranges by uploading them as separate objects. The flush stays in its first

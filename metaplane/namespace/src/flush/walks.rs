@@ -136,7 +136,7 @@ impl CommandContext<'_> {
         };
         self.kv.put_record(&key(DIR_RENAME_TABLE, &[&be_bytes(id)]), &m);
         self.kv.add_to_counter(StateCounter::Moves, 1)?;
-        Ok(())
+        self.update_order_of_walk(id, Some(dir))
     }
 
     /// Does one step of the background work for the oldest unfinished directory rename. A step
@@ -169,19 +169,22 @@ impl CommandContext<'_> {
                 m.last_scanned_key_in_old_prefix = None;
             }
         } else {
+            let number = u64_at(&k, 1)?;
             for id in self.reader().next_subtree_inodes(&mut m.walk_cursor, limit)? {
                 let Some(mut n) = self.reader().find_inode(id)? else { continue };
-                let Some(b) = &n.layout.backing_object else { continue };
-                if self.reader().s3_key_of_inode(&n)?.as_ref() != Some(&b.key) {
+                if let Some(b) = &n.layout.backing_object
+                    && self.reader().s3_key_of_inode(&n)?.as_ref() != Some(&b.key)
+                {
                     let now = self.now;
                     n.mark_dirty(now);
                     self.save_inode(n)?;
                 }
+                self.reorder_walked_inode(number, id)?;
             }
             if m.walk_cursor.is_done() {
                 self.kv.delete(&k);
                 self.kv.add_to_counter(StateCounter::Moves, -1)?;
-                return Ok(());
+                return self.update_order_of_walk(number, None);
             }
         }
         self.kv.put_record(&k, &m);

@@ -392,6 +392,7 @@ impl CommandContext<'_> {
                     inode,
                     object_lineage_at_open: Lineage::default(),
                     was_granted_write_access: false,
+                    opened_at: self.now,
                 };
                 self.close_handle(handle, &h)?;
             }

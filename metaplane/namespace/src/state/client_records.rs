@@ -1,6 +1,8 @@
 //! The records of sessions and handles. `clients/` has the commands that change them.
 
+use ebb_dataplane_protocol::codec::Since;
 use ebb_dataplane_protocol::{HandleId, InodeId, Lineage, Sequence, SessionId, VolumeId};
+use ebb_metaplane_protocol::UnixNanos;
 use ebb_metaplane_protocol::batch::ReservedInodeRanges;
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
 use ebb_metaplane_protocol::staging::STAGED_FILES_PER_BATCH_MAX;
@@ -93,4 +95,7 @@ pub(crate) struct OpenFileHandle {
     /// Whether this handle was ever given permission to write on the data nodes. If so, the data
     /// nodes must be told to refuse the client's further writes to the file when the session ends.
     pub(crate) was_granted_write_access: bool,
+    /// When the handle was opened, by the log's clock (R282).
+    #[rkyv(with = Since<2>)]
+    pub(crate) opened_at: UnixNanos,
 }

@@ -83,6 +83,10 @@ impl Inode {
         }
     }
 
+    pub(crate) fn is_being_flushed(&self) -> bool {
+        matches!(self.flush_phase, FlushPhase::Sealing(_) | FlushPhase::Flushing(_))
+    }
+
     /// Advances the ctime after a change that clients can see. The ctime always rises, even if the
     /// clock hasn't: clients use it to tell which of two replies is newer.
     pub(crate) fn advance_ctime(&mut self, now: UnixNanos) {

@@ -1,9 +1,10 @@
 //! The inode record, and how it is loaded and saved.
 //!
-//! Saving an inode also updates the counters and two indexes, so callers can't forget them:
+//! Saving an inode also updates the counters and three indexes, so callers can't forget them:
 //! - The dirty queue lists the inodes that must be flushed to S3, or are being flushed. A file
 //!   enters it before any data node has its new bytes (I2). Unlinked files and jobs' temporary
 //!   files are normally left out.
+//! - The order of the changes that the bucket lacks ([`crate::flush::order`]).
 //! - Each placement group's index lists the files of which the group may have bytes that S3 lacks
 //!   ([`Inode::dirty_end_offset`]).
 
@@ -347,7 +348,7 @@ impl Inode {
     /// became dirty, and its `flush_phase` as a byte. `None`: the inode doesn't belong in the
     /// queue.
     pub(crate) fn dirty_queue_time_and_phase(&self) -> Option<(UnixNanos, u8)> {
-        let flushing = matches!(self.flush_phase, FlushPhase::Sealing(_) | FlushPhase::Flushing(_));
+        let flushing = self.is_being_flushed();
         // A job's temporary file is normally not flushed. But once the file has an S3 object,
         // because its data nodes couldn't keep it, its later writes are flushed too. The reason is
         // that S3 may execute an unanswered upload late, and so replace that object. Only another
@@ -398,6 +399,22 @@ pub(crate) struct LoadedInode {
     is_new: bool,
 }
 
+/// What a command has done to an inode, as far as the order in the bucket depends on it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct InodeUpdate {
+    pub(crate) was_dirty: bool,
+    /// A client has changed the inode, or has got the permission to write it.
+    pub(crate) is_changed: bool,
+    /// A tmpfile has got its name.
+    pub(crate) is_linked: bool,
+    /// A directory above the inode may have been renamed.
+    pub(crate) may_have_new_path: bool,
+    /// The inode has got the first write grant since its running flush began.
+    pub(crate) is_written_during_flush: bool,
+    pub(crate) ends_flush: bool,
+    pub(crate) has_new_object: bool,
+}
+
 impl LoadedInode {
     pub(crate) fn from_new_inode(inode: Inode) -> Self {
         let (quota_charge_at_load, parent_at_load) = (InodeQuotaCharge::ZERO, None);
@@ -423,6 +440,25 @@ impl LoadedInode {
         self.quota_charge_at_load
     }
 
+    /// Describes the changes since the load. `sequence` is their place in the order of commands.
+    fn update_since_load(&self, sequence: u64) -> InodeUpdate {
+        let was_flushing = self.dirty_time_and_phase_at_load.is_some_and(|(_, stage)| stage != 0);
+        let ends_flush = was_flushing && !self.is_being_flushed();
+        let is_written_during_flush =
+            self.is_being_flushed() && self.write_generation > self.write_generation_at_load;
+        InodeUpdate {
+            was_dirty: self.dirty_time_and_phase_at_load.is_some(),
+            is_changed: self.ctime != self.ctime_at_load
+                || self.command_sequences.last_write_or_lock_sequence == sequence
+                || is_written_during_flush,
+            is_linked: !self.is_new && self.parent_at_load.is_none() && !self.is_staged(),
+            may_have_new_path: ends_flush,
+            is_written_during_flush,
+            ends_flush,
+            has_new_object: self.layout.content_id != self.content_id_at_load,
+        }
+    }
+
     /// Asserts the rules that no command may break, whatever it has changed.
     fn debug_assert_may_be_saved(&self) {
         debug_assert!(
@@ -437,8 +473,7 @@ impl LoadedInode {
             self.layout.content_id >= self.content_id_at_load,
             "R34: a content id goes back"
         );
-        let is_flushing =
-            matches!(self.flush_phase, FlushPhase::Sealing(_) | FlushPhase::Flushing(_));
+        let is_flushing = self.is_being_flushed();
         debug_assert!(!(self.is_moving_shards() && is_flushing), "R64: a frozen inode is flushed");
     }
 }
@@ -587,6 +622,7 @@ impl CommandContext<'_> {
                 self.begin_reassigning_inode_volumes();
             }
         }
+        self.update_order_of_inode(&n, n.update_since_load(self.change_order_sequence))?;
         let LoadedInode {
             inode,
             dirty_time_and_phase_at_load,
@@ -667,6 +703,7 @@ impl CommandContext<'_> {
         if let Some((since, _)) = n.dirty_time_and_phase_at_load {
             self.kv.delete(&dirty_queue_key(n.object_bucket_at_load, since, n.id));
             self.kv.add_to_counter(StateCounter::DirtyInodes, -1)?;
+            self.remove_unstored_file(n.id)?;
         }
         self.reindex_dirty_inode_by_pg(n.inode.id, n.dirty_end_offset_at_load, None)?;
         self.update_inline_data_table(

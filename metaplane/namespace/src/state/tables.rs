@@ -12,6 +12,7 @@
 //! | `N` | file, inode of one of its hard links | – : see [`crate::tree::link`] |
 //! | `J` | hard link tag | the imported file, and its content id at the import: see [`crate::tree::link`] |
 //! | `D` | bucket, time when it became dirty, inode | the flush phase, as a byte |
+//! | `F` | see [`crate::flush::order`] | the changes that the bucket lacks, in their order |
 //! | `S` | session | [`crate::state::client_records::Session`] |
 //! | `C` | client | session |
 //! | `e` | ended session | its delegation state: see [`crate::clients::late`] |
@@ -73,6 +74,7 @@ pub(crate) const DIR_ENTRY_TABLE: u8 = b'E';
 pub(crate) const HARD_LINK_TABLE: u8 = b'N';
 pub(crate) const INODE_BY_HARD_LINK_TAG_TABLE: u8 = b'J';
 pub(crate) const DIRTY_QUEUE_TABLE: u8 = b'D';
+pub(crate) const ORDER_TABLE: u8 = b'F';
 pub(crate) const SESSION_TABLE: u8 = b'S';
 pub(crate) const SESSION_BY_CLIENT_TABLE: u8 = b'C';
 pub(crate) const ENDED_SESSION_TABLE: u8 = b'e';

@@ -318,6 +318,7 @@ impl CommandContext<'_> {
             inode: id,
             object_lineage_at_open,
             was_granted_write_access: open.write,
+            opened_at: self.now,
         };
         let handle = self.open_handle(&handle)?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: true })
@@ -384,6 +385,7 @@ impl CommandContext<'_> {
             inode,
             object_lineage_at_open,
             was_granted_write_access: open.write,
+            opened_at: self.now,
         })?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: false })
     }

@@ -128,6 +128,7 @@ impl CommandContext<'_> {
             inode: id,
             object_lineage_at_open,
             was_granted_write_access: true,
+            opened_at: self.now,
         })?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: true })
     }

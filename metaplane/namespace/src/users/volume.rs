@@ -73,6 +73,16 @@ impl StateReader<'_> {
         Ok(VolumeId::NONE)
     }
 
+    /// Returns the path of the volume that has `s3_key`, or else of its top-level directory, with a
+    /// slash at the end. For a file of the root directory the path is empty.
+    pub(crate) fn scope_of_key(&self, s3_key: &str) -> FsResult<String> {
+        let path = self.path_of_key(s3_key);
+        let dirs = || path.match_indices('/').map(|(end, _)| &path[..=end]);
+        let is_volume = |dir: &&str| self.0.get(&volume_path_table_key(dir.as_bytes())).is_some();
+        let volume = if self.has_volumes()? { dirs().find(is_volume) } else { None };
+        Ok(volume.or_else(|| dirs().next()).unwrap_or_default().to_owned())
+    }
+
     /// The volume that an inode is in.
     pub(crate) fn volume_of(&self, n: &Inode) -> FsResult<VolumeId> {
         if !n.has_s3_key() || !self.is_reassigning_inode_volumes()? {

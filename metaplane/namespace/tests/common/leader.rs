@@ -22,6 +22,7 @@ impl World {
         let request_nonce = self.nonce();
         let seal = WriteGenerationSealResult {
             put_signature_expires_at_unix_s: None,
+            order_checked_at: None,
             inode: ticket.inode,
             sealed_generation: ticket.write_generation,
             has_dirty_data,
@@ -35,7 +36,7 @@ impl World {
     }
     pub fn take_plan(&mut self, inode: InodeId, plan: FlushPlan) {
         match plan {
-            FlushPlan::Clean | FlushPlan::Gone => {}
+            FlushPlan::Clean | FlushPlan::Gone | FlushPlan::OutOfTurn(_) => {}
             FlushPlan::Rescue(plan) => self.rescue(&plan),
             FlushPlan::Blocked { blocker } => {
                 if let Some(b) = blocker {
@@ -137,6 +138,7 @@ impl World {
                     self.node.entry(*inode).or_default().seal(generation.0);
                 self.done(Command::Fenced(vec![WriteGenerationSealResult {
                     put_signature_expires_at_unix_s: None,
+                    order_checked_at: None,
                     inode: *inode,
                     sealed_generation: *generation,
                     has_dirty_data,

@@ -67,6 +67,7 @@ impl World {
                 written_end_offset,
                 request_nonce,
                 put_signature_expires_at_unix_s: None,
+                order_checked_at: None,
             };
             let CommandReply::Plans(plans) = self.apply(own, Command::FlushSealed(vec![seal]))
             else {

@@ -6,7 +6,7 @@ use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
 use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_metaplane_protocol::ClusterStatus;
-use ebb_metaplane_protocol::admin::VoterStatus;
+use ebb_metaplane_protocol::admin::{BucketOrderStatus, VoterStatus};
 use ebb_rpc::MetaClient;
 
 /// The output of `ebb status --json`: the metadata leader's status, and fields that the command
@@ -18,6 +18,8 @@ pub(crate) struct StatusJson {
     /// Number of placement groups that still have to move to another data node.
     misplaced: u32,
     voters: Vec<VoterStatus>,
+    /// What waits for the order in the bucket.
+    order: BucketOrderStatus,
     /// A sentence that says which data would be lost if one server's disk failed now.
     pub(super) disk_loss: String,
     /// The leaders of the metadata shards. `None`: the cluster has only one metadata shard.
@@ -38,6 +40,7 @@ impl StatusJson {
             meta::fetch_shard_leaders_if_sharded(meta, meta::META_LEADER_CALL_TIMEOUT).await?;
         let (misplaced, disk_loss) =
             (status.misplaced_pgs, describe_disk_loss_risk(&status, &voters));
-        Ok(Self { misplaced, status, voters, disk_loss, metadata_shards, metrics: None })
+        let order = BucketOrderStatus::clone(&status.unstored.order);
+        Ok(Self { misplaced, order, status, voters, disk_loss, metadata_shards, metrics: None })
     }
 }

@@ -56,7 +56,7 @@ pub(crate) struct DataSafetyReport {
     pub(crate) s3_errors: Vec<RecentS3Error>,
     pub(crate) warnings: Vec<Warning>,
     /// Warnings that an operator often can't resolve: features that the S3 server or a data node's
-    /// machine lacks.
+    /// machine lacks, and changes that wait for the order in the bucket.
     pub(crate) notes: Vec<Warning>,
 }
 
@@ -141,6 +141,12 @@ impl DataSafetyReport {
         let (mut notes, mut warnings): (Vec<_>, Vec<_>) =
             s.parsed_warnings().partition(is_permanent);
         notes.extend(describe_io_fallbacks(s));
+        let order = &s.unstored.order;
+        notes.extend(order.waits.iter().cloned().map(Warning::other));
+        notes.extend(order.last_exception.iter().map(|last| {
+            let count = order.exception_count;
+            Warning::other(format!("{count} changes were sent out of order; at last, {last}"))
+        }));
         let is_silent = |v: &&VoterStatus| {
             v.role != VoterRole::Leader && v.heard_ms.is_none_or(|ms| ms > VOTER_SILENCE_WARNING_MS)
         };

@@ -1,0 +1,381 @@
+//! Records the changes that the bucket lacks, so that they can reach it in order (PROTOCOL R280).
+//! `order_queries.rs` reads the records, and the leader decides what waits
+//! (`metaplane/src/flush/order.rs`).
+//!
+//! Each unstored change of a file's bytes or name, each pending delete, and each walk of a renamed
+//! directory has an [`UnstoredChange`]. Attributes and directories have none. The records begin
+//! with cluster version 2. [`ORDER_TABLE`] has three kinds, told apart by the key's second byte:
+//!
+//! | kind | rest of the key | value |
+//! |---|---|---|
+//! | `c` | change | [`UnstoredChange`] |
+//! | `q` | scope, 0, rank, `first`, change | – : the scope's queue |
+//! | `r` | scope | the [`RemovalSpans`] of its removed files |
+
+use crate::StateReader;
+use crate::state::inode::{Inode, InodeUpdate};
+use crate::state::tables::*;
+use ebb_dataplane_protocol::bucket_key::object_key;
+use ebb_dataplane_protocol::{InodeId, ProtocolVersion};
+use ebb_metaplane_protocol::{FsResult, UnixNanos};
+use rkyv::{Archive, Deserialize, Serialize};
+
+/// A file of at most this many bytes counts as a marker, such as `_SUCCESS` or `latest`.
+const MARKER_BYTES_MAX: u64 = 64;
+/// How much later than its close a file may arrive from a client's queue, and still keep its order.
+pub const QUEUE_DELAY_NS: i64 = 1_000_000_000;
+/// A file that has changed for this long, without a pause of [`QUEUE_DELAY_NS`], is *busy*.
+const BUSY_AFTER_NS: i64 = 5_000_000_000;
+/// Maximum number of removal spans of one scope. Beyond it the newest merge, which only adds waits.
+const REMOVAL_SPANS_MAX: usize = 64;
+
+/// A change waits for the earlier changes of lower ranks in its scope.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Archive, Serialize, Deserialize,
+)]
+pub enum Rank {
+    /// A new file, or the walk of a renamed directory.
+    New,
+    /// A file that was renamed or linked into place, or that replaces an object.
+    Placed,
+    /// A tiny file, a symbolic link or a special file.
+    Marker,
+    /// The delete of an object.
+    Delete,
+}
+
+impl Rank {
+    /// All ranks, from the lowest.
+    pub const ALL: [Self; 4] = [Self::New, Self::Placed, Self::Marker, Self::Delete];
+}
+
+/// Names an [`UnstoredChange`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ChangeId {
+    /// The store of this file, or of this further name of a file.
+    Store(InodeId),
+    /// The walk of the directory rename with this number.
+    Walk(u64),
+    /// The delete of the object at this S3 key.
+    Delete(String),
+}
+
+impl ChangeId {
+    fn to_bytes(&self) -> Vec<u8> {
+        match self {
+            Self::Store(inode) => key(b's', &[&be_bytes(inode.0)]),
+            Self::Walk(number) => key(b'w', &[&be_bytes(*number)]),
+            Self::Delete(s3_key) => key(b'd', &[s3_key.as_bytes()]),
+        }
+    }
+
+    pub(super) fn from_bytes(bytes: &[u8]) -> FsResult<Self> {
+        match bytes.split_first() {
+            Some((b's', id)) => Ok(Self::Store(InodeId(u64_at(id, 0)?))),
+            Some((b'w', number)) => Ok(Self::Walk(u64_at(number, 0)?)),
+            Some((b'd', s3_key)) => Ok(Self::Delete(String::from_utf8_lossy(s3_key).into_owned())),
+            _ => Err(corrupt_record_error("change")),
+        }
+    }
+
+    pub(super) fn record_key(&self) -> Vec<u8> {
+        key(ORDER_TABLE, &[b"c", &self.to_bytes()])
+    }
+}
+
+/// A change that the bucket lacks. Its times are by the log's clock.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct UnstoredChange {
+    /// The path of the volume or top-level directory, with a slash at its end. It is empty for the
+    /// files of the root directory.
+    pub scope: String,
+    /// The key that changes. It is outdated while the walk of a renamed directory is on its way.
+    pub s3_key: String,
+    /// The change's rank.
+    pub rank: Rank,
+    /// When the oldest part of the change was made. Later changes of higher ranks wait for it.
+    pub first: UnixNanos,
+    /// When the newest part was made. The change waits for earlier ones of lower ranks.
+    pub last: UnixNanos,
+    /// Whether the file has replaced an unstored one, and has that file's `first`.
+    pub replaces_unstored_file: bool,
+    /// The sequence number of the command that has set `last`.
+    pub(super) last_sequence: u64,
+    parent: InodeId,
+    /// The rank that a file has unless it is a marker.
+    rank_if_large: Rank,
+    /// The first change since the file's last pause of [`QUEUE_DELAY_NS`].
+    busy_since: UnixNanos,
+    /// The first change since the running flush began. It is `first` after that flush.
+    first_after_flush: Option<UnixNanos>,
+}
+
+impl UnstoredChange {
+    /// Whether the file keeps changing, so that no wait for a pause would end.
+    pub fn is_busy(&self, now: UnixNanos) -> bool {
+        self.last.0 - self.busy_since.0 >= BUSY_AFTER_NS && now.0 - self.last.0 < QUEUE_DELAY_NS
+    }
+
+    pub(super) fn queue_key(&self, id: &ChangeId) -> Vec<u8> {
+        let first = time_to_sortable_bytes(self.first);
+        [&queue_prefix(&self.scope, self.rank)[..], &first, &id.to_bytes()].concat()
+    }
+
+    fn is_at_name_of(&self, n: &Inode) -> bool {
+        let name = object_key(&self.s3_key).rsplit('/').next().unwrap_or_default();
+        self.parent == n.parent && name.as_bytes() == n.name
+    }
+}
+
+/// The times in which files were unstored until they were removed, sorted and without overlaps. A
+/// change that was made in such a span waits as if it were made at the span's end (R281).
+pub(super) type RemovalSpans = Vec<(UnixNanos, UnixNanos)>;
+
+pub(super) fn queue_prefix(scope: &str, rank: Rank) -> Vec<u8> {
+    key(ORDER_TABLE, &[b"q", scope.as_bytes(), &[0, rank as u8]])
+}
+
+pub(super) fn removal_spans_key(scope: &str) -> Vec<u8> {
+    key(ORDER_TABLE, &[b"r", scope.as_bytes()])
+}
+
+/// Whether the object at `s3_key` lacks bytes of the dirty inode `n`, or isn't its own yet.
+fn needs_new_object(n: &Inode, s3_key: &str) -> bool {
+    let is_whole = n.layout.backing_object.as_ref().is_some_and(|b| {
+        b.key == s3_key && (!n.is_file() || b.length == n.size && b.truncated_to_bytes >= b.length)
+    });
+    !is_whole || n.may_hold_dirty_data() || n.hard_link_target().is_some()
+}
+
+impl StateReader<'_> {
+    fn is_order_recorded(&self) -> bool {
+        self.cluster_version() >= ProtocolVersion(2)
+    }
+
+    /// A further name of a file has that file's size.
+    fn is_marker(&self, n: &Inode) -> FsResult<bool> {
+        let is_tiny = |file: &Inode| !file.is_file() || file.size <= MARKER_BYTES_MAX;
+        Ok(match n.hard_link_target() {
+            Some(file) => self.find_inode(file)?.is_some_and(|file| is_tiny(&file)),
+            None => is_tiny(n),
+        })
+    }
+
+    /// The rank of a file that had no unstored change, unless it is a marker.
+    fn rank_of_first_change(&self, n: &Inode, s3_key: &str) -> FsResult<Rank> {
+        let is_placed = match &n.layout.backing_object {
+            // A file that was flushed while it was being written is still that writer's new file.
+            Some(object) if object.key == s3_key => {
+                !self.writers_of_file(n.id)?.iter().any(|(_, opened)| *opened < n.revalidated_at)
+            }
+            Some(_) => true,
+            None => n.hard_link_target().is_some() || self.is_s3_key_in_use(s3_key)?,
+        };
+        Ok(if is_placed { Rank::Placed } else { Rank::New })
+    }
+}
+
+impl CommandContext<'_> {
+    fn new_change(&self, s3_key: String, rank: Rank) -> FsResult<UnstoredChange> {
+        Ok(UnstoredChange {
+            scope: self.reader().scope_of_key(&s3_key)?,
+            s3_key,
+            rank,
+            first: self.now,
+            last: self.now,
+            replaces_unstored_file: false,
+            last_sequence: self.command_sequence,
+            parent: InodeId::ROOT,
+            rank_if_large: rank,
+            busy_since: self.now,
+            first_after_flush: None,
+        })
+    }
+
+    /// Replaces the records of a change. `None` stands for no change.
+    fn replace_change(
+        &mut self,
+        id: &ChangeId,
+        old: Option<&UnstoredChange>,
+        new: Option<&UnstoredChange>,
+    ) -> FsResult<()> {
+        match (old, new) {
+            _ if old == new => return Ok(()),
+            (None, Some(new)) => self.kv.put_new(&id.record_key(), &self.kv.encode_record(new)),
+            (_, Some(new)) => self.kv.put_record(&id.record_key(), new),
+            (_, None) => self.kv.delete(&id.record_key()),
+        }
+        let places = [old, new].map(|change| change.map(|change| change.queue_key(id)));
+        if places[0] == places[1] {
+            return Ok(());
+        }
+        places[0].iter().for_each(|place| self.kv.delete(place));
+        places[1].iter().for_each(|place| self.kv.put_new(place, &[]));
+        if let Some(UnstoredChange { scope, .. }) = old.filter(|old| old.rank > Rank::New)
+            && self.kv.get(&removal_spans_key(scope)).is_some()
+            && self.reader().oldest_change_above(scope, Rank::New)?.is_none()
+        {
+            self.kv.delete(&removal_spans_key(scope));
+        }
+        Ok(())
+    }
+
+    /// Brings the change of a file up to date with `n`, which is about to be saved.
+    pub(crate) fn update_order_of_inode(&mut self, n: &Inode, update: InodeUpdate) -> FsResult<()> {
+        let is_dirty = n.has_s3_key() && n.dirty_queue_time_and_phase().is_some();
+        let is_same = is_dirty == update.was_dirty && !update.is_changed && !update.ends_flush;
+        if is_same || n.is_dir() || !self.reader().is_order_recorded() {
+            return Ok(());
+        }
+        let id = ChangeId::Store(n.id);
+        if !n.has_s3_key() {
+            return self.remove_unstored_file(n.id);
+        }
+        let old = if update.was_dirty { self.reader().unstored_change(&id)? } else { None };
+        let new = if is_dirty { self.next_change_of_file(n, old.as_ref(), update)? } else { None };
+        self.replace_change(&id, old.as_ref(), new.as_ref())?;
+        match (old, new) {
+            (Some(old), Some(new)) if old.scope != new.scope => self.record_removal_span(&old),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns what the bucket lacks of the dirty file `n`. `None`: only attributes.
+    fn next_change_of_file(
+        &self,
+        n: &Inode,
+        old: Option<&UnstoredChange>,
+        update: InodeUpdate,
+    ) -> FsResult<Option<UnstoredChange>> {
+        let r = self.reader();
+        let is_renamed = old.is_some_and(|old| !old.is_at_name_of(n));
+        let s3_key = match old.filter(|_| !is_renamed && !update.may_have_new_path) {
+            Some(old) => old.s3_key.clone(),
+            // `ebb fsck` saves inodes whose paths are damaged.
+            None => match r.s3_key_of_inode(n) {
+                Ok(Some(s3_key)) => s3_key,
+                _ => return Ok(None),
+            },
+        };
+        if !needs_new_object(n, &s3_key) {
+            return Ok(None);
+        }
+        let mut change = match old {
+            Some(old) if old.s3_key == s3_key => old.clone(),
+            Some(old) => UnstoredChange { scope: r.scope_of_key(&s3_key)?, s3_key, ..old.clone() },
+            None => {
+                let rank = r.rank_of_first_change(n, &s3_key)?;
+                UnstoredChange { first: n.dirtied_at, ..self.new_change(s3_key, rank)? }
+            }
+        };
+        // A new writer replaces the object that the running flush makes.
+        let is_rewritten = update.is_written_during_flush && !r.is_open_for_writing(n.id)?;
+        if is_renamed || is_rewritten || update.is_linked {
+            change.rank_if_large = Rank::Placed;
+        }
+        change.rank = if r.is_marker(n)? { Rank::Marker } else { change.rank_if_large };
+        change.parent = n.parent;
+        if update.is_changed {
+            if is_renamed || self.now.0 - change.last.0 >= QUEUE_DELAY_NS {
+                change.busy_since = self.now;
+            }
+            (change.last, change.last_sequence) = (self.now, self.command_sequence);
+        }
+        if update.ends_flush {
+            let is_at_key =
+                n.layout.backing_object.as_ref().is_some_and(|b| b.key == change.s3_key);
+            let rest = change.first_after_flush.take();
+            if let Some(first) = rest.filter(|_| update.has_new_object && is_at_key) {
+                (change.first, change.replaces_unstored_file) = (first, false);
+            }
+        } else if update.is_changed && n.is_being_flushed() {
+            change.first_after_flush.get_or_insert(self.now);
+        }
+        Ok(Some(change))
+    }
+
+    /// Removes the change of a file that will never be stored, if it has one. The changes that have
+    /// waited for the file now wait for what takes its place (R281).
+    pub(crate) fn remove_unstored_file(&mut self, inode: InodeId) -> FsResult<()> {
+        let id = ChangeId::Store(inode);
+        let Some(removed) = self.reader().unstored_change(&id)? else { return Ok(()) };
+        self.replace_change(&id, Some(&removed), None)?;
+        let successor = self.reader().inode_at_key(&removed.s3_key).ok().flatten();
+        if let Some(id) = successor.map(ChangeId::Store)
+            && let Some(old) = self.reader().unstored_change(&id)?
+        {
+            let mut new = UnstoredChange { replaces_unstored_file: true, ..old.clone() };
+            new.first = old.first.min(removed.first);
+            if self.now.0 - removed.last.0 < QUEUE_DELAY_NS {
+                new.busy_since = removed.busy_since;
+            }
+            return self.replace_change(&id, Some(&old), Some(&new));
+        }
+        self.record_removal_span(&removed)
+    }
+
+    fn record_removal_span(&mut self, removed: &UnstoredChange) -> FsResult<()> {
+        let (r, scope) = (self.reader(), &removed.scope);
+        if r.oldest_change_above(scope, removed.rank)?.is_none() {
+            return Ok(());
+        }
+        let oldest_waiter = r.oldest_change_above(scope, Rank::New)?;
+        let mut spans = r.removal_spans(scope)?;
+        spans.retain(|(_, end)| Some(*end) >= oldest_waiter);
+        // The file may have been in a queue before `first`. A short-lived one gets less room for
+        // that, or a lock file that comes twice a second would make one endless span.
+        let life = self.now.0 - removed.first.0;
+        let mut start = UnixNanos(removed.first.0 - life.clamp(0, QUEUE_DELAY_NS));
+        while let Some(&(earlier, end)) = spans.last()
+            && (end >= start || spans.len() >= REMOVAL_SPANS_MAX)
+        {
+            start = start.min(earlier);
+            spans.pop();
+        }
+        spans.push((start, self.now));
+        self.kv.put_record(&removal_spans_key(scope), &spans);
+        Ok(())
+    }
+
+    /// Records whether the object at `s3_key` awaits its delete. The cluster's own objects below
+    /// `.ebb/` have no order.
+    pub(crate) fn update_order_of_delete(&mut self, s3_key: &str, is_due: bool) -> FsResult<()> {
+        let is_ordered = is_due && !object_key(s3_key).starts_with(".ebb/");
+        let new = is_ordered.then_some((s3_key.to_owned(), Rank::Delete));
+        self.set_change(&ChangeId::Delete(s3_key.to_owned()), new)
+    }
+
+    /// Records that the walk of the renamed directory `dir` has begun. `None`: it has ended.
+    pub(super) fn update_order_of_walk(
+        &mut self,
+        number: u64,
+        dir: Option<InodeId>,
+    ) -> FsResult<()> {
+        let prefix = dir.and_then(|dir| self.reader().s3_prefix_of_dir(dir).ok());
+        self.set_change(&ChangeId::Walk(number), prefix.map(|prefix| (prefix, Rank::New)))
+    }
+
+    fn set_change(&mut self, id: &ChangeId, key_and_rank: Option<(String, Rank)>) -> FsResult<()> {
+        if !self.reader().is_order_recorded() {
+            return Ok(());
+        }
+        let new = key_and_rank.map(|(s3_key, rank)| self.new_change(s3_key, rank)).transpose()?;
+        let old = self.reader().unstored_change(id)?;
+        self.replace_change(id, old.as_ref(), new.as_ref())
+    }
+
+    /// Gives a file below a renamed directory its new key, and the time of that rename.
+    pub(super) fn reorder_walked_inode(&mut self, walk: u64, inode: InodeId) -> FsResult<()> {
+        let Some(rename) = self.reader().unstored_change(&ChangeId::Walk(walk))? else {
+            return Ok(());
+        };
+        let Some(n) = self.reader().find_inode(inode)? else { return Ok(()) };
+        let was_dirty = n.dirty_queue_time_and_phase().is_some();
+        let update = InodeUpdate { was_dirty, is_changed: true, ..InodeUpdate::default() };
+        self.update_order_of_inode(&n, InodeUpdate { may_have_new_path: true, ..update })?;
+        let id = ChangeId::Store(inode);
+        let Some(old) = self.reader().unstored_change(&id)? else { return Ok(()) };
+        let new = UnstoredChange { first: old.first.min(rename.first), ..old.clone() };
+        self.replace_change(&id, Some(&old), Some(&new))
+    }
+}

@@ -1,0 +1,164 @@
+//! Reads the records of `order.rs`: which changes the bucket lacks, and which of them come first
+//! (PROTOCOL R280 to R282).
+
+use super::order::{
+    ChangeId, QUEUE_DELAY_NS, Rank, RemovalSpans, UnstoredChange, queue_prefix, removal_spans_key,
+};
+use crate::StateReader;
+use crate::state::tables::*;
+use ebb_dataplane_protocol::{InodeId, codec};
+use ebb_metaplane_protocol::{FsResult, UnixNanos};
+
+/// Number of records that [`StateReader::queued_changes`] reads at once.
+const CHANGES_PER_SCAN: usize = 16;
+
+impl StateReader<'_> {
+    /// Returns a change, unless the bucket has it, or it has no order.
+    pub fn unstored_change(&self, id: &ChangeId) -> FsResult<Option<UnstoredChange>> {
+        let decode = |v: Vec<u8>| codec::decode(&v).map_err(|_| corrupt_record_error("change"));
+        self.0.get(&id.record_key()).map(decode).transpose()
+    }
+
+    /// Whether any record of the order exists. None does after a shutdown.
+    pub fn has_unstored_changes(&self) -> bool {
+        self.has_key_with_prefix(&[ORDER_TABLE])
+    }
+
+    /// Returns a scope's changes of one rank that began by the time `until`, oldest first, each
+    /// with its `first`.
+    pub fn queued_changes(
+        &self,
+        scope: &str,
+        rank: Rank,
+        until: UnixNanos,
+    ) -> impl Iterator<Item = FsResult<(UnixNanos, ChangeId)>> + '_ {
+        let mut from = queue_prefix(scope, rank);
+        let (offset, last) = (from.len(), [&from[..], &time_to_sortable_bytes(until)].concat());
+        let pages = std::iter::from_fn(move || {
+            let page = self.0.scan(&from, &prefix_upper_bound(&last), CHANGES_PER_SCAN, false);
+            from = successor_key(&page.last()?.0);
+            Some(page)
+        });
+        pages.flatten().map(move |(k, _)| {
+            Ok((decode_sortable_time(&k, offset)?, ChangeId::from_bytes(&k[offset + 8..])?))
+        })
+    }
+
+    fn oldest_change_among(
+        &self,
+        scope: &str,
+        is_chosen: impl Fn(&Rank) -> bool,
+    ) -> FsResult<Option<UnixNanos>> {
+        let oldest_of = |rank| self.queued_changes(scope, rank, UnixNanos(i64::MAX)).next();
+        let oldest = Rank::ALL.into_iter().filter(is_chosen).filter_map(oldest_of);
+        Ok(oldest.collect::<FsResult<Vec<_>>>()?.into_iter().map(|(first, _)| first).min())
+    }
+
+    /// Returns the earliest `first` of a scope's changes above `rank`.
+    pub(super) fn oldest_change_above(
+        &self,
+        scope: &str,
+        rank: Rank,
+    ) -> FsResult<Option<UnixNanos>> {
+        self.oldest_change_among(scope, |other| *other > rank)
+    }
+
+    pub(super) fn removal_spans(&self, scope: &str) -> FsResult<RemovalSpans> {
+        let Some(record) = self.0.get(&removal_spans_key(scope)) else { return Ok(Vec::new()) };
+        codec::decode(&record).map_err(|_| corrupt_record_error("removal span"))
+    }
+
+    /// Returns a change's *horizon*: it waits for the lower ranks that began by this time.
+    pub fn horizon_of(&self, change: &UnstoredChange) -> FsResult<UnixNanos> {
+        let spans = self.removal_spans(&change.scope)?;
+        let span = spans.iter().find(|(start, end)| (start..=end).contains(&&change.last));
+        Ok(UnixNanos(span.map_or(change.last, |(_, end)| *end).0 + QUEUE_DELAY_NS))
+    }
+
+    /// Whether a directory above the file was renamed, and its walk has not reached the file.
+    pub fn has_outdated_key(&self, inode: InodeId, change: &UnstoredChange) -> FsResult<bool> {
+        Ok(self.pending_dir_rename_count()? > 0
+            && self.s3_key_of_inode_id(inode)?.is_some_and(|key| key != change.s3_key))
+    }
+
+    /// Whether a file may have to wait after all, because it has changed since the leader checked
+    /// its order at the command `checked_at` (R280).
+    pub(super) fn has_lost_its_turn(
+        &self,
+        inode: InodeId,
+        checked_at: u64,
+        now: UnixNanos,
+    ) -> FsResult<bool> {
+        let change = self.unstored_change(&ChangeId::Store(inode))?;
+        let Some(change) = change.filter(|change| change.rank > Rank::New) else {
+            return Ok(false);
+        };
+        if change.last_sequence <= checked_at {
+            return self.has_outdated_key(inode, &change);
+        }
+        // A busy file changes during each attempt. It may go if nothing could come before it.
+        Ok(!change.is_busy(now)
+            || self.oldest_change_among(&change.scope, |rank| *rank < change.rank)?.is_some())
+    }
+
+    /// Whether the delete at `s3_key` has no order. That is so in a write-through directory, and
+    /// if a file has taken the place of a directory on the key's path, or the reverse. Some stores
+    /// refuse the new name until the old one is gone.
+    pub fn is_delete_unordered(&self, s3_key: &str) -> FsResult<bool> {
+        let Some((mut dir, path)) = self.top_dir_and_path_of_key(s3_key)? else { return Ok(true) };
+        for part in path.split_inclusive('/') {
+            let id = self.lookup_raw_dir_entry(dir, part.trim_end_matches('/').as_bytes())?;
+            match id.map(|id| self.find_inode(id)).transpose()?.flatten() {
+                Some(n) if n.is_dir() != part.ends_with('/') => return Ok(true),
+                Some(n) if n.is_dir() => dir = n.id,
+                _ => break,
+            }
+        }
+        self.are_entries_write_through(dir)
+    }
+
+    /// Returns the keys whose deletes wait for one of these files (R283).
+    pub fn deletes_waiting_for(&self, files: &[InodeId]) -> FsResult<Vec<String>> {
+        let mut first_by_scope = std::collections::BTreeMap::new();
+        for inode in files {
+            let Some(file) = self.unstored_change(&ChangeId::Store(*inode))? else { continue };
+            let first = first_by_scope.entry(file.scope).or_insert(file.first);
+            *first = file.first.min(*first);
+        }
+        let mut keys = Vec::new();
+        for (scope, first) in first_by_scope {
+            for queued in self.queued_changes(&scope, Rank::Delete, UnixNanos(i64::MAX)) {
+                let Some(delete) = self.unstored_change(&queued?.1)? else { continue };
+                keys.extend((self.horizon_of(&delete)? >= first).then_some(delete.s3_key));
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Whether a record of [`ORDER_TABLE`] describes no pending change, for `ebb fsck`.
+    pub(crate) fn is_order_record_stale(&self, k: &[u8]) -> FsResult<bool> {
+        let rest = k.get(2..).unwrap_or_default();
+        let id = match k.get(1) {
+            Some(b'c') => ChangeId::from_bytes(rest)?,
+            Some(b'q') => {
+                let scope_bytes = rest.iter().position(|byte| *byte == 0).unwrap_or(rest.len());
+                let id = ChangeId::from_bytes(rest.get(scope_bytes + 10..).unwrap_or_default())?;
+                if self.unstored_change(&id)?.is_none_or(|change| change.queue_key(&id) != k) {
+                    return Ok(true);
+                }
+                id
+            }
+            _ => {
+                let scope = String::from_utf8_lossy(rest);
+                return Ok(self.oldest_change_above(&scope, Rank::New)?.is_none());
+            }
+        };
+        Ok(match id {
+            ChangeId::Store(inode) => self.dirty_inode(inode)?.is_none(),
+            ChangeId::Walk(number) => {
+                self.0.get(&key(DIR_RENAME_TABLE, &[&be_bytes(number)])).is_none()
+            }
+            ChangeId::Delete(s3_key) => !self.is_s3_object_delete_pending(&s3_key)?,
+        })
+    }
+}

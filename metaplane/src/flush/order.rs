@@ -1,0 +1,451 @@
+//! Decides which changes must wait, so that the bucket gets them in order (PROTOCOL R280 to R282).
+//! The state machine records the changes, with their scopes, ranks and times.
+//!
+//! A change waits while its scope has an earlier one of a lower rank, its *blocker*. Waits only go
+//! down in rank, so they form no circle. The flush loop, the loop of deletes and each requested
+//! flush ask an [`OrderCheck`], and ask again later: nothing wakes a waiter.
+//!
+//! A waiter that a caller needs, or that has waited for long, *pulls* its blockers: they are due
+//! at once, whatever their age or pause.
+//!
+//! All that this module remembers is in memory. A new leader begins to count the 10 minutes of
+//! R282 anew, which only keeps the order longer.
+
+use super::Flusher;
+use super::failures::{FailureCause, S3_REFUSAL_RETRY_DELAY_MAX, S3WriteFailure};
+use ebb_dataplane_protocol::{BucketId, InodeId, VolumeId};
+use ebb_metaplane_protocol::admin::BucketOrderStatus;
+use ebb_metaplane_protocol::{FsResult, UnixNanos};
+use ebb_namespace::{ChangeId, QUEUE_DELAY_NS, Rank, StateReader, UnstoredChange};
+use ebb_voter::raft::clock::now;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::atomic::Ordering;
+use std::sync::{MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A file is no blocker once a writer has kept it open for this long after the waiting change. The
+/// release of a handle reaches the leader some time after `close` has returned.
+const OPEN_FILE_WAIT: Duration = Duration::from_secs(5);
+/// A change pulls its blockers when it has been due for this long.
+const PULL_AFTER: Duration = Duration::from_secs(60);
+/// The order gives way when a file has been refused, or rewritten, for this long.
+const GIVE_WAY_AFTER: Duration = Duration::from_secs(600);
+/// After each further refusal of such a file, its waiters may try for this long.
+const ATTEMPT_WINDOW: Duration = Duration::from_secs(5);
+/// A caller's pull retries a failed blocker after this pause.
+const PULLED_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of blockers that one waiter pulls at once. The others follow when they are gone.
+const PULLS_PER_WAITER_MAX: usize = 1_000;
+/// Maximum number of pulled files that the flush loops have not seen yet.
+const PULLED_FILES_MAX: usize = 10_000;
+/// A scope's record is dropped when no check has found a waiter there for this long.
+const WAITING_SCOPE_TTL: Duration = Duration::from_secs(60);
+/// Maximum number of waits that `ebb status` shows for one metadata shard.
+const REPORTED_WAITS_MAX: usize = 5;
+/// Times are rounded up to this, so that the waiters of one moment share a search for blockers.
+const HORIZON_STEP_NS: i64 = 100_000_000;
+
+/// How a flush treats the order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Order {
+    /// A change waits, and pulls its blockers only after [`PULL_AFTER`].
+    Keep,
+    /// A change waits, and pulls its blockers at once.
+    Pull,
+    /// Like `Pull`, but a busy file doesn't wait, because its caller would wait without end.
+    PullUnlessBusy,
+    /// Nothing waits, as for a write-through call.
+    Ignore,
+}
+
+/// Where a flush stores a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Target {
+    /// At the key of its path, in this order.
+    OwnKey(Order),
+    /// At a key below `.ebb/`, which no reader sees. That needs no order.
+    TemporaryKey,
+}
+
+/// What a change waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Blocker {
+    /// A file that isn't in the bucket yet.
+    File(InodeId),
+    /// The walk of a renamed directory, or a change that may be on its way to the leader.
+    Unknown,
+}
+
+/// Whether a change may go to the bucket now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// It may, unless it changes again before its upload is planned.
+    Now,
+    /// It may, and has no order.
+    Unordered,
+    /// It must wait.
+    After(Blocker),
+}
+
+/// The turns of a batch of files, as of one command.
+#[derive(Debug, Default)]
+pub(super) struct CheckedTurns {
+    turns: HashMap<InodeId, Turn>,
+    command_sequence: u64,
+}
+
+impl CheckedTurns {
+    pub(super) fn blocker_of(&self, inode: InodeId) -> Option<Blocker> {
+        match self.turns.get(&inode) {
+            Some(Turn::After(blocker)) => Some(*blocker),
+            _ => None,
+        }
+    }
+
+    /// Returns the command after which the file must not have changed, if it has an order.
+    pub(super) fn checked_at(&self, inode: InodeId) -> Option<u64> {
+        (self.turns.get(&inode) == Some(&Turn::Now)).then_some(self.command_sequence)
+    }
+}
+
+/// What a search for blockers has found: the first one, or else why it has passed over some.
+type Search = Result<Option<&'static str>, Blocker>;
+
+#[derive(Debug)]
+struct WaitingScope {
+    waiter: ChangeId,
+    blocker: InodeId,
+    seen_at: Instant,
+    /// Since when the scope has had waiters, and none of their blockers has failed.
+    untroubled_since: UnixNanos,
+}
+
+/// What the leader remembers about waiting changes.
+#[derive(Debug, Default)]
+pub(super) struct OrderTracker {
+    /// The last wait in each scope. A scope without a dirty file has none for long.
+    waiting_scopes: BTreeMap<String, WaitingScope>,
+    pulled_files: BTreeMap<InodeId, BucketId>,
+    exception_count: u64,
+    last_exception: Option<String>,
+}
+
+impl OrderTracker {
+    /// Returns the pulled files of a bucket, for one pass of its flush loop.
+    pub(super) fn take_pulled_files(&mut self, bucket: BucketId) -> BTreeSet<InodeId> {
+        self.waiting_scopes.retain(|_, scope| scope.seen_at.elapsed() < WAITING_SCOPE_TTL);
+        let taken = self.pulled_files.extract_if(.., |_, own| *own == bucket);
+        taken.map(|(inode, _)| inode).collect()
+    }
+}
+
+fn later(time: UnixNanos, by: Duration) -> UnixNanos {
+    UnixNanos(time.0.saturating_add(i64::try_from(by.as_nanos()).unwrap_or(i64::MAX)))
+}
+
+/// Whether `now` has reached `time`, which is at most some seconds after a change. A time that is
+/// far ahead counts as reached: the log's clock stands still after a clock was set back.
+pub(super) fn is_reached(time: UnixNanos, now: UnixNanos) -> bool {
+    time <= now || time > later(now, 2 * OPEN_FILE_WAIT)
+}
+
+/// Checks the order of some changes. It remembers its searches, so use it with one state only.
+pub(super) struct OrderCheck<'a> {
+    flusher: &'a Flusher,
+    /// Whether the changes that may go are sent next. Only then exceptions are counted.
+    is_final: bool,
+    searches: HashMap<(String, Rank, i64, Order), Search>,
+    has_delegations: Option<bool>,
+}
+
+impl<'a> OrderCheck<'a> {
+    pub(super) fn new(flusher: &'a Flusher, is_final: bool) -> Self {
+        Self { flusher, is_final, searches: HashMap::new(), has_delegations: None }
+    }
+
+    /// Decides whether a change may go now. A damaged record has no order: the flush reports it.
+    pub(super) fn turn_of(&mut self, r: StateReader<'_>, id: &ChangeId, order: Order) -> Turn {
+        if order == Order::Ignore {
+            return Turn::Unordered;
+        }
+        match r.unstored_change(id) {
+            Ok(Some(change)) if change.rank > Rank::New => {
+                self.turn_of_waiter(r, id, &change, order).unwrap_or(Turn::Unordered)
+            }
+            _ => Turn::Now,
+        }
+    }
+
+    fn turn_of_waiter(
+        &mut self,
+        r: StateReader<'_>,
+        id: &ChangeId,
+        change: &UnstoredChange,
+        mut order: Order,
+    ) -> FsResult<Turn> {
+        let (now, mut horizon) = (now(), r.horizon_of(change)?);
+        let mut exception = None;
+        if let ChangeId::Store(inode) = *id {
+            if r.is_write_through(inode)? || self.stays_open(r, inode, change.first, None)? {
+                return Ok(Turn::Unordered);
+            }
+            if r.has_outdated_key(inode, change)? {
+                return Ok(Turn::After(Blocker::Unknown));
+            }
+            let limit = self.end_of_patience(change, now);
+            if horizon > limit && now > limit {
+                (horizon, exception) = (limit, Some("it changes faster than S3 can follow"));
+            }
+        }
+        let flush_after = Duration::from_millis(self.flusher.config.timings.flush_after_ms);
+        if order == Order::Keep && now >= later(change.first, flush_after + PULL_AFTER) {
+            order = Order::Pull;
+        }
+        let is_busy = change.is_busy(now);
+        let blocker = match self.search(r, change, horizon, order)? {
+            Ok(_) if !is_reached(horizon, now) && !is_busy && self.has_delegations(r)? => {
+                Blocker::Unknown
+            }
+            Ok(passed_over) => {
+                if let Some(why) = exception.or(passed_over) {
+                    self.count_exception(r, change, why);
+                }
+                return Ok(if exception.is_some() { Turn::Unordered } else { Turn::Now });
+            }
+            Err(_) if is_busy && order == Order::PullUnlessBusy => {
+                self.count_exception(r, change, "a flush needs it, and it keeps changing");
+                return Ok(Turn::Unordered);
+            }
+            Err(blocker) => blocker,
+        };
+        if let Blocker::File(blocker) = blocker {
+            self.record_wait(id, change, blocker, now);
+        }
+        Ok(Turn::After(blocker))
+    }
+
+    /// Only the holder of a delegation can have a closed file that the leader doesn't know.
+    fn has_delegations(&mut self, r: StateReader<'_>) -> FsResult<bool> {
+        if self.has_delegations.is_none() {
+            self.has_delegations =
+                Some(!r.delegation_holders_and_epochs(VolumeId::NONE)?.is_empty());
+        }
+        Ok(self.has_delegations == Some(true))
+    }
+
+    /// Returns the time after which the further changes of a file no longer count (R282).
+    fn end_of_patience(&self, change: &UnstoredChange, now: UnixNanos) -> UnixNanos {
+        let tracker = self.flusher.order_tracker();
+        let since = tracker.waiting_scopes.get(&change.scope).map_or(now, |s| s.untroubled_since);
+        later(change.first.max(since), GIVE_WAY_AFTER)
+    }
+
+    /// Whether a writer has certainly kept the file open for [`OPEN_FILE_WAIT`] after `since`.
+    /// With `opened_by`, only the handles that were open by that time count.
+    fn stays_open(
+        &self,
+        r: StateReader<'_>,
+        inode: InodeId,
+        since: UnixNanos,
+        opened_by: Option<UnixNanos>,
+    ) -> FsResult<bool> {
+        Ok(r.writers_of_file(inode)?.into_iter().any(|(session, opened_at)| {
+            let end = later(since.max(opened_at), OPEN_FILE_WAIT);
+            let heard_at = self.flusher.session_contacts.last_heard_at(session);
+            opened_by.is_none_or(|time| opened_at <= time)
+                && heard_at.is_some_and(|at| at >= end || is_reached(end, now()) && end > now())
+        }))
+    }
+
+    fn search(
+        &mut self,
+        r: StateReader<'_>,
+        change: &UnstoredChange,
+        horizon: UnixNanos,
+        order: Order,
+    ) -> FsResult<Search> {
+        let horizon = UnixNanos(horizon.0 + (-horizon.0).rem_euclid(HORIZON_STEP_NS));
+        let question = (change.scope.clone(), change.rank, horizon.0, order);
+        if let Some(known) = self.searches.get(&question) {
+            return Ok(*known);
+        }
+        let found = self.find_and_pull_blockers(r, change, horizon, order)?;
+        self.searches.insert(question, found);
+        Ok(found)
+    }
+
+    fn find_and_pull_blockers(
+        &self,
+        r: StateReader<'_>,
+        waiter: &UnstoredChange,
+        horizon: UnixNanos,
+        order: Order,
+    ) -> FsResult<Search> {
+        let (mut blockers, mut passed_over) = (Vec::new(), None);
+        // The files that S3 has refused for long, and whether one of them was refused just now.
+        let (mut refused, mut is_attempt_due) = (Vec::new(), false);
+        let blockers_max = if order == Order::Keep { 1 } else { PULLS_PER_WAITER_MAX };
+        let made_at = UnixNanos(horizon.0 - QUEUE_DELAY_NS);
+        let lower = Rank::ALL.into_iter().filter(|rank| *rank < waiter.rank);
+        for queued in lower.flat_map(|rank| r.queued_changes(&waiter.scope, rank, horizon)) {
+            let (_, id) = queued?;
+            let ChangeId::Store(inode) = id else { return Ok(Err(Blocker::Unknown)) };
+            let Some(change) = r.unstored_change(&id)? else { continue };
+            if self.stays_open(r, inode, made_at, Some(horizon))? {
+                continue;
+            }
+            match self.flusher.flush_tracker.flush_failures.get(&inode) {
+                // The file may need the deletes of an old directory of its name (R269).
+                Some(_) if r.is_s3_prefix_in_use(&format!("{}/", change.s3_key)) => {}
+                Some(failure) if is_refused_for_long(&failure) => {
+                    is_attempt_due |= failure.last_failed_at.elapsed() < ATTEMPT_WINDOW;
+                    refused.push(inode);
+                }
+                _ if change.replaces_unstored_file
+                    && change.last > self.end_of_patience(&change, now()) =>
+                {
+                    passed_over = Some("an earlier file is replaced faster than S3 can follow");
+                }
+                _ => blockers.push(inode),
+            }
+            if blockers.len() == blockers_max {
+                break;
+            }
+        }
+        if is_attempt_due {
+            passed_over = Some("S3 refuses an earlier file");
+        } else {
+            blockers.extend(refused);
+        }
+        if order != Order::Keep {
+            self.pull(r, &blockers, BucketId::of_key(&waiter.s3_key), order)?;
+        }
+        Ok(blockers.first().map_or(Ok(passed_over), |inode| Err(Blocker::File(*inode))))
+    }
+
+    /// Makes the closed files among `blockers` due.
+    fn pull(
+        &self,
+        r: StateReader<'_>,
+        blockers: &[InodeId],
+        bucket: BucketId,
+        order: Order,
+    ) -> FsResult<()> {
+        let tracker = &self.flusher.flush_tracker;
+        let mut is_new = false;
+        for &inode in blockers {
+            // A refused rename is retried for as long as a change waits for it.
+            if let Some(failure) = tracker.flush_failures.get(&inode) {
+                let delay = match order {
+                    Order::PullUnlessBusy => PULLED_RETRY_DELAY,
+                    _ => S3_REFUSAL_RETRY_DELAY_MAX,
+                };
+                tracker.flush_failures.set_retry_deadline(&inode, failure.last_failed_at + delay);
+            }
+            if tracker.is_inode_being_flushed(inode) || r.is_open_for_writing(inode)? {
+                continue;
+            }
+            let pulled = &mut self.flusher.order_tracker().pulled_files;
+            is_new |= pulled.len() < PULLED_FILES_MAX && pulled.insert(inode, bucket).is_none();
+        }
+        // The flush loop finds its own pulls at its next tick. A wakeup would make it spin.
+        if is_new && self.is_final {
+            self.flusher.bucket_manager.bucket_by_id(bucket).flush_due.notify_one();
+        }
+        Ok(())
+    }
+
+    fn record_wait(&self, id: &ChangeId, change: &UnstoredChange, by: InodeId, now: UnixNanos) {
+        let has_failed = self.flusher.flush_tracker.flush_failures.get(&by).is_some();
+        let scopes = &mut self.flusher.order_tracker().waiting_scopes;
+        let known = scopes.get(&change.scope).filter(|_| !has_failed);
+        let wait = WaitingScope {
+            waiter: id.clone(),
+            blocker: by,
+            seen_at: Instant::now(),
+            untroubled_since: known.map_or(now, |scope| scope.untroubled_since),
+        };
+        scopes.insert(change.scope.clone(), wait);
+    }
+
+    pub(super) fn count_exception(&self, r: StateReader<'_>, change: &UnstoredChange, why: &str) {
+        if !self.is_final {
+            return;
+        }
+        let text = format!("the order gives way for /{}: {why}", r.path_of_key(&change.s3_key));
+        tracing::warn!("{text}");
+        let mut tracker = self.flusher.order_tracker();
+        tracker.exception_count += 1;
+        tracker.last_exception = Some(text);
+    }
+}
+
+fn is_refused_for_long(failure: &S3WriteFailure) -> bool {
+    failure.cause.is_refusal() && failure.last_failed_at - failure.first_failed_at >= GIVE_WAY_AFTER
+}
+
+impl Flusher {
+    pub(super) fn order_tracker(&self) -> MutexGuard<'_, OrderTracker> {
+        self.flush_tracker.order.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Decides which of these files may be stored now.
+    pub(super) fn check_turns(&self, inodes: &[InodeId], target: Target) -> CheckedTurns {
+        let Target::OwnKey(order) = target else { return CheckedTurns::default() };
+        let mut check = OrderCheck::new(self, true);
+        let read = self.read_state(|r| {
+            let turn_of =
+                |inode: &InodeId| (*inode, check.turn_of(r, &ChangeId::Store(*inode), order));
+            let turns = inodes.iter().map(turn_of).collect();
+            Ok(CheckedTurns { turns, command_sequence: r.last_applied_command_sequence()? })
+        });
+        // Without its state the leader can't begin a flush, either.
+        read.unwrap_or_default()
+    }
+
+    /// Returns the failure of a blocker's last flush, unless that flush runs again, or only waits
+    /// for a data node to start.
+    pub(crate) fn failure_of_blocker(&self, blocker: Blocker) -> Option<S3WriteFailure> {
+        let Blocker::File(inode) = blocker else { return None };
+        let failure = self.flush_tracker.flush_failures.get(&inode)?;
+        let is_running = self.flush_tracker.is_inode_being_flushed(inode);
+        (failure.cause != FailureCause::NoDataNode && !is_running).then_some(failure)
+    }
+
+    /// Returns a number that rises while uploads make progress.
+    pub(crate) fn upload_progress(&self) -> u64 {
+        let counts =
+            [&self.event_counters.flushed_inodes, &self.event_counters.upload_progress_count];
+        counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Says what a change waits for, in words that follow the change's name.
+    pub(crate) fn describe_wait(&self, blocker: Blocker) -> String {
+        let Blocker::File(inode) = blocker else { return "waits for earlier changes".into() };
+        let why = self.flush_failure_reason(inode).map(|why| format!(": {why}"));
+        let path = self.path_text(inode);
+        format!("waits for {path}, which is not in the bucket yet{}", why.unwrap_or_default())
+    }
+
+    /// Returns the waits and exceptions of this metadata shard, for `ebb status`.
+    pub(super) fn order_status(&self) -> BucketOrderStatus {
+        let tracker = self.order_tracker();
+        let mut status = BucketOrderStatus {
+            waits: Vec::new(),
+            exception_count: tracker.exception_count,
+            last_exception: tracker.last_exception.clone(),
+        };
+        let waits = tracker.waiting_scopes.values().map(|s| (s.waiter.clone(), s.blocker));
+        let waits = Vec::from_iter(waits);
+        drop(tracker);
+        let change_of = |id: &ChangeId| self.read_state(|r| r.unstored_change(id)).ok().flatten();
+        let describe = |(waiter, blocker): (ChangeId, InodeId)| {
+            change_of(&ChangeId::Store(blocker))?;
+            let path = self.key_text(&change_of(&waiter)?.s3_key);
+            let kind = if matches!(waiter, ChangeId::Delete(_)) { "the delete of " } else { "" };
+            Some(format!("{kind}/{path} {}", self.describe_wait(Blocker::File(blocker))))
+        };
+        status.waits.extend(waits.into_iter().filter_map(describe).take(REPORTED_WAITS_MAX));
+        status
+    }
+}
