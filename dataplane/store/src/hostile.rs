@@ -214,7 +214,10 @@ fn batches() -> Vec<Vec<u8>> {
     of_image(b"EBBJ").into_iter().map(|p| trimmed(&p)).collect()
 }
 fn records() -> Vec<Vec<u8>> {
-    of_image(b"EBBJ").iter().map(|p| trimmed(p)[64..].to_vec()).collect()
+    // The image is older than this record.
+    let mut park = Vec::new();
+    JournalRecord::Park { pg: PgId(5) }.encode(&mut park);
+    of_image(b"EBBJ").iter().map(|p| trimmed(p)[64..].to_vec()).chain([park]).collect()
 }
 fn entries() -> Vec<Vec<u8>> {
     let payload = |p: &Vec<u8>| p[64..64 + (word(p, 36) as usize).min(BLOCK_SIZE - 64)].to_vec();
