@@ -226,6 +226,9 @@ impl Warmer {
         let (mut calls, mut call_count) = (JoinSet::new(), 0);
         while let Some(file) = files.recv().await {
             let (inode, size, file) = (file.inode, file.size, Arc::new(file));
+            if keep.is_some() {
+                self.bucket_manager.record_file_kept(inode);
+            }
             for stripe in (0..StripeIndex::count_for_bytes(size)).map(StripeIndex) {
                 if calls.len() >= calls_max {
                     calls.join_next().await;

@@ -58,6 +58,8 @@ const PAUSE_TO_SEARCH_TIME_RATIO: u32 = 10;
 #[derive(Debug)]
 pub(crate) struct InodeEvictor {
     opened_files: Mutex<OpenedFiles>,
+    /// The files of kept paths. A scan of other files doesn't push them out of this set (R287).
+    kept_files: Mutex<OpenedFiles>,
     looked_up_files: Mutex<LookedUpFiles>,
     /// The roots of all pinned subtrees ([`EvictionPin`]). A request has only a few.
     pinned_roots: Mutex<Vec<InodeId>>,
@@ -76,6 +78,7 @@ impl Default for InodeEvictor {
     fn default() -> Self {
         Self {
             opened_files: Mutex::default(),
+            kept_files: Mutex::default(),
             looked_up_files: Mutex::default(),
             pinned_roots: Mutex::default(),
             pinned_dirs: Mutex::default(),
@@ -200,6 +203,11 @@ impl BucketManager {
     pub(crate) fn record_file_opened(&self, inode: InodeId) {
         let files_max = self.inodes_max() / 4 * 3;
         lock(&self.inode_evictor.opened_files).insert(inode, files_max);
+    }
+
+    /// Records a file of a kept path. Such files stay while they take an eighth of the limit.
+    pub(crate) fn record_file_kept(&self, inode: InodeId) {
+        lock(&self.inode_evictor.kept_files).insert(inode, self.inodes_max() / 8);
     }
 
     /// Records that a lookup has found `attr`. A file then stays until its call has probably ended.
@@ -346,9 +354,10 @@ impl BucketManager {
                 let begun = Instant::now();
                 let mut inodes =
                     r.next_inodes_by_age(&mut pass.cursor, INODES_EXAMINED_PER_READ)?;
-                let opened = lock(&self.inode_evictor.opened_files);
-                inodes.retain(|inode| !opened.contains(*inode));
-                drop(opened);
+                for spared in [&self.inode_evictor.opened_files, &self.inode_evictor.kept_files] {
+                    let spared = lock(spared);
+                    inodes.retain(|inode| !spared.contains(*inode));
+                }
                 let pinned = lock(&self.inode_evictor.pinned_roots).clone();
                 let pinned_dirs = lock(&self.inode_evictor.pinned_dirs).clone();
                 let young_since = UnixNanos(now().0 - EVICTED_FILE_AGE_MIN.as_nanos() as i64);

@@ -211,7 +211,7 @@ impl MetadataShardService {
             }
             AdminCall::Change(change) => {
                 self.users.table.change_user_table(&change).await?;
-                // Only the request starts nodes. Later runs must not undo an `ebb scale 0`.
+                // Only the request starts nodes. Later runs leave that to sizing.
                 if let UserTableChange::Keep(_) = change {
                     self.nodes.is_node_start_requested.store(true, Ordering::Release);
                 }
