@@ -422,6 +422,8 @@ mod tests {
     use crate::plan::tests::empty_status;
     use ebb_dataplane_protocol::{NodeInfo, PgId};
     use ebb_metaplane_protocol::admin::{AutoscaleLimits, UnreachableNode};
+    use ebb_metaplane_protocol::keep::KeptStatus;
+    use ebb_metaplane_protocol::warm::WarmProgress;
 
     const NODE: u64 = 1 << 30;
     const SUPPLY: NodeProvisioningLimits = NodeProvisioningLimits {
@@ -553,6 +555,25 @@ mod tests {
         toy.status.cut_off =
             vec![UnreachableNode { node: NodeId(1), since_ms: 1, waiting: vec![] }];
         assert_eq!(leaving(&toy.status), 0, "the cluster may shrink, also to zero");
+    }
+
+    #[test]
+    fn kept_data_holds_nodes_for_twice_its_size_and_none_afterwards() {
+        let limits = AutoscaleLimits { max: 4, ..AutoscaleLimits::default() };
+        let mut toy = Toy::recent_jobs_with_start_ms(limits);
+        let mut nodes_for = |total_bytes, is_listed| {
+            let progress = WarmProgress { total_bytes, is_listed, ..WarmProgress::default() };
+            toy.status.kept = vec![KeptStatus { path: "a".into(), requested_at: 1, progress }];
+            toy.run(1_000, 0.0)
+        };
+        assert_eq!(nodes_for(NODE, true), 3, "two would be full to their last kept block");
+        assert_eq!(nodes_for(0, false), 3, "a new leader hasn't counted yet");
+        assert_eq!(nodes_for(100 * NODE, true), 4);
+        assert_eq!(nodes_for(1, true), 1);
+        assert_eq!(nodes_for(0, true), 0, "the path is missing");
+        assert_eq!(nodes_for(1, true), 1, "it is back");
+        toy.status.kept.clear();
+        assert_eq!(toy.run(400, 0.0), 0);
     }
 
     #[test]

@@ -401,6 +401,20 @@ def inline_volumes_are_jobs():
     wait_for("the jobs to end", lambda: not json.loads(ebb("--json", "job", "list")), pause=1)
 
 
+def classes_and_volumes_keep_their_folders():
+    def kept():
+        return {path["path"] for path in json.loads(ebb("status", "--json"))["kept"]}
+
+    kind = of_kind("StorageClass", "kept", version="storage.k8s.io/v1", provisioner=DRIVER)
+    apply(kind | {"parameters": {"keep": "true"}}, claim("kept", kind="kept"))
+    apply(volume("by-hand", "by-hand", path="/by/hand/", keep="true")[0])
+    wait_for("both paths", lambda: len(kept()) == 2, pause=1)
+    wait_for("the claim", lambda: get("pvc", "kept")["spec"].get("volumeName"), pause=1)
+    check(kept() == {"by/hand", path_of("kept")}, kept())
+    kubectl("delete", "pvc/kept", "pv/by-hand")
+    wait_for("their end", lambda: not kept(), pause=1)
+
+
 def wrong_volumes_are_refused_in_words():
     path = path_of("a")
     sh("a1", "ln -s / /a/out")
@@ -554,6 +568,7 @@ def test_pods_get_their_volumes_and_no_others():
         claims_grow_and_are_shared()
         a_deleted_claim_takes_its_files_and_no_lock()
         inline_volumes_are_jobs()
+        classes_and_volumes_keep_their_folders()
         wrong_volumes_are_refused_in_words()
         a_false_mounter_gets_nothing()
         a_container_recovers_from_the_death_of_both()

@@ -79,6 +79,7 @@ MODULES = [
     "more_buckets_isolation",
     "more_buckets_faults",
     "transfers",
+    "kept",
     "through",
     "gateway",
     "gateway_input",

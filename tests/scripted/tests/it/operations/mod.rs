@@ -18,6 +18,7 @@ mod guest;
 mod half_full;
 mod half_working;
 mod hostile_stores;
+mod kept;
 mod local_cache;
 mod mounts;
 mod nodes;
