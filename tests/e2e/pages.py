@@ -240,6 +240,7 @@ def test_the_pages_to_look_things_up():
     run("docs/run/CONFIG.md", f"echo {tuning} > tuning.toml")
     run("docs/run/METRICS.md", f"{STARTED}; echo text > file; tar cf sources.tar file")
     run("docs/run/SIZING.md", "ebb up --detach")
+    run("docs/run/KEEP.md", "ebb up --detach; ebb mkdir /models")
     run("docs/run/WATCH.md", "ebb up --detach")
     run("docs/run/ZONES.md")
     run("docs/run/OPERATIONS.md", "mkdir tide")
