@@ -123,7 +123,6 @@ pub enum Request {
 
 /// The answer to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "a reply is sent at once, and is not stored")]
 pub enum Response {
     /// The reply to a client's mutation ([`Request::Mutate`]).
     Op(FsResult<OpReply>),
