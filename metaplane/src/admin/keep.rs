@@ -6,17 +6,18 @@
 //!
 //! **R287 Kept data is evicted last, and comes back by itself.** Only the cluster's key keeps a
 //! path. A run begins after a request, an election, each change of a placement group, and each
-//! hour; sooner after a failure. It starts no node. A core marks a stripe before it fetches it, and
-//! refuses both if marks would take more than half of the core. Sizing counts the kept bytes, and
-//! removes no node while they are unknown. *Prevents*: A scan evicts a model. Too much kept data
-//! evicts itself, and is fetched again each hour. A new leader lets the cluster go to zero.
+//! hour; sooner after a failure. It starts no node, and unless it was requested, it waits for a
+//! node that restarts. A core marks a stripe before it fetches it, and refuses both if marks would
+//! take more than half of the core. Sizing counts the kept bytes, and removes no node while they
+//! are unknown. *Prevents*: A scan evicts a model. Too much kept data evicts itself, and is fetched
+//! again each hour. A rolling restart fetches all of it. A new leader lets the cluster go to zero.
 //! *Checked by*: `tests/scripted/tests/it/operations/kept.rs`.
 
 use super::warm::Warmer;
 use super::warm_runs::WarmRun;
 use crate::base::{ShardContext, StopSignal};
 use crate::clients::lookups::Lookups;
-use ebb_dataplane_protocol::{InodeId, UserId};
+use ebb_dataplane_protocol::{InodeId, NodeState, UserId};
 use ebb_metaplane_protocol::bill::BillLine;
 use ebb_metaplane_protocol::keep::{KeptPath, KeptStatus};
 use ebb_metaplane_protocol::shards::{ShardStats, shard_of_s3_key};
@@ -28,6 +29,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
 use tokio_util::sync::DropGuard;
 
 /// How often the leader looks for changes of the kept paths, and of the placement groups.
@@ -38,6 +40,8 @@ const KEEP_RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
 const KEEP_RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
 /// After a run that has failed, the pause is this many times as long as the run.
 const KEEP_RETRY_DELAY_TO_RUN_RATIO: u32 = 10;
+/// How long a run waits for a stopped node, which may return with its cache (R285).
+const NODE_RESTART_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of runs for kept paths at a time. All runs share the cores equally, so an
 /// ordinary `ebb warm` gets at least a fifth.
 const KEPT_RUNS_MAX: usize = 4;
@@ -108,6 +112,7 @@ impl Keeper {
         let billing_interval = Duration::from_millis(self.context.config.timings.usage_scan_ms);
         let settled = watch::Sender::new(self.present_conditions().unwrap_or_default());
         let (mut previous, mut billed_at) = (*settled.borrow(), Instant::now());
+        let version_at_election = self.context.user_table().map_or(0, |table| table.version);
         while !stop.is_stopped_after_sleep(KEEP_POLL_INTERVAL).await {
             let (Ok(table), Ok(present)) = (self.context.user_table(), self.present_conditions())
             else {
@@ -117,7 +122,7 @@ impl Keeper {
             if std::mem::replace(&mut previous, present) == present {
                 settled.send_if_modified(|known| std::mem::replace(known, present) != present);
             }
-            self.update_tasks(&table, &settled, &stop);
+            self.update_tasks(&table, version_at_election, &settled, &stop);
             if billed_at.elapsed() >= billing_interval {
                 let elapsed = std::mem::replace(&mut billed_at, Instant::now()).elapsed();
                 if let Err(error) = self.bill_kept_bytes(&table, elapsed).await {
@@ -131,6 +136,7 @@ impl Keeper {
     fn update_tasks(
         self: &Arc<Self>,
         table: &UserTable,
+        version_at_election: u64,
         settled: &watch::Sender<MarkConditions>,
         stop: &StopSignal,
     ) {
@@ -144,7 +150,13 @@ impl Keeper {
             let old = old_tasks.remove(path).filter(|task| task.requested_at == *requested_at);
             let task = old.unwrap_or_else(|| {
                 let (show, shown) = watch::channel(Default::default());
-                let work = Arc::clone(self).keep_path(path.clone(), settled.subscribe(), show);
+                let is_requested = *requested_at > version_at_election;
+                let work = Arc::clone(self).keep_path(
+                    path.clone(),
+                    is_requested,
+                    settled.subscribe(),
+                    show,
+                );
                 let token = stop.0.child_token();
                 tokio::spawn(token.clone().run_until_cancelled_owned(work));
                 KeepTask { requested_at: *requested_at, shown, _stop: token.drop_guard() }
@@ -156,10 +168,14 @@ impl Keeper {
     async fn keep_path(
         self: Arc<Self>,
         path: String,
+        mut is_requested: bool,
         mut settled: watch::Receiver<MarkConditions>,
         show: watch::Sender<(MarkConditions, WarmRun)>,
     ) {
         loop {
+            if !std::mem::take(&mut is_requested) {
+                self.wait_for_restarts(&mut settled).await;
+            }
             let permit = self.run_permits.acquire().await;
             let (conditions, run) = (*settled.borrow_and_update(), WarmRun::default());
             // During a mere renewal, the status goes on showing the last result.
@@ -175,10 +191,18 @@ impl Keeper {
                 None => KEEP_RENEWAL_INTERVAL,
             };
             show.send_replace((conditions, run));
-            if let Ok(Err(_loop_ended)) = tokio::time::timeout(pause, settled.changed()).await {
+            if let Ok(Err(_loop_ended)) = timeout(pause, settled.changed()).await {
                 return;
             }
         }
+    }
+
+    /// Waits while nodes restart. The time limit begins anew whenever groups have moved.
+    async fn wait_for_restarts(&self, settled: &mut watch::Receiver<MarkConditions>) {
+        while let Ok(map) = self.context.cluster_map()
+            && map.nodes.iter().any(|node| node.state == NodeState::Leaving)
+            && let Ok(Ok(())) = timeout(NODE_RESTART_WAIT_MAX, settled.changed()).await
+        {}
     }
 
     async fn run_once(&self, path: &str, run: &WarmRun, last_removal: u64) {

@@ -196,6 +196,32 @@ fn kept_data_returns_after_a_lost_node_and_after_an_election() {
 }
 
 #[test]
+fn kept_data_waits_for_a_node_that_restarts_but_not_for_ever() {
+    run_for(HOUR, async |rig| {
+        put_files(rig, "kept", 10);
+        rig.start(ClusterPlan { starts_substitutes: false, ..small_nodes(3) }).await;
+        keep(rig, "kept").await;
+        rig.forget_requests();
+        for node in rig.cluster().nodes() {
+            node.stop().await;
+            sleep(MINUTE / 2).await;
+            node.start();
+            sleep(MINUTE / 2).await;
+        }
+        assert_complete(&result_of(rig, "kept").await, 10);
+        assert_eq!(rig.seen(Get, "kept").len(), 0);
+
+        let node = rig.cluster().nodes().remove(0);
+        node.stop().await;
+        let is_done = async || rig.status().await.kept[0].progress.is_done;
+        wait_for("a run without that node", 6 * MINUTE, is_done).await;
+        assert_eq!(gets_to_read(rig, "kept").await, 0);
+        node.start();
+        Box::pin(rig.cluster().wait_until_settled()).await;
+    });
+}
+
+#[test]
 fn kept_data_that_was_too_much_fits_after_growth() {
     run(async |rig| {
         put_files(rig, "kept", 24);
