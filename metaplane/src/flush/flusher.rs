@@ -202,14 +202,16 @@ impl Flusher {
                         );
                     }
                 };
-                flusher
-                    .flush_by_size_class(
-                        ready,
-                        Order::Keep,
-                        Some(&FlushBatchPermit::new(batch_permit)),
-                        ended,
-                    )
-                    .await;
+                let permit = FlushBatchPermit::new(batch_permit);
+                let results =
+                    flusher.flush_by_size_class(ready, Order::Keep, Some(&permit), ended).await;
+                let waiting =
+                    results.into_iter().filter(|(_, r)| matches!(r, FlushResult::Waits(_)));
+                let waiting = Vec::from_iter(waiting.map(|(inode, _)| inode));
+                if matches!(urgency, FlushUrgency::UnderPressure(_)) && !waiting.is_empty() {
+                    // A failure stays in the table of failures.
+                    let _ = Box::pin(flusher.spill_in_shard_counting_failures(waiting)).await;
+                }
             });
         }
     }

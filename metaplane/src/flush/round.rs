@@ -161,23 +161,31 @@ impl DirtyQueueScan {
     }
 }
 
-/// Whether other changes must reach the bucket before this inode. It then takes no share of the
-/// pass. A pulled file pulls its own blockers, because its waiter needs them, too.
-fn waits_for_its_turn(
-    r: StateReader<'_>,
-    check: &mut OrderCheck<'_>,
-    scan: &DirtyQueueScan,
-    urgency: FlushUrgency,
-    dirty: &DirtyInode,
-) -> bool {
-    let is_needed = urgency == FlushUrgency::All || scan.pulled_files.contains(&dirty.inode);
-    let order = if is_needed { Order::Pull } else { Order::Keep };
-    // A HEAD of the file changes nothing in the bucket.
-    !dirty.needs_attrs_from_s3
-        && matches!(check.turn_of(r, &ChangeId::Store(dirty.inode), order), Turn::After(_))
-}
-
 impl Flusher {
+    /// Whether other changes must reach the bucket before this inode. It then takes no share of the
+    /// pass. A pulled file pulls its own blockers, because its waiter needs them, too.
+    fn waits_for_its_turn(
+        &self,
+        r: StateReader<'_>,
+        check: &mut OrderCheck<'_>,
+        scan: &DirtyQueueScan,
+        urgency: FlushUrgency,
+        dirty: &DirtyInode,
+    ) -> bool {
+        let is_needed = urgency == FlushUrgency::All || scan.pulled_files.contains(&dirty.inode);
+        let order = if is_needed { Order::Pull } else { Order::Keep };
+        let Turn::After(blocker) = check.turn_of(r, &ChangeId::Store(dirty.inode), order) else {
+            return false;
+        };
+        // Behind a file that keeps failing, data would fill the nodes without counting as stuck
+        // (R258). So the file's batch spills it.
+        let must_spill = matches!(urgency, FlushUrgency::UnderPressure(_))
+            && dirty.may_have_dirty_data_on_nodes
+            && self.failure_of_blocker(blocker).is_some_and(|f| f.is_overdue(Instant::now()));
+        // A HEAD of the file changes nothing in the bucket.
+        !must_spill && !dirty.needs_attrs_from_s3
+    }
+
     /// Returns the next batch of inodes to flush, continuing in a bucket's dirty queue where `scan`
     /// last stopped. An empty batch means that this pass over the queue is finished.
     pub(super) async fn next_inodes_due_for_flush(
@@ -211,7 +219,7 @@ impl Flusher {
                         break;
                     }
                     scan.queue_cursor = Some((dirty.dirtied_at, dirty.inode));
-                    if !waits_for_its_turn(r, &mut order, scan, urgency, &dirty) {
+                    if !self.waits_for_its_turn(r, &mut order, scan, urgency, &dirty) {
                         self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, &mut due);
                     }
                 }
@@ -262,7 +270,7 @@ impl Flusher {
                 for inode in std::iter::from_fn(|| inodes.pop_first()).take(room) {
                     let young = r.dirty_inode(inode)?.filter(|d| d.dirtied_at > older_than);
                     if let Some(dirty) = young
-                        && !waits_for_its_turn(r, &mut order, scan, urgency, &dirty)
+                        && !self.waits_for_its_turn(r, &mut order, scan, urgency, &dirty)
                     {
                         self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, due);
                     }

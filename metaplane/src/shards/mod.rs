@@ -198,7 +198,7 @@ impl MetadataShardService {
                 // The other shard's messages may ask this shard to delete S3 objects, such as the
                 // old object of a file that was renamed away from here. Wait for these deletes, but
                 // for `S3_DELETE_WAIT_MAX` at most. So when the sender gets the reply, the objects
-                // are normally gone. A delete that waits for its turn must not hold up the messages.
+                // are normally gone. A delete that waits for its turn holds up no message.
                 let blockers = self.flusher.pull_blockers_of_deletes(&released);
                 let free = released.into_iter().zip(blockers).filter(|(_, by)| by.is_none());
                 let released = free.map(|(key, _)| key).collect();
