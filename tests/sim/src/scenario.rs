@@ -5,10 +5,11 @@ use crate::faults::{FaultKind, FaultPlan};
 use crate::oracles::{clean_extents, require, status};
 use crate::os::{Process, pick, rng, with_separate_rng};
 use crate::s3::S3Features;
-use crate::workload::{Surge, Workload, WorkloadPlan};
+use crate::workload::{Activity, ClientPlan, Surge, Workload, WorkloadPlan};
 use clap::ValueEnum;
 use ebb_bucket::StoreKind;
 use rand::Rng;
+use std::time::Duration;
 
 /// The values of `--stores`.
 const STORE_NAMES: [(&str, StoreKind); 3] =
@@ -23,6 +24,9 @@ pub struct Scenario {
     /// Only S3 callers and two gateways, in place of the drawn workload, if there are data nodes.
     #[arg(long, conflicts_with = "no_nodes")]
     pub only_gateways: bool,
+    /// Only overwrites, and groups that move back and forth. One run in 25 is such a run anyway.
+    #[arg(long, conflicts_with_all = ["no_nodes", "only_gateways"])]
+    pub only_moves: bool,
     /// These kinds of faults, in place of those that the seed draws. Without a value: none.
     #[arg(long, value_name = "KINDS", value_delimiter = ',', num_args = 0..)]
     pub faults: Option<Vec<FaultKind>>,
@@ -57,6 +61,7 @@ impl Scenario {
         let flags = [
             (self.no_nodes, "--no-nodes"),
             (self.only_gateways, "--only-gateways"),
+            (self.only_moves, "--only-moves"),
             (self.second_bucket, "--second-bucket"),
             (self.no_second_bucket, "--no-second-bucket"),
         ];
@@ -85,6 +90,10 @@ impl Scenario {
 
     /// Draws the plans, and runs them.
     pub async fn run(self) {
+        let is_free = self.arguments().is_empty();
+        if self.only_moves || is_free && with_separate_rng(|| rng().random_ratio(1, 25)) {
+            return self.run_moves().await;
+        }
         let drawn = ClusterPlan::draw();
         let mut cluster = if self.no_nodes { drawn.without_nodes() } else { drawn };
         with_separate_rng(|| self.draw_buckets(&mut cluster));
@@ -110,6 +119,25 @@ impl Scenario {
             false => FaultPlan::draw(&cluster),
         };
         faults.kinds = self.faults.unwrap_or(faults.kinds);
+        run_plans(cluster, workload, faults).await;
+    }
+
+    /// Runs what R284 is about: a group returns to a core that has missed a write, before the
+    /// notice of that write's flush is delivered. That needs one copy, a file that lives long, and
+    /// no other dirty file in its group, which hardly any drawn plan has.
+    async fn run_moves(self) {
+        let mut cluster =
+            ClusterPlan { nodes: 2, pg_count: 32, starts_substitutes: false, ..Default::default() };
+        cluster.timings.flush_after_ms = 50;
+        let clients = vec![ClientPlan::library(&[Activity::Files, Activity::Reads])];
+        let workload = WorkloadPlan { clients, only_overwrites: true, ..WorkloadPlan::default() };
+        let faults = FaultPlan {
+            kinds: self.faults.unwrap_or(vec![FaultKind::MoveBack]),
+            duration: Duration::from_secs(90),
+            concurrency: 1,
+            pause_max: Duration::from_secs(12),
+            length_max: Duration::from_secs(1),
+        };
         run_plans(cluster, workload, faults).await;
     }
 }

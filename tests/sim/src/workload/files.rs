@@ -63,6 +63,9 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
             _ => replace(client, &path).await,
         };
     };
+    if shared.plan.only_overwrites {
+        return overwrite(client, &path, &file, SMALL_FILE_BYTES_MAX).await;
+    }
     match rng().random_range(0..15) {
         14 if has_nodes => write_log(client).await,
         0..4 if has_nodes => overwrite(client, &path, &file, SMALL_FILE_BYTES_MAX).await,

@@ -144,6 +144,8 @@ pub struct WorkloadPlan {
     pub has_other_writer: bool,
     /// The size up to which one file of the run grows. All others stay small.
     pub large_file_bytes: u64,
+    /// Whether [`Activity::Files`] only overwrites its files, so that they live long.
+    pub only_overwrites: bool,
     /// The number of further sessions that open cold files at the same time.
     pub crowd_sessions: usize,
     /// The number of calls of each of these sessions.
@@ -226,6 +228,7 @@ impl WorkloadPlan {
             gateways,
             has_other_writer: rng().random_bool(share),
             large_file_bytes,
+            only_overwrites: false,
             crowd_sessions,
             crowd_calls,
             strikes_max: pick(&[0, 1, 1, 1]),
