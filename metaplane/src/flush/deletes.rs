@@ -43,17 +43,21 @@ const DELETE_BATCHES_IN_FLIGHT_MAX: usize = 5;
 const DELETES_PER_BATCH_MIN: usize = 16;
 /// A delete is due after `flush_after_ms`, or after this many ms if that is sooner.
 const DELETE_DELAY_MS_MAX: u64 = 5_000;
-/// Above this many pending deletes in a metadata shard, those of the largest scope don't wait.
+/// If more deletes of one bucket wait for their turn, those of the largest scope go.
 const WAITING_DELETES_MAX: u64 = 1_000_000;
 /// The loop's pause after a pass, for each delete that has stayed.
 const PAUSE_PER_WAITING_DELETE: Duration = Duration::from_micros(30);
+/// The longest such pause. The loop also serves the other scopes of its bucket.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// One pass over a bucket's pending deletes.
 #[derive(Debug, Default)]
 pub(super) struct DeletePass {
     /// Whether a caller waits, so that all deletes are due.
     is_awaited: bool,
-    waiting_count_by_scope: BTreeMap<String, u32>,
+    /// The number of deletes that have stayed, also those that aren't due.
+    left_count: u32,
+    waiting_count_by_scope: BTreeMap<String, u64>,
     /// The scope that had most waiting deletes in the last pass, and how many of them must go.
     excess: Option<(String, u64)>,
 }
@@ -63,14 +67,15 @@ impl DeletePass {
         Self { is_awaited: true, ..Self::default() }
     }
 
-    pub(super) fn into_next(self, is_awaited: bool, pending_count: u64) -> Self {
+    pub(super) fn into_next(self, is_awaited: bool) -> Self {
+        let excess =
+            self.waiting_count_by_scope.values().sum::<u64>().saturating_sub(WAITING_DELETES_MAX);
         let largest = self.waiting_count_by_scope.into_iter().max_by_key(|(_, count)| *count);
-        let excess = pending_count.saturating_sub(WAITING_DELETES_MAX);
         Self { is_awaited, excess: largest.map(|(scope, _)| (scope, excess)), ..Self::default() }
     }
 
     pub(super) fn pause(&self) -> Duration {
-        PAUSE_PER_WAITING_DELETE * self.waiting_count_by_scope.values().sum()
+        PAUSE_MAX.min(PAUSE_PER_WAITING_DELETE * self.left_count)
     }
 
     /// Counts a delete that would wait. Returns `false` if there are too many, so that it must go.
@@ -169,7 +174,8 @@ impl Flusher {
                 {
                     return true;
                 }
-                let must_go = !pass.try_add_waiter(&change.scope);
+                pass.left_count += 1;
+                let must_go = is_due && !pass.try_add_waiter(&change.scope);
                 if must_go {
                     check.count_exception(r, &change, "too many deletes wait");
                 }

@@ -210,11 +210,10 @@ impl Flusher {
         let mut pass = DeletePass::default();
         while !stop.is_stopped_after_wakeup(&bucket.key_ops_due, tick).await {
             let is_awaited = bucket.are_deletes_urgent.swap(false, Ordering::AcqRel);
-            let Ok(left) = self.read_state(|r| r.pending_work_counts()) else { continue };
             if !self.bucket_manager.owns(bucket) {
                 continue;
             }
-            pass = pass.into_next(is_awaited, left.pending_s3_key_op_count);
+            pass = pass.into_next(is_awaited);
             let work = self.process_pending_s3_key_ops(bucket, &stop, &mut unanswered, &mut pass);
             if let Err(e) = work.await {
                 tracing::debug!(error = %e, "working on S3 keys failed; retrying");

@@ -19,6 +19,7 @@ use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use ebb_namespace::{ChangeId, QUEUE_DELAY_NS, Rank, StateReader, UnstoredChange};
 use ebb_voter::raft::clock::now;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -34,19 +35,18 @@ const GIVE_WAY_AFTER: Duration = Duration::from_secs(600);
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(5);
 /// A caller's pull retries a failed blocker after this pause.
 const PULLED_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of blockers that one waiter pulls at once. The others follow when they are gone.
-const PULLS_PER_WAITER_MAX: usize = 1_000;
+/// Maximum number of a scope's blockers that one check pulls. The others follow when they are gone.
+const PULLS_PER_SCOPE_MAX: usize = 1_000;
 /// Maximum number of pulled files that the flush loops have not seen yet.
 const PULLED_FILES_MAX: usize = 10_000;
 /// A scope's record is dropped when no check has found a waiter there for this long.
 const WAITING_SCOPE_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of waits that `ebb status` shows for one metadata shard.
 const REPORTED_WAITS_MAX: usize = 5;
-/// Times are rounded up to this, so that the waiters of one moment share a search for blockers.
-const HORIZON_STEP_NS: i64 = 100_000_000;
+const END_OF_TIME: UnixNanos = UnixNanos(i64::MAX);
 
 /// How a flush treats the order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     /// A change waits, and pulls its blockers only after [`PULL_AFTER`].
     Keep,
@@ -108,8 +108,28 @@ impl CheckedTurns {
     }
 }
 
-/// What a search for blockers has found: the first one, or else why it has passed over some.
-type Search = Result<Option<&'static str>, Blocker>;
+/// What stands before the changes of one rank in one scope. One search serves all their horizons.
+#[derive(Debug, Default)]
+struct Blockers {
+    /// The horizons that each blocker holds back. Lower ranks come first.
+    spans: Vec<(Range<UnixNanos>, Blocker)>,
+    /// The earliest horizon for which the order gives way, and why.
+    exception: Option<(UnixNanos, &'static str)>,
+    are_pulled: bool,
+}
+
+impl Blockers {
+    /// Adds a blocker of all horizons from `first` on, unless it has an earlier one before it.
+    fn add(&mut self, first: UnixNanos, blocker: Blocker) {
+        if !self.spans.iter().any(|(span, _)| span.start <= first && span.end == END_OF_TIME) {
+            self.spans.push((first..END_OF_TIME, blocker));
+        }
+    }
+
+    fn give_way_from(&mut self, first: UnixNanos, why: &'static str) {
+        self.exception = self.exception.into_iter().chain([(first, why)]).min();
+    }
+}
 
 #[derive(Debug)]
 struct WaitingScope {
@@ -143,10 +163,15 @@ fn later(time: UnixNanos, by: Duration) -> UnixNanos {
     UnixNanos(time.0.saturating_add(i64::try_from(by.as_nanos()).unwrap_or(i64::MAX)))
 }
 
-/// Whether `now` has reached `time`, which is at most some seconds after a change. A time that is
-/// far ahead counts as reached: the log's clock stands still after a clock was set back.
+/// Whether `time`, which is at most some seconds after a change, is far ahead. The log's clock then
+/// stands still, because a clock was set back.
+fn is_far_ahead(time: UnixNanos, now: UnixNanos) -> bool {
+    time > later(now, 2 * OPEN_FILE_WAIT)
+}
+
+/// Whether a wait until `time`, which is at most some seconds after a change, is over.
 pub(super) fn is_reached(time: UnixNanos, now: UnixNanos) -> bool {
-    time <= now || time > later(now, 2 * OPEN_FILE_WAIT)
+    time <= now || is_far_ahead(time, now)
 }
 
 /// Checks the order of some changes. It remembers its searches, so use it with one state only.
@@ -154,13 +179,13 @@ pub(super) struct OrderCheck<'a> {
     flusher: &'a Flusher,
     /// Whether the changes that may go are sent next. Only then exceptions are counted.
     is_final: bool,
-    searches: HashMap<(String, Rank, i64, Order), Search>,
+    blockers: HashMap<(String, Rank), Blockers>,
     has_delegations: Option<bool>,
 }
 
 impl<'a> OrderCheck<'a> {
     pub(super) fn new(flusher: &'a Flusher, is_final: bool) -> Self {
-        Self { flusher, is_final, searches: HashMap::new(), has_delegations: None }
+        Self { flusher, is_final, blockers: HashMap::new(), has_delegations: None }
     }
 
     /// Decides whether a change may go now. A damaged record has no order: the flush reports it.
@@ -186,7 +211,7 @@ impl<'a> OrderCheck<'a> {
         let (now, mut horizon) = (now(), r.horizon_of(change)?);
         let mut exception = None;
         if let ChangeId::Store(inode) = *id {
-            if r.is_write_through(inode)? || self.stays_open(r, inode, change.first, None)? {
+            if r.is_write_through(inode)? || self.lasting_open(r, inode, change.first)?.is_some() {
                 return Ok(Turn::Unordered);
             }
             if r.has_outdated_key(inode, change)? {
@@ -240,100 +265,125 @@ impl<'a> OrderCheck<'a> {
         later(change.first.max(since), GIVE_WAY_AFTER)
     }
 
-    /// Whether a writer has certainly kept the file open for [`OPEN_FILE_WAIT`] after `since`.
-    /// With `opened_by`, only the handles that were open by that time count.
-    fn stays_open(
+    /// Returns the time for which a writer has certainly had the file open, if that reaches
+    /// [`OPEN_FILE_WAIT`] beyond the open and beyond `since`.
+    fn lasting_open(
         &self,
         r: StateReader<'_>,
         inode: InodeId,
         since: UnixNanos,
-        opened_by: Option<UnixNanos>,
-    ) -> FsResult<bool> {
-        Ok(r.writers_of_file(inode)?.into_iter().any(|(session, opened_at)| {
+    ) -> FsResult<Option<Range<UnixNanos>>> {
+        Ok(r.writers_of_file(inode)?.into_iter().find_map(|(session, opened_at)| {
+            let heard_at = self.flusher.session_contacts.last_heard_at(session)?;
             let end = later(since.max(opened_at), OPEN_FILE_WAIT);
-            let heard_at = self.flusher.session_contacts.last_heard_at(session);
-            opened_by.is_none_or(|time| opened_at <= time)
-                && heard_at.is_some_and(|at| at >= end || is_reached(end, now()) && end > now())
+            match heard_at >= end {
+                true => Some(opened_at..heard_at),
+                false => is_far_ahead(end, now()).then_some(opened_at..END_OF_TIME),
+            }
         }))
     }
 
+    /// Returns the first blocker of a change with this horizon, or else why the order gives way, if
+    /// it does. Pulls the blockers unless `order` is [`Order::Keep`].
     fn search(
         &mut self,
         r: StateReader<'_>,
-        change: &UnstoredChange,
+        waiter: &UnstoredChange,
         horizon: UnixNanos,
         order: Order,
-    ) -> FsResult<Search> {
-        let horizon = UnixNanos(horizon.0 + (-horizon.0).rem_euclid(HORIZON_STEP_NS));
-        let question = (change.scope.clone(), change.rank, horizon.0, order);
-        if let Some(known) = self.searches.get(&question) {
-            return Ok(*known);
+    ) -> FsResult<Result<Option<&'static str>, Blocker>> {
+        let question = (waiter.scope.clone(), waiter.rank);
+        let mut blockers = match self.blockers.remove(&question) {
+            Some(known) => known,
+            None => self.find_blockers(r, waiter)?,
+        };
+        let found = match blockers.spans.iter().find(|(span, _)| span.contains(&horizon)) {
+            Some((_, blocker)) => Err(*blocker),
+            None => Ok(blockers.exception.filter(|(from, _)| *from <= horizon).map(|(_, why)| why)),
+        };
+        if found.is_err() && order != Order::Keep && !blockers.are_pulled {
+            self.pull(r, waiter, horizon, order)?;
+            blockers.are_pulled = true;
         }
-        let found = self.find_and_pull_blockers(r, change, horizon, order)?;
-        self.searches.insert(question, found);
+        self.blockers.insert(question, blockers);
         Ok(found)
     }
 
-    fn find_and_pull_blockers(
+    /// Reads each lower rank up to its first file that blocks without an exception.
+    fn find_blockers(&self, r: StateReader<'_>, waiter: &UnstoredChange) -> FsResult<Blockers> {
+        let mut blockers = Blockers::default();
+        // The files that S3 has refused for long, and whether one of them was refused just now.
+        let (mut refused, mut is_attempt_due) = (Vec::new(), false);
+        for rank in Rank::ALL.into_iter().filter(|rank| *rank < waiter.rank) {
+            for queued in r.queued_changes(&waiter.scope, rank) {
+                let (first, id) = queued?;
+                let ChangeId::Store(inode) = id else {
+                    blockers.add(first, Blocker::Unknown);
+                    break;
+                };
+                let failure = self.flusher.flush_tracker.flush_failures.get(&inode);
+                // A waiter gets its own first refusal only during such an attempt.
+                let is_refused = |f: &&S3WriteFailure| {
+                    is_refused_for_long(f)
+                        || is_attempt_due && rank > Rank::New && f.cause.is_refusal()
+                };
+                if let Some(failure) = failure.as_ref().filter(is_refused) {
+                    is_attempt_due |= failure.last_failed_at.elapsed() < ATTEMPT_WINDOW;
+                    refused.push((first, inode));
+                    match is_attempt_due || refused.len() < PULLS_PER_SCOPE_MAX {
+                        true => continue,
+                        false => break,
+                    }
+                }
+                let Some(change) = r.unstored_change(&id)? else { continue };
+                if failure.is_some() && r.is_s3_prefix_in_use(&format!("{}/", change.s3_key)) {
+                    // The file may need the deletes of an old directory of its name (R269).
+                } else if let Some(open) = self.lasting_open(r, inode, UnixNanos(0))? {
+                    // It blocks the changes from before this open, and those that it has not
+                    // outlasted yet.
+                    let before = Some(first..open.start).filter(|span| !span.is_empty());
+                    blockers.spans.extend(before.map(|span| (span, Blocker::File(inode))));
+                    let outlasted = open.end.0 - OPEN_FILE_WAIT.as_nanos() as i64 + QUEUE_DELAY_NS;
+                    blockers.add(first.max(UnixNanos(outlasted)), Blocker::File(inode));
+                } else if change.replaces_unstored_file
+                    && change.last > self.end_of_patience(&change, now())
+                {
+                    blockers.give_way_from(
+                        first,
+                        "an earlier file is replaced faster than S3 can follow",
+                    );
+                } else {
+                    blockers.add(first, Blocker::File(inode));
+                    break;
+                }
+            }
+        }
+        let mut all = Blockers { exception: blockers.exception, ..Blockers::default() };
+        match refused.into_iter().min() {
+            Some((first, _)) if is_attempt_due => {
+                all.give_way_from(first, "S3 refuses an earlier file")
+            }
+            Some((first, inode)) => all.add(first, Blocker::File(inode)),
+            None => {}
+        }
+        all.spans.append(&mut blockers.spans);
+        Ok(all)
+    }
+
+    /// Makes the oldest files of the ranks below `waiter` due. An open file stays as it is, unless
+    /// it was opened again after the `horizon`.
+    fn pull(
         &self,
         r: StateReader<'_>,
         waiter: &UnstoredChange,
         horizon: UnixNanos,
         order: Order,
-    ) -> FsResult<Search> {
-        let (mut blockers, mut passed_over) = (Vec::new(), None);
-        // The files that S3 has refused for long, and whether one of them was refused just now.
-        let (mut refused, mut is_attempt_due) = (Vec::new(), false);
-        let blockers_max = if order == Order::Keep { 1 } else { PULLS_PER_WAITER_MAX };
-        let made_at = UnixNanos(horizon.0 - QUEUE_DELAY_NS);
-        let lower = Rank::ALL.into_iter().filter(|rank| *rank < waiter.rank);
-        for queued in lower.flat_map(|rank| r.queued_changes(&waiter.scope, rank, horizon)) {
-            let (_, id) = queued?;
-            let ChangeId::Store(inode) = id else { return Ok(Err(Blocker::Unknown)) };
-            let Some(change) = r.unstored_change(&id)? else { continue };
-            if self.stays_open(r, inode, made_at, Some(horizon))? {
-                continue;
-            }
-            match self.flusher.flush_tracker.flush_failures.get(&inode) {
-                // The file may need the deletes of an old directory of its name (R269).
-                Some(_) if r.is_s3_prefix_in_use(&format!("{}/", change.s3_key)) => {}
-                Some(failure) if is_refused_for_long(&failure) => {
-                    is_attempt_due |= failure.last_failed_at.elapsed() < ATTEMPT_WINDOW;
-                    refused.push(inode);
-                }
-                _ if change.replaces_unstored_file
-                    && change.last > self.end_of_patience(&change, now()) =>
-                {
-                    passed_over = Some("an earlier file is replaced faster than S3 can follow");
-                }
-                _ => blockers.push(inode),
-            }
-            if blockers.len() == blockers_max {
-                break;
-            }
-        }
-        if is_attempt_due {
-            passed_over = Some("S3 refuses an earlier file");
-        } else {
-            blockers.extend(refused);
-        }
-        if order != Order::Keep {
-            self.pull(r, &blockers, BucketId::of_key(&waiter.s3_key), order)?;
-        }
-        Ok(blockers.first().map_or(Ok(passed_over), |inode| Err(Blocker::File(*inode))))
-    }
-
-    /// Makes the closed files among `blockers` due.
-    fn pull(
-        &self,
-        r: StateReader<'_>,
-        blockers: &[InodeId],
-        bucket: BucketId,
-        order: Order,
     ) -> FsResult<()> {
-        let tracker = &self.flusher.flush_tracker;
-        let mut is_new = false;
-        for &inode in blockers {
+        let (tracker, bucket) = (&self.flusher.flush_tracker, BucketId::of_key(&waiter.s3_key));
+        let (mut count, mut is_new) = (0, false);
+        let lower = Rank::ALL.into_iter().filter(|rank| *rank < waiter.rank);
+        for queued in lower.flat_map(|rank| r.queued_changes(&waiter.scope, rank)) {
+            let (first, ChangeId::Store(inode)) = queued? else { continue };
             // A refused rename is retried for as long as a change waits for it.
             if let Some(failure) = tracker.flush_failures.get(&inode) {
                 let delay = match order {
@@ -341,16 +391,25 @@ impl<'a> OrderCheck<'a> {
                     _ => S3_REFUSAL_RETRY_DELAY_MAX,
                 };
                 tracker.flush_failures.set_retry_deadline(&inode, failure.last_failed_at + delay);
+            } else if !tracker.is_inode_being_flushed(inode)
+                && !self.flusher.order_tracker().pulled_files.contains_key(&inode)
+            {
+                let stays =
+                    |(_, opened_at): &(_, UnixNanos)| !(first..*opened_at).contains(&horizon);
+                if r.writers_of_file(inode)?.iter().any(stays) {
+                    continue;
+                }
+                let pulled = &mut self.flusher.order_tracker().pulled_files;
+                is_new |= pulled.len() < PULLED_FILES_MAX && pulled.insert(inode, bucket).is_none();
             }
-            if tracker.is_inode_being_flushed(inode) || r.is_open_for_writing(inode)? {
-                continue;
+            count += 1;
+            if count == PULLS_PER_SCOPE_MAX {
+                break;
             }
-            let pulled = &mut self.flusher.order_tracker().pulled_files;
-            is_new |= pulled.len() < PULLED_FILES_MAX && pulled.insert(inode, bucket).is_none();
         }
         // The flush loop finds its own pulls at its next tick. A wakeup would make it spin.
         if is_new && self.is_final {
-            self.flusher.bucket_manager.bucket_by_id(bucket).flush_due.notify_one();
+            self.flusher.loop_wakeups.flush_due.notify_one();
         }
         Ok(())
     }

@@ -16,6 +16,7 @@ mod timer;
 
 use crate::bucket::evict::EvictionPin;
 use crate::flush::flusher::FLUSH_BATCH_INODES_MAX;
+use crate::flush::order::Order;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::PrepareCrossShardRename;
@@ -163,7 +164,12 @@ impl<'a> Retries<'a> {
                 let files = buckets.read_state(|r| r.subtree_files_with_inline_data(inode))?;
                 service.flusher.departures.forget(&files);
                 for some in files.chunks(FLUSH_BATCH_INODES_MAX) {
-                    service.flusher.flush_in_shard_counting_failures(some.to_vec()).await?;
+                    let some = some.to_vec();
+                    service.flusher.flush_inodes_and_key_occupants(some, Order::Pull).await;
+                }
+                // A file that waits for others (R280) needs no inline data at a temporary key.
+                for some in files.chunks(FLUSH_BATCH_INODES_MAX) {
+                    service.flusher.spill_in_shard_counting_failures(some.to_vec()).await?;
                 }
             }
 

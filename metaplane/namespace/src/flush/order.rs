@@ -101,6 +101,8 @@ pub struct UnstoredChange {
     pub replaces_unstored_file: bool,
     /// The sequence number of the command that has set `last`.
     pub(super) last_sequence: u64,
+    /// When the file was last written, or else `first`. It was not closed for good before that.
+    written_at: UnixNanos,
     parent: InodeId,
     /// The rank that a file has unless it is a marker.
     rank_if_large: Rank,
@@ -127,7 +129,7 @@ impl UnstoredChange {
     }
 }
 
-/// The times in which files were unstored until they were removed, sorted and without overlaps. A
+/// The times from the close of unstored files until their removal, sorted and without overlaps. A
 /// change that was made in such a span waits as if it were made at the span's end (R281).
 pub(super) type RemovalSpans = Vec<(UnixNanos, UnixNanos)>;
 
@@ -185,6 +187,7 @@ impl CommandContext<'_> {
             last: self.now,
             replaces_unstored_file: false,
             last_sequence: self.command_sequence,
+            written_at: self.now,
             parent: InodeId::ROOT,
             rank_if_large: rank,
             busy_since: self.now,
@@ -229,7 +232,7 @@ impl CommandContext<'_> {
         }
         let id = ChangeId::Store(n.id);
         if !n.has_s3_key() {
-            return self.remove_unstored_file(n.id);
+            return self.remove_unstored_file(n);
         }
         let old = if update.was_dirty { self.reader().unstored_change(&id)? } else { None };
         let new = if is_dirty { self.next_change_of_file(n, old.as_ref(), update)? } else { None };
@@ -265,7 +268,11 @@ impl CommandContext<'_> {
             Some(old) => UnstoredChange { scope: r.scope_of_key(&s3_key)?, s3_key, ..old.clone() },
             None => {
                 let rank = r.rank_of_first_change(n, &s3_key)?;
-                UnstoredChange { first: n.dirtied_at, ..self.new_change(s3_key, rank)? }
+                UnstoredChange {
+                    first: n.dirtied_at,
+                    written_at: n.dirtied_at,
+                    ..self.new_change(s3_key, rank)?
+                }
             }
         };
         // A new writer replaces the object that the running flush makes.
@@ -275,6 +282,9 @@ impl CommandContext<'_> {
         }
         change.rank = if r.is_marker(n)? { Rank::Marker } else { change.rank_if_large };
         change.parent = n.parent;
+        if update.is_written {
+            change.written_at = self.now;
+        }
         if update.is_changed {
             if is_renamed || self.now.0 - change.last.0 >= QUEUE_DELAY_NS {
                 change.busy_since = self.now;
@@ -296,8 +306,8 @@ impl CommandContext<'_> {
 
     /// Removes the change of a file that will never be stored, if it has one. The changes that have
     /// waited for the file now wait for what takes its place (R281).
-    pub(crate) fn remove_unstored_file(&mut self, inode: InodeId) -> FsResult<()> {
-        let id = ChangeId::Store(inode);
+    pub(crate) fn remove_unstored_file(&mut self, n: &Inode) -> FsResult<()> {
+        let id = ChangeId::Store(n.id);
         let Some(removed) = self.reader().unstored_change(&id)? else { return Ok(()) };
         self.replace_change(&id, Some(&removed), None)?;
         let successor = self.reader().inode_at_key(&removed.s3_key).ok().flatten();
@@ -311,7 +321,9 @@ impl CommandContext<'_> {
             }
             return self.replace_change(&id, Some(&old), Some(&new));
         }
-        self.record_removal_span(&removed)
+        // A file whose writer has neither closed nor synced it is no part of any output.
+        let is_unwritten = n.size == 0 && !self.reader().writers_of_file(n.id)?.is_empty();
+        if is_unwritten { Ok(()) } else { self.record_removal_span(&removed) }
     }
 
     fn record_removal_span(&mut self, removed: &UnstoredChange) -> FsResult<()> {
@@ -322,10 +334,10 @@ impl CommandContext<'_> {
         let oldest_waiter = r.oldest_change_above(scope, Rank::New)?;
         let mut spans = r.removal_spans(scope)?;
         spans.retain(|(_, end)| Some(*end) >= oldest_waiter);
-        // The file may have been in a queue before `first`. A short-lived one gets less room for
-        // that, or a lock file that comes twice a second would make one endless span.
-        let life = self.now.0 - removed.first.0;
-        let mut start = UnixNanos(removed.first.0 - life.clamp(0, QUEUE_DELAY_NS));
+        // The file's close may have been in a queue. A short-lived file gets less room for that, or
+        // a lock file that comes twice a second would make one endless span.
+        let life = self.now.0 - removed.written_at.0;
+        let mut start = UnixNanos(removed.written_at.0 - life.clamp(0, QUEUE_DELAY_NS));
         while let Some(&(earlier, end)) = spans.last()
             && (end >= start || spans.len() >= REMOVAL_SPANS_MAX)
         {
@@ -364,6 +376,14 @@ impl CommandContext<'_> {
         self.replace_change(id, old.as_ref(), new.as_ref())
     }
 
+    /// Ranks a file that a rename has brought from another metadata shard.
+    pub(crate) fn reorder_moved_inode(&mut self, inode: InodeId) -> FsResult<()> {
+        let n = self.reader().inode(inode)?;
+        let was_dirty = n.dirty_queue_time_and_phase().is_some();
+        let update = InodeUpdate { was_dirty, is_changed: true, ..InodeUpdate::default() };
+        self.update_order_of_inode(&n, InodeUpdate { is_linked: true, ..update })
+    }
+
     /// Gives a file below a renamed directory its new key, and the time of that rename.
     pub(super) fn reorder_walked_inode(&mut self, walk: u64, inode: InodeId) -> FsResult<()> {
         let Some(rename) = self.reader().unstored_change(&ChangeId::Walk(walk))? else {
@@ -375,7 +395,8 @@ impl CommandContext<'_> {
         self.update_order_of_inode(&n, InodeUpdate { may_have_new_path: true, ..update })?;
         let id = ChangeId::Store(inode);
         let Some(old) = self.reader().unstored_change(&id)? else { return Ok(()) };
-        let new = UnstoredChange { first: old.first.min(rename.first), ..old.clone() };
+        let (first, written_at) = (old.first.min(rename.first), old.written_at.min(rename.first));
+        let new = UnstoredChange { first, written_at, ..old.clone() };
         self.replace_change(&id, Some(&old), Some(&new))
     }
 }

@@ -24,18 +24,16 @@ impl StateReader<'_> {
         self.has_key_with_prefix(&[ORDER_TABLE])
     }
 
-    /// Returns a scope's changes of one rank that began by the time `until`, oldest first, each
-    /// with its `first`.
+    /// Returns a scope's changes of one rank, oldest first, each with its `first`.
     pub fn queued_changes(
         &self,
         scope: &str,
         rank: Rank,
-        until: UnixNanos,
     ) -> impl Iterator<Item = FsResult<(UnixNanos, ChangeId)>> + '_ {
         let mut from = queue_prefix(scope, rank);
-        let (offset, last) = (from.len(), [&from[..], &time_to_sortable_bytes(until)].concat());
+        let (store, offset, end) = (self.0, from.len(), prefix_upper_bound(&from));
         let pages = std::iter::from_fn(move || {
-            let page = self.0.scan(&from, &prefix_upper_bound(&last), CHANGES_PER_SCAN, false);
+            let page = store.scan(&from, &end, CHANGES_PER_SCAN, false);
             from = successor_key(&page.last()?.0);
             Some(page)
         });
@@ -49,7 +47,7 @@ impl StateReader<'_> {
         scope: &str,
         is_chosen: impl Fn(&Rank) -> bool,
     ) -> FsResult<Option<UnixNanos>> {
-        let oldest_of = |rank| self.queued_changes(scope, rank, UnixNanos(i64::MAX)).next();
+        let oldest_of = |rank| self.queued_changes(scope, rank).next();
         let oldest = Rank::ALL.into_iter().filter(is_chosen).filter_map(oldest_of);
         Ok(oldest.collect::<FsResult<Vec<_>>>()?.into_iter().map(|(first, _)| first).min())
     }
@@ -127,9 +125,14 @@ impl StateReader<'_> {
         }
         let mut keys = Vec::new();
         for (scope, first) in first_by_scope {
-            for queued in self.queued_changes(&scope, Rank::Delete, UnixNanos(i64::MAX)) {
+            for queued in self.queued_changes(&scope, Rank::Delete) {
                 let Some(delete) = self.unstored_change(&queued?.1)? else { continue };
-                keys.extend((self.horizon_of(&delete)? >= first).then_some(delete.s3_key));
+                // A new file of the same name needs the object's etag for its upload.
+                if self.horizon_of(&delete)? >= first
+                    && !self.is_s3_key_needed_by_inode(&delete.s3_key)?
+                {
+                    keys.push(delete.s3_key);
+                }
             }
         }
         Ok(keys)

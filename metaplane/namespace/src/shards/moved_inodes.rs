@@ -149,6 +149,9 @@ impl CommandContext<'_> {
         let saved = self.save_inode(LoadedInode::from_new_inode(n));
         self.command_sequence = sequence;
         saved?;
+        if place.is_some() {
+            self.reorder_moved_inode(id)?;
+        }
 
         let mut history = t.shard_history;
         history.former_owner_shards.retain(|shard| *shard != own.index);

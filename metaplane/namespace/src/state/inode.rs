@@ -394,6 +394,7 @@ pub(crate) struct LoadedInode {
     /// The inode's parent directory when it was loaded; `None` if it was new or unlinked.
     parent_at_load: Option<InodeId>,
     ctime_at_load: UnixNanos,
+    etag_at_load: Etag,
     content_id_at_load: ContentId,
     write_generation_at_load: Generation,
     is_new: bool,
@@ -405,7 +406,9 @@ pub(crate) struct InodeUpdate {
     pub(crate) was_dirty: bool,
     /// A client has changed the inode, or has got the permission to write it.
     pub(crate) is_changed: bool,
-    /// A tmpfile has got its name.
+    /// A writer has reported new bytes, or the inode was truncated.
+    pub(crate) is_written: bool,
+    /// A tmpfile has got its name, or a rename has brought the inode from another metadata shard.
     pub(crate) is_linked: bool,
     /// A directory above the inode may have been renamed.
     pub(crate) may_have_new_path: bool,
@@ -420,6 +423,7 @@ impl LoadedInode {
         let (quota_charge_at_load, parent_at_load) = (InodeQuotaCharge::ZERO, None);
         Self {
             ctime_at_load: inode.ctime,
+            etag_at_load: inode.etag,
             content_id_at_load: inode.layout.content_id,
             write_generation_at_load: inode.write_generation,
             inode,
@@ -446,11 +450,14 @@ impl LoadedInode {
         let ends_flush = was_flushing && !self.is_being_flushed();
         let is_written_during_flush =
             self.is_being_flushed() && self.write_generation > self.write_generation_at_load;
+        let is_written = self.etag != self.etag_at_load;
         InodeUpdate {
             was_dirty: self.dirty_time_and_phase_at_load.is_some(),
             is_changed: self.ctime != self.ctime_at_load
                 || self.command_sequences.last_write_or_lock_sequence == sequence
+                || is_written
                 || is_written_during_flush,
+            is_written,
             is_linked: !self.is_new && self.parent_at_load.is_none() && !self.is_staged(),
             may_have_new_path: ends_flush,
             is_written_during_flush,
@@ -516,6 +523,7 @@ impl StateReader<'_> {
             inline_data_footprint_at_load: inode.inline_data_footprint(),
             parent_at_load: (inode.nlink > 0).then_some(inode.parent),
             ctime_at_load: inode.ctime,
+            etag_at_load: inode.etag,
             content_id_at_load: inode.layout.content_id,
             write_generation_at_load: inode.write_generation,
             is_new: false,
@@ -703,7 +711,7 @@ impl CommandContext<'_> {
         if let Some((since, _)) = n.dirty_time_and_phase_at_load {
             self.kv.delete(&dirty_queue_key(n.object_bucket_at_load, since, n.id));
             self.kv.add_to_counter(StateCounter::DirtyInodes, -1)?;
-            self.remove_unstored_file(n.id)?;
+            self.remove_unstored_file(&n)?;
         }
         self.reindex_dirty_inode_by_pg(n.inode.id, n.dirty_end_offset_at_load, None)?;
         self.update_inline_data_table(
