@@ -106,6 +106,7 @@ MODULES = [
     "xattrs",
     "suites",
     "disaster",
+    "checkpoints",
     "lost_nodes",
     "replicas",
     "zones",
