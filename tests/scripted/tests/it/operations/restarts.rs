@@ -65,26 +65,25 @@ async fn stop_first_node(cluster: &SimCluster) -> (Server, NodeId) {
     (node, id)
 }
 
-/// Restarts each node in turn. The next one stops as soon as the last one has registered again, and
-/// so before that has its groups back.
+/// Restarts each node in turn. The next one stops as soon as the last one has registered again.
+/// The controller stands still until then, so that node hasn't got its groups back.
 fn check_rolling_restart(nodes: u32, replicas: u8, time_away: Duration) {
     run(async move |rig| {
         let files = start_warm(rig, fixed_machines(nodes, replicas)).await;
         let before = rig.status().await;
-        let mut has_overlap = nodes == 1;
+        let controller = rig.cluster().controller_machine().processes()[0];
         for node in rig.cluster().nodes() {
             let id = before.nodes_named(node.name())[0];
-            let map = rig.status().await.map;
-            has_overlap |= map.nodes.iter().any(|n| map.pgs_of_node(n.id).next().is_none());
-            node.stop().await;
+            tokio::join!(node.stop(), async { controller.resume() });
             let status = rig.status().await;
             assert_eq!(status.map.pgs_of_node(id).count(), 0, "it has handed its groups over");
             sleep(time_away).await;
+            controller.pause();
             node.start();
             let is_back = async || !rig.status().await.map.may_node_return(id);
             wait_for("the node to register", MINUTE, is_back).await;
         }
-        assert!(has_overlap, "the script has missed its case");
+        controller.resume();
         rig.cluster().wait_until_settled().await;
         let percent = percent_fetched_again(rig, &files).await;
         println!("{percent} % came from S3 again");
