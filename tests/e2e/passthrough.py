@@ -249,11 +249,12 @@ def test_a_writers_repeat_succeeds_although_its_path_now_leads_to_another_frozen
     with cluster(nodes=1) as c:
         _, m = whole_files(c, {"first": OLD, "second": OLD})
         (link := c.dir.parent / "link").symlink_to(m / "first")
+        command = ["sh", "-c", 'read go; printf new 1<> "$0"', link]
+        writer = subprocess.Popen(command, stdin=subprocess.PIPE)
         with open_frozen(m / "first"), open_frozen(m / "second") as second:
             with harness.paused_process(server_of(m)):
-                writer = subprocess.Popen(["sh", "-c", 'printf new 1<> "$0"', link])
-                wchan = Path(f"/proc/{writer.pid}/wchan")
-                wait_for("its first request", lambda: "request_wait" in wchan.read_text())
+                writer.stdin.close()
+                wait_for("its first request", lambda: harness.waits_for_mount(writer))
                 link.unlink()
                 link.symlink_to(m / "second")
             check(writer.wait() == 0, "the writer has got an error")
