@@ -93,13 +93,13 @@ mod long {
 
     #[test]
     fn the_order_costs_an_untar_little() {
-        let most = [with_order(5_101, 1_000, 6_000), with_order(200, 1_000, 6_000)];
+        let most = [with_order(5_103, 333, 5_600), with_order(127, 259, 5_700)];
         make_and_remove_a_tree("an untar", false, most);
     }
 
     #[test]
     fn the_order_costs_an_rsync_little() {
-        let most = [with_order(5_101, 1_000, 6_000), with_order(200, 1_000, 6_000)];
+        let most = [with_order(5_103, 328, 5_600), with_order(127, 253, 5_700)];
         make_and_remove_a_tree("an rsync", true, most);
     }
 }

@@ -28,19 +28,19 @@ fn a_renamed_directory_stays_whole_until_its_copy_is() {
         disturb(rig, "run/new/slow", Hold);
         // The walks of other renames come first. So the files learn late of their new keys.
         client.mkdir("run/0").await;
-        for number in 0..20 {
+        for number in 0..40 {
             client.rename(&format!("run/{number}"), &format!("run/{}", number + 1)).await;
         }
         client.rename("run/tmp", "run/new").await;
-        client.unlink("run/old").await;
+        client.write("run/_SUCCESS", "").await;
         assert!(rig.counter("moves_pending").await > 1, "the script has missed its case");
         rig.cluster().servers()[0].pause();
         sleep(2 * SECOND).await;
         rig.cluster().servers()[0].resume();
         sleep(2 * STORE_TIME_MAX).await;
         finish(rig).await;
-        for delete in ["-run/tmp/fast", "-run/old"] {
-            expect_order(rig, since, &["run/new/fast", "run/new/slow", delete]);
+        for later in ["-run/tmp/fast", "run/_SUCCESS"] {
+            expect_order(rig, since, &["run/new/fast", "run/new/slow", later]);
         }
     });
 }
