@@ -46,7 +46,7 @@ async fn start_warm(rig: &Rig, plan: ClusterPlan) -> Files {
     files
 }
 
-/// Reads all files, and returns the percentage that S3 has sent again. A GET counts as a whole file.
+/// Reads all files. Returns the percentage that S3 has sent again, with each GET as a whole file.
 async fn percent_fetched_again(rig: &Rig, files: &Files) -> usize {
     check_files(rig.mount().await, files).await;
     100 * rig.seen(Get, "").len() / FILE_COUNT
