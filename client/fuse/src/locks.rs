@@ -56,10 +56,10 @@ impl MountState {
         // is checked first, too. After a late refusal it keeps the new lock until its close.
         let has_other_locks = self.fs.may_hold_locks(inode, wanted.owner);
         if has_other_locks {
-            self.check_frozen_lock(node, &self.fs.getattr_uncached(inode).await?)?;
+            self.check_frozen_lock(node, &self.fs.attr_from_leader(inode).await?)?;
         }
         self.fs.lock(handle, wanted, waits).await?;
-        let attr = self.fs.getattr_uncached(inode).await;
+        let attr = self.fs.attr_from_leader(inode).await;
         let checked = attr.and_then(|attr| self.check_frozen_lock(node, &attr));
         if checked.is_err() && !has_other_locks {
             let unlock = RangeLockRequest { mode: LockMode::Unlock, ..wanted };

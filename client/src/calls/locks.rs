@@ -36,6 +36,15 @@ impl FileSystem {
         self.state.locks.owner_may_hold_locks(inode, owner)
     }
 
+    /// Asks the leader for a file's attributes, whatever is cached. Leased attributes may not show
+    /// that the file is dirty, because a write grant recalls no lease (R248).
+    pub async fn attr_from_leader(&self, inode: InodeId) -> Result<Attr> {
+        match self.state.cluster.query(Query::Version(inode)).await? {
+            QueryReply::Attr(attr) => Ok(attr),
+            _ => Err(ClientError::Metadata("no attributes in the reply".into())),
+        }
+    }
+
     /// Locks or unlocks a range of an open file. Without `wait`, returns [`FsError::Locked`] if
     /// another owner has a conflicting lock. With `wait`, an interrupt of the [`crate::Syscall`]
     /// ends the wait with [`ClientError::Interrupted`]. Returns [`FsError::Deadlock`] if

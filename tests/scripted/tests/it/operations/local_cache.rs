@@ -283,7 +283,7 @@ fn the_local_cache_hides_no_write_to_an_unlinked_file() {
 /// Asks the leader, because a write grant recalls no lease.
 async fn is_dirty(client: &Client, file: FileHandle) -> bool {
     let inode = client.fs.inode_of(file).expect("open");
-    Box::pin(client.fs.getattr_uncached(inode)).await.expect("attributes").is_dirty
+    Box::pin(client.fs.attr_from_leader(inode)).await.expect("attributes").is_dirty
 }
 
 #[test]
