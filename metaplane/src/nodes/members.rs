@@ -289,7 +289,12 @@ impl PgMembershipPlanInput<'_> {
         let replace =
             self.is_node_alive(first.node).then_some(PgMembershipChange::Replace(Some(first)));
         let Some(primary) = entry.primary().filter(|_| !self.has_no_live_member(entry)) else {
-            return replace;
+            // A syncing member may still have old data of the group, or half a copy. It must leave
+            // first, because only a core that is no member can be told to discard that (R284).
+            return match entry.syncing.contains(&first) {
+                true => Some(PgMembershipChange::Surplus(first)),
+                false => replace,
+            };
         };
         if !self.is_node_alive(primary.node) {
             return None;

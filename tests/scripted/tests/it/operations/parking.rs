@@ -76,6 +76,21 @@ async fn overwrite(rig: &Rig, old: &[u8]) -> Vec<u8> {
     [&block[..], &old[block.len()..]].concat()
 }
 
+/// Has `b` upload `f`, and die before it hears the result. So the notice of the flush stays open.
+async fn kill_after_upload(rig: &Rig, b: &Server, new: &[u8]) {
+    rig.choose_faults(|request| {
+        let is_upload = request.operation == Put && request.key == "f";
+        is_upload.then_some(FaultKind::DelayReply { ms: 1_000 })
+    });
+    rig.begin_flush().await;
+    wait_for("the upload", MINUTE, async || rig.has("f", new)).await;
+    b.kill();
+    wait_for("the notice", 3 * MINUTE, async || {
+        rig.status().await.dirty_inodes == 0 && rig.counter("notices_pending").await > 0
+    })
+    .await;
+}
+
 /// A has content 1. The group moves to B, which overwrites and uploads it, and dies. A replaces B,
 /// and gets the notice that content 1 has become content 2.
 #[test]
@@ -85,22 +100,40 @@ fn a_notice_about_a_missed_write_relabels_no_old_block() {
         a.stop().await;
         let b = primary_of(rig, inode).await.expect("another primary");
         let new = overwrite(rig, &old).await;
-        rig.choose_faults(|request| {
-            let is_upload = request.operation == Put && request.key == "f";
-            is_upload.then_some(FaultKind::DelayReply { ms: 1_000 })
-        });
-        rig.begin_flush().await;
-        wait_for("the upload", MINUTE, async || rig.has("f", &new)).await;
-        b.kill();
-        wait_for("the notice", 3 * MINUTE, async || {
-            rig.status().await.dirty_inodes == 0 && rig.counter("notices_pending").await > 0
-        })
-        .await;
+        kill_after_upload(rig, &b, &new).await;
         assert_eq!(clean_and_parked_bytes(&a).0, FILE_BYTES, "the script has missed its case");
         a.start();
         wait_for_primary(rig, inode, &a).await;
         wait_for("its delivery", MINUTE, async || rig.counter("notices_pending").await == 0).await;
         expect_file(rig, &new).await;
+        b.start();
+        rig.cluster().wait_until_settled().await;
+    });
+}
+
+/// The same, but A was killed, and so has parked nothing. It is a syncing member when B dies.
+#[test]
+fn a_syncing_member_that_replaces_its_primary_relabels_no_old_block() {
+    run(async |rig| {
+        let (inode, old, a) = start_with_cached_file(rig, fixed_machines(2, 1)).await;
+        a.kill();
+        let new = overwrite(rig, &old).await;
+        let b = primary_of(rig, inode).await.expect("another primary");
+        // So no backfill begins.
+        b.machine().set_unreachable(a.machine(), true);
+        a.start();
+        let is_syncing = async || {
+            let map = rig.status().await.map;
+            map.pg_of(inode, ChunkIndex(0)).is_some_and(|(_, group)| !group.syncing.is_empty())
+        };
+        wait_for("a new member", MINUTE, &is_syncing).await;
+        kill_after_upload(rig, &b, &new).await;
+        let is_the_case = is_syncing().await && clean_and_parked_bytes(&a) == (FILE_BYTES, 0);
+        assert!(is_the_case, "the script has missed its case");
+        wait_for_primary(rig, inode, &a).await;
+        wait_for("its delivery", MINUTE, async || rig.counter("notices_pending").await == 0).await;
+        expect_file(rig, &new).await;
+        b.machine().set_unreachable(a.machine(), false);
         b.start();
         rig.cluster().wait_until_settled().await;
     });
