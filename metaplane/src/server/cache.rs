@@ -5,67 +5,80 @@ use crate::admin::flush::FLUSH_RETRY_DELAY_MIN;
 use crate::base::fs_error;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::control::{ControlRequest, INODES_PER_REQUEST_MAX};
-use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, NodeState};
+use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, NodeId, NodeState};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_rpc::awake::Instant;
+use futures::StreamExt;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The timeout of a call that tells a core to evict clean data.
 const CACHE_EVICT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of such calls in flight, for one command.
+const CONCURRENT_EVICT_CALLS_MAX: usize = 64;
 /// How long `ebb warm` waits for data nodes to start.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl MetadataShardService {
+    /// Evicts a subtree's clean data on each core, because also a core without groups may have
+    /// parked data (R284). Fails if a core doesn't answer, after all others have evicted.
     pub(super) async fn evict_subtree_from_cache(&self, root: InodeId) -> FsResult<()> {
         let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
-        let tell = |inodes| self.evict_on_all_cores(&map, inodes);
+        let mut failures = BTreeMap::new();
         if root == InodeId::ROOT {
-            return tell(Vec::new()).await;
-        }
-        let (mut walk, _) = self
-            .voter
-            .read_local_state(|_, r| r.begin_dirty_subtree_walk(root))
-            .map_err(fs_error)??;
-        tell(vec![root]).await?;
-        while !walk.is_done() {
-            let step = self
+            self.evict_on_cores(&map, Vec::new(), &mut failures).await;
+        } else {
+            let (mut walk, _) = self
                 .voter
-                .read_local_state_then_yield(|_, r| {
-                    r.next_subtree_inodes_follow_links(&mut walk, INODES_PER_REQUEST_MAX)
-                })
-                .await
+                .read_local_state(|_, r| r.begin_dirty_subtree_walk(root))
                 .map_err(fs_error)??;
-            if !step.is_empty() {
-                tell(step).await?;
+            self.evict_on_cores(&map, vec![root], &mut failures).await;
+            while !walk.is_done() {
+                let step = self
+                    .voter
+                    .read_local_state_then_yield(|_, r| {
+                        r.next_subtree_inodes_follow_links(&mut walk, INODES_PER_REQUEST_MAX)
+                    })
+                    .await
+                    .map_err(fs_error)??;
+                if !step.is_empty() {
+                    self.evict_on_cores(&map, step, &mut failures).await;
+                }
             }
         }
-        Ok(())
+        let Some((NodeId(node), why)) = failures.pop_first() else { return Ok(()) };
+        Err(FsError::Io(format!(
+            "node {node} may still have the cached data ({why}). Start the node again, or remove \
+             it with `ebb node drain {node}`. Then repeat the command"
+        )))
     }
 
-    /// Evicts the inodes' clean data on each core, because also a core without groups may have
-    /// parked data (R284). Fails if a core doesn't answer, after all others have evicted.
-    async fn evict_on_all_cores(&self, map: &ClusterMap, inodes: Vec<InodeId>) -> FsResult<()> {
+    /// Evicts the inodes on the cores of all nodes that aren't in `failures`, and adds those that
+    /// fail.
+    async fn evict_on_cores(
+        &self,
+        map: &ClusterMap,
+        inodes: Vec<InodeId>,
+        failures: &mut BTreeMap<NodeId, String>,
+    ) {
         let request = &ControlRequest::EvictClean(inodes);
         let evict = |core: CoreRef| async move {
             let cores = &self.nodes.core_connections;
-            let reply =
+            let call =
                 cores.send_control_expecting_ack(map, core, request, CACHE_EVICT_CALL_TIMEOUT);
-            let node = core.node.0;
-            reply.await.map_err(|e| {
-                FsError::Io(format!(
-                    "node {node} may still have the cached data ({e}). Start the node again, or \
-                     remove it with `ebb node drain {node}`. Then repeat the command"
-                ))
-            })
+            call.await.map_err(|e| (core.node, e.to_string()))
         };
         let nodes = map.nodes.iter().filter(|node| node.state != NodeState::Gone);
-        let cores = nodes.flat_map(|node| {
+        let cores = nodes.filter(|node| !failures.contains_key(&node.id)).flat_map(|node| {
             (0..node.ports.len() as u16).map(|core| CoreRef { node: node.id, core: CoreId(core) })
         });
         let calls = Vec::from_iter(cores.map(evict));
-        futures::future::join_all(calls).await.into_iter().collect()
+        let mut replies = futures::stream::iter(calls).buffer_unordered(CONCURRENT_EVICT_CALLS_MAX);
+        while let Some(reply) = replies.next().await {
+            failures.extend(reply.err());
+        }
     }
 
     /// Executes `ebb cache clear` for one subtree: flushes it to S3, lists it again from the

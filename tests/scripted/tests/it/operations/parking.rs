@@ -260,14 +260,19 @@ fn nothing_is_parked_in_a_cluster_of_version_1() {
 #[test]
 fn a_clear_fails_while_a_node_is_away_and_leaves_no_byte_when_repeated() {
     run(async |rig| {
-        let (inode, data, a) = start_with_cached_file(rig, fixed_machines(2, 1)).await;
+        rig.put("d/g", random_bytes(FILE_BYTES));
+        let (inode, _, a) = start_with_cached_file(rig, fixed_machines(2, 1)).await;
         a.stop().await;
-        expect_file(rig, &data).await;
-        for call in [AdminCall::Evict { inode }, AdminCall::Clear { inode: InodeId::ROOT }] {
+        let m = rig.mount().await;
+        let dir = m.stat("d").await.inode;
+        for call in [AdminCall::Evict { inode: dir }, AdminCall::Clear { inode: InodeId::ROOT }] {
+            rig.mount().await.read("d/g").await;
+            wait_for("the fill", MINUTE, async || clean_bytes_of_all_nodes(rig) == 2 * FILE_BYTES)
+                .await;
             let refusal = rig.cluster().admin(call).await.expect_err("a node is away");
             assert!(refusal.to_string().contains("may still have the cached data"), "{refusal}");
+            assert_eq!(clean_bytes_of_all_nodes(rig), FILE_BYTES, "the other node has evicted");
         }
-        assert_eq!(clean_bytes_of_all_nodes(rig), FILE_BYTES, "the other node has evicted");
         // Without the controller, the node gets no group.
         let controller = rig.cluster().controller_machine().processes();
         controller.iter().for_each(|process| process.pause());
