@@ -188,10 +188,14 @@ impl Flusher {
                 continue;
             }
             let ready = Vec::from_iter(ready.iter().map(|d| d.inode));
+            let has_left_inodes = Arc::clone(&scan.has_left_inodes);
             tokio::spawn(async move {
                 let ended = |inode, result: &FlushResult| {
-                    if is_full && matches!(result, FlushResult::Done(_)) {
-                        // The batch was full, so more inodes may be due.
+                    // Without a backlog, a pass before the next tick would only find the few
+                    // files that have waited for this batch, and give them a batch of their own.
+                    let has_backlog =
+                        has_left_inodes.load(Ordering::Relaxed) || urgency == FlushUrgency::All;
+                    if is_full && has_backlog && matches!(result, FlushResult::Done(_)) {
                         flusher.loop_wakeups.flush_due.notify_one();
                     }
                     if matches!(result, FlushResult::Done(1..)) && again.contains(&inode) {

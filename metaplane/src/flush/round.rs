@@ -21,7 +21,8 @@ use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use ebb_namespace::{ChangeId, DirtyInode, FlushStage, StateReader};
 use ebb_voter::raft::clock::now;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Each pass of the flush loop flushes the oldest dirty inodes of each volume or top-level
@@ -106,6 +107,8 @@ pub(super) struct DirtyQueueScan {
     /// The number of inodes due for a flush that this pass has seen so far. They are counted per
     /// volume or top-level directory, and separately for each size class of uploads.
     due_inode_counts: HashMap<(VolumeOrTopLevelDir, UploadSizeClass), u64>,
+    /// Whether due inodes were left for the next pass. The pass's batches read this when they end.
+    pub(super) has_left_inodes: Arc<AtomicBool>,
     /// Caches the last parent directory that was looked up, with the volume or top-level directory
     /// that it belongs to.
     cached_parent_dir_lookup: Option<(InodeId, VolumeOrTopLevelDir)>,
@@ -156,8 +159,10 @@ impl DirtyQueueScan {
     ) -> bool {
         let due_count = self.due_inode_counts.entry((subtree, size_class)).or_default();
         *due_count += 1;
-        *due_count <= SUBTREE_INODES_PER_QUEUE_SCAN_MAX
-            || due_count.is_multiple_of(OVER_SHARE_INODE_SAMPLING_DIVISOR)
+        let is_admitted = *due_count <= SUBTREE_INODES_PER_QUEUE_SCAN_MAX
+            || due_count.is_multiple_of(OVER_SHARE_INODE_SAMPLING_DIVISOR);
+        self.has_left_inodes.fetch_or(!is_admitted, Ordering::Relaxed);
+        is_admitted
     }
 }
 
