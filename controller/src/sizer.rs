@@ -315,7 +315,10 @@ impl Autoscaler {
                 .iter()
                 .map(|k| k.progress.total_bytes)
                 .fold(0, u64::saturating_add),
-            is_kept_size_unknown: status.kept.iter().any(|kept| !kept.progress.is_listed),
+            is_kept_size_unknown: status
+                .kept
+                .iter()
+                .any(|k| !k.progress.is_listed && !k.progress.is_done),
             cache_hit_bytes_per_s: per_s(hit_bytes),
             ghost_hit_bytes_per_s: per_s(ghost_bytes),
             s3_flush_capacity_bytes_per_s: if is_s3_unreachable {
@@ -572,6 +575,10 @@ mod tests {
         assert_eq!(nodes_for(1, true), 1);
         assert_eq!(nodes_for(0, true), 0, "the path is missing");
         assert_eq!(nodes_for(1, true), 1, "it is back");
+        toy.status.kept[0].progress = WarmProgress { is_done: true, ..WarmProgress::default() };
+        assert_eq!(toy.run(1_000, 0.0), 0, "a path that can't be listed stops all shrinking");
+        toy.status.kept[0].progress.total_bytes = 1;
+        assert_eq!(toy.run(1_000, 0.0), 1, "its last known size counts");
         toy.status.kept.clear();
         assert_eq!(toy.run(400, 0.0), 0);
     }

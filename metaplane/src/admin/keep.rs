@@ -8,8 +8,8 @@
 //! path. A run begins after a request, an election, each change of a placement group, and each
 //! hour; sooner after a failure. It starts no node, and unless it was requested, it waits for a
 //! node that restarts. A core marks a stripe before it fetches it, and refuses both if marks would
-//! take more than half of the core. Sizing counts the kept bytes, and removes no node while they
-//! are unknown. *Prevents*: A scan evicts a model. Too much kept data evicts itself, and is fetched
+//! take more than half of the core. Sizing counts the kept bytes, and removes no node while a run
+//! counts them. *Prevents*: A scan evicts a model. Too much kept data evicts itself, and is fetched
 //! again each hour. A rolling restart fetches all of it. A new leader lets the cluster go to zero.
 //! *Checked by*: `tests/scripted/tests/it/operations/kept.rs`.
 
@@ -23,7 +23,7 @@ use ebb_metaplane_protocol::keep::{KeptPath, KeptStatus};
 use ebb_metaplane_protocol::shards::{ShardStats, shard_of_s3_key};
 use ebb_metaplane_protocol::user_table::{UserTable, is_path_within};
 use ebb_metaplane_protocol::warm::WarmProgress;
-use ebb_metaplane_protocol::{Command, FsError, FsResult};
+use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_rpc::awake::Instant;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -172,12 +172,18 @@ impl Keeper {
         mut settled: watch::Receiver<MarkConditions>,
         show: watch::Sender<(MarkConditions, WarmRun)>,
     ) {
+        let mut known_bytes = 0;
         loop {
-            if !std::mem::take(&mut is_requested) {
+            if !is_requested {
                 self.wait_for_restarts(&mut settled).await;
             }
+            let conditions_when_queued = *settled.borrow();
             let permit = self.run_permits.acquire().await;
             let (conditions, run) = (*settled.borrow_and_update(), WarmRun::default());
+            // The next node of a rolling restart may have stopped meanwhile.
+            if !std::mem::take(&mut is_requested) && conditions != conditions_when_queued {
+                continue;
+            }
             // During a mere renewal, the status goes on showing the last result.
             if show.borrow().0 != conditions {
                 show.send_replace((conditions, run.clone()));
@@ -185,6 +191,14 @@ impl Keeper {
             let began = Instant::now();
             Box::pin(self.run_once(&path, &run, conditions.last_removal)).await;
             drop(permit);
+            {
+                // A walk that has failed, as while S3 is away, must not make the cluster shrink.
+                let mut progress = run.progress();
+                if !progress.is_listed {
+                    progress.total_bytes = progress.total_bytes.max(known_bytes);
+                }
+                known_bytes = progress.total_bytes;
+            }
             let pause = match run.progress().first_error {
                 Some(_) => (began.elapsed() * KEEP_RETRY_DELAY_TO_RUN_RATIO)
                     .clamp(KEEP_RETRY_DELAY_MIN, KEEP_RENEWAL_INTERVAL),
@@ -207,11 +221,15 @@ impl Keeper {
 
     async fn run_once(&self, path: &str, run: &WarmRun, last_removal: u64) {
         let root = match path {
-            "" => Ok(InodeId::ROOT),
-            _ => self.lookups.attr_at_path(path).await.map(|attr| attr.inode),
+            "" => Ok((InodeId::ROOT, FileKind::Directory)),
+            _ => self.lookups.attr_at_path(path).await.map(|attr| (attr.inode, attr.kind)),
         };
         match root {
-            Ok(root) => self.warmer.run(root, run, Some(last_removal), async { Ok(()) }).await,
+            Ok((_, FileKind::Symlink)) => {
+                run.progress().is_listed = true;
+                run.end(Some("it is a symbolic link: keep its target in its place".into()));
+            }
+            Ok((root, _)) => self.warmer.run(root, run, Some(last_removal), async { Ok(()) }).await,
             Err(FsError::NotFound | FsError::NotDirectory) => {
                 run.progress().is_listed = true;
                 run.end(Some(format!("it doesn't exist: `ebb warm --no-keep /{path}` forgets it")));

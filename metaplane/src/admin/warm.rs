@@ -224,7 +224,16 @@ impl Warmer {
         let primaries: HashSet<CoreRef> = map.pgs.iter().filter_map(|pg| pg.primary()).collect();
         let calls_max = (primaries.len().max(1) * WARM_CALLS_PER_CORE_MAX).min(WARM_CALLS_MAX);
         let (mut calls, mut call_count) = (JoinSet::new(), 0);
+        let (kept_files_max, mut file_count) = (self.bucket_manager.kept_files_max(), 0);
         while let Some(file) = files.recv().await {
+            file_count += 1;
+            // More would be evicted from the metadata, and each run would fetch them again.
+            if keep.is_some() && file_count > kept_files_max {
+                run.progress().first_error.get_or_insert(format!(
+                    "it has more than {kept_files_max} files: keep fewer, or raise `inodes_max`"
+                ));
+                break;
+            }
             let (inode, size, file) = (file.inode, file.size, Arc::new(file));
             if keep.is_some() {
                 self.bucket_manager.record_file_kept(inode);

@@ -207,7 +207,11 @@ impl BucketManager {
 
     /// Records a file of a kept path. Such files stay while they take an eighth of the limit.
     pub(crate) fn record_file_kept(&self, inode: InodeId) {
-        lock(&self.inode_evictor.kept_files).insert(inode, self.inodes_max() / 8);
+        lock(&self.inode_evictor.kept_files).insert(inode, self.kept_files_max());
+    }
+
+    pub(crate) fn kept_files_max(&self) -> u64 {
+        self.inodes_max() / 8
     }
 
     /// Records that a lookup has found `attr`. A file then stays until its call has probably ended.

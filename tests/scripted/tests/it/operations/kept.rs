@@ -3,7 +3,7 @@
 use super::rig::{MIB, MINUTE, Rig, only_if, plan, random_bytes, run, run_for, wait_for};
 use crate::common::SECOND;
 use ebb_bucket::Operation::Get;
-use ebb_client::{ClientConfig, Cluster};
+use ebb_client::{ClientConfig, Cluster, FileOwner, InodeId};
 use ebb_dataplane_protocol::token::Token;
 use ebb_metaplane_protocol::keep::KEPT_PATHS_MAX;
 use ebb_metaplane_protocol::upgrade::UpgradeCall;
@@ -112,6 +112,33 @@ fn kept_files_outlast_a_scan_of_more_files_than_the_metadata_holds() {
         rig.warm(rig.library().await.stat("scan").await.inode).await;
         wait_for("evictions", MINUTE, async || rig.status().await.inodes <= 200).await;
         assert_eq!(gets_to_read(rig, "kept").await, 0);
+    });
+}
+
+#[test]
+fn a_kept_path_with_too_many_files_is_fetched_once_and_the_status_warns() {
+    run(async |rig| {
+        (0..600).for_each(|n| rig.put(&format!("kept/{n}"), "text"));
+        let mut plan = small_nodes(1);
+        plan.limits.inodes_max = 200;
+        rig.start(plan).await;
+        assert_eq!(keep(rig, "kept").await.fetched_bytes, 200 / 8 * 4);
+        assert!(rig.has_warning("it has more than 25 files").await);
+        rig.forget_requests();
+        sleep(3 * MINUTE).await;
+        assert_eq!(rig.seen(Get, "kept").len(), 0);
+    });
+}
+
+#[test]
+fn a_kept_symbolic_link_is_an_error() {
+    run(async |rig| {
+        put_files(rig, "v1", 1);
+        rig.start(small_nodes(1)).await;
+        let (client, owner) = (rig.library().await, FileOwner { uid: 0, gid: 0 });
+        client.fs.symlink(InodeId::ROOT, b"latest", b"v1", owner).await.expect("a link");
+        keep(rig, "latest").await;
+        assert!(rig.has_warning("/latest is not all in the cache: it is a symbolic link").await);
     });
 }
 
