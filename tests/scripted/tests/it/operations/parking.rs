@@ -45,6 +45,13 @@ async fn wait_for_primary(rig: &Rig, inode: InodeId, node: &Server) {
     wait_for("the group to come back", MINUTE, is_primary).await;
 }
 
+/// Kills the file's primary, and waits until its group has another.
+async fn kill_primary(rig: &Rig, inode: InodeId, node: &Server) {
+    node.kill();
+    let has_moved = async || primary_of(rig, inode).await.is_some_and(|n| n.name() != node.name());
+    wait_for("another primary", MINUTE, has_moved).await;
+}
+
 /// Reads `f` with a client that has nothing cached.
 async fn expect_file(rig: &Rig, data: &[u8]) {
     let m = rig.mount().await;
@@ -116,7 +123,7 @@ fn a_notice_about_a_missed_write_relabels_no_old_block() {
 fn a_syncing_member_that_replaces_its_primary_relabels_no_old_block() {
     run(async |rig| {
         let (inode, old, a) = start_with_cached_file(rig, fixed_machines(2, 1)).await;
-        a.kill();
+        kill_primary(rig, inode, &a).await;
         let new = overwrite(rig, &old).await;
         let b = primary_of(rig, inode).await.expect("another primary");
         // So no backfill begins.
@@ -227,9 +234,7 @@ fn a_power_cut_during_a_handover_costs_no_cached_byte() {
 fn a_primary_that_becomes_a_backup_keeps_its_cache() {
     run(async |rig| {
         let (inode, data, a) = start_with_cached_file(rig, fixed_machines(2, 2)).await;
-        a.kill();
-        let has_moved = async || primary_of(rig, inode).await.is_some_and(|n| n.name() != a.name());
-        wait_for("the takeover", MINUTE, has_moved).await;
+        kill_primary(rig, inode, &a).await;
         a.start();
         rig.cluster().wait_until_settled().await;
         assert_eq!(clean_and_parked_bytes(&a), (FILE_BYTES, FILE_BYTES));
@@ -245,9 +250,7 @@ fn nothing_is_parked_in_a_cluster_of_version_1() {
         let mut plan = ClusterPlan { begins_with_oldest_version: true, ..fixed_machines(2, 2) };
         plan.timings.finish_upgrade_after_ms = 3_600_000;
         let (inode, data, a) = start_with_cached_file(rig, plan).await;
-        a.kill();
-        let has_moved = async || primary_of(rig, inode).await.is_some_and(|n| n.name() != a.name());
-        wait_for("the takeover", MINUTE, has_moved).await;
+        kill_primary(rig, inode, &a).await;
         a.start();
         rig.cluster().wait_until_settled().await;
         assert_eq!(clean_and_parked_bytes(&a), (0, 0));
