@@ -266,7 +266,8 @@ impl<'a> PoolPlacement<'a> {
         self.present.iter().filter_map(|members| members.first()).for_each(|c| lacking[*c] -= 1);
         let mut warmest_first = Vec::from_iter(self.cached_kib.clone());
         warmest_first.sort_by_key(|(_, kib)| Reverse(*kib));
-        for ((group, core), kib) in warmest_first {
+        // In the second pass, a core that has given a group up takes one that it had to skip.
+        for &((group, core), kib) in warmest_first.iter().chain(&warmest_first) {
             let primary = self.present[group].first().copied();
             let is_given_up = primary.is_none_or(|primary| {
                 let primarys_kib = self.cached_kib.get(&(group, primary)).copied().unwrap_or(0);

@@ -271,9 +271,7 @@ fn restarted_nodes_get_the_groups_back_that_they_have_cached() {
             if !overlaps || away == count {
                 let (warm, map) = run_without(0);
                 assert_exact_shares(&map, &case);
-                // A group can't return to a core while another core of that node is its backup.
-                let least = if cores > 1 && replicas > 1 { 90 } else { 120 };
-                assert!(warm >= least, "{case}: {warm} of 120 primaries are warm");
+                assert_eq!(warm, 120, "{case}: the primaries that are warm");
             }
         }
     }
