@@ -138,8 +138,13 @@ async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
         ),
         (
             "a damaged checkpoint",
-            Box::new(move |b| b[geometry.checkpoint_area_byte_offset(1) as usize + 70] ^= 1),
-            ["checkpoint 1 is damaged at byte", "restore it"],
+            // The node may have written a second checkpoint, for a feature bit.
+            Box::new(move |b| {
+                for number in [1, 2] {
+                    b[geometry.checkpoint_area_byte_offset(number) as usize + 70] ^= 1;
+                }
+            }),
+            [" is damaged at byte", "restore it"],
             true,
         ),
     ];

@@ -134,6 +134,8 @@ fn each_lost_record_is_found_and_derived_ones_are_made_again() {
             // Old deletes, the process of a session, settings, and counters that are still above
             // all numbers in use.
             b'n' | b'X' | b'W' | b'V' | b'Z' | b'K' => true,
+            // Without its record, a change only loses its place in the bucket's order.
+            b'F' => true,
             b'M' => findings.is_empty(),
             // The renamed directory is about to be stored again, so its old object needn't have an
             // owner.

@@ -77,12 +77,14 @@ fn an_object_replaced_under_uncached_bytes_ends_the_handle_and_shows_at_once() {
         let admin = cluster.connect("admin").await;
         let flush = AdminCall::Flush { inode, wait: true };
         admin.send_admin_call(flush, Duration::from_secs(60)).await.expect("a flush");
-        // The new primary of a moved group has no clean data.
+        // A group leaves its node only when that has heard of the flush. Then the data is clean.
         let map = admin.refresh_map().await.expect("the map");
         let (pg, entry) = map.pg_of(inode, ChunkIndex(0)).expect("a group");
         let holder = entry.primary();
         cluster.move_group(pg, None).await;
         cluster.move_group(pg, holder).await;
+        let evict = AdminCall::Evict { inode };
+        admin.send_admin_call(evict, Duration::from_secs(60)).await.expect("an eviction");
         // The metadata server has just compared the file with its object, so it doesn't do that
         // now.
         let before = fs.open(inode, OpenFlags::default()).await.expect("an open");

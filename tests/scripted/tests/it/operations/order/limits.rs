@@ -263,6 +263,32 @@ mod long {
         });
     }
 
+    /// Each upload of the index ends after the file was replaced again, so none counts as stored.
+    #[test]
+    fn an_index_that_s3_can_not_follow_delays_a_delete_for_ten_minutes() {
+        run_for(HOUR, async |rig| {
+            let client = start(rig, plan()).await;
+            disturb(rig, "index", Delay { ms: 3_000 });
+            let rewrite_index = async {
+                loop {
+                    write_and_rename(&client, "run/index", METADATA).await;
+                    sleep(2 * SECOND).await;
+                }
+            };
+            beside(rewrite_index, async {
+                sleep(3 * SECOND).await;
+                client.unlink("run/old").await;
+                sleep(9 * MINUTE).await;
+                assert!(rig.s3.get("run/old").is_some(), "the order has given way too early");
+                expect_cause(rig, "/run/index").await;
+                wait_for_delete(rig, "run/old", 2 * MINUTE).await;
+                assert!(rig.has("run/index", METADATA), "the index has never arrived");
+                assert!(rig.status().await.unstored.order.exception_count > 0, "it isn't counted");
+            })
+            .await;
+        });
+    }
+
     /// No single handle is open for long, so the file always looks as if its release were late.
     #[test]
     fn a_file_that_is_always_open_through_new_handles_delays_a_delete_for_ten_minutes() {
