@@ -35,7 +35,7 @@ const GIVE_WAY_AFTER: Duration = Duration::from_secs(600);
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(5);
 /// A caller's pull retries a failed blocker after this pause.
 const PULLED_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of a scope's blockers that one check pulls. The others follow when they are gone.
+/// Maximum number of files of one scope and rank that a check pulls. The others follow later.
 const PULLS_PER_SCOPE_MAX: usize = 1_000;
 /// Maximum number of pulled files that the flush loops have not seen yet.
 const PULLED_FILES_MAX: usize = 10_000;
@@ -302,7 +302,9 @@ impl<'a> OrderCheck<'a> {
             None => Ok(blockers.exception.filter(|(from, _)| *from <= horizon).map(|(_, why)| why)),
         };
         if found.is_err() && order != Order::Keep && !blockers.are_pulled {
-            self.pull(r, waiter, horizon, order)?;
+            for rank in Rank::ALL.into_iter().filter(|rank| *rank < waiter.rank) {
+                self.pull(r, waiter, rank, horizon, order)?;
+            }
             blockers.are_pulled = true;
         }
         self.blockers.insert(question, blockers);
@@ -370,19 +372,19 @@ impl<'a> OrderCheck<'a> {
         Ok(all)
     }
 
-    /// Makes the oldest files of the ranks below `waiter` due. An open file stays as it is, unless
-    /// it was opened again after the `horizon`.
+    /// Makes the oldest files of one rank in the waiter's scope due, for all its waiters. An open
+    /// file stays as it is, unless it was opened again after the `horizon`.
     fn pull(
         &self,
         r: StateReader<'_>,
         waiter: &UnstoredChange,
+        rank: Rank,
         horizon: UnixNanos,
         order: Order,
     ) -> FsResult<()> {
         let (tracker, bucket) = (&self.flusher.flush_tracker, BucketId::of_key(&waiter.s3_key));
         let (mut count, mut is_new) = (0, false);
-        let lower = Rank::ALL.into_iter().filter(|rank| *rank < waiter.rank);
-        for queued in lower.flat_map(|rank| r.queued_changes(&waiter.scope, rank)) {
+        for queued in r.queued_changes(&waiter.scope, rank) {
             let (first, ChangeId::Store(inode)) = queued? else { continue };
             // A refused rename is retried for as long as a change waits for it.
             if let Some(failure) = tracker.flush_failures.get(&inode) {

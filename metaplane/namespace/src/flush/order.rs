@@ -101,8 +101,10 @@ pub struct UnstoredChange {
     pub replaces_unstored_file: bool,
     /// The sequence number of the command that has set `last`.
     pub(super) last_sequence: u64,
-    /// When the file was last written, or else `first`. It was not closed for good before that.
+    /// When the file's first writer last wrote it, or else `first`. It wasn't closed before that.
     written_at: UnixNanos,
+    /// Whether the file was seen without a writer, so that `written_at` is final.
+    was_closed: bool,
     parent: InodeId,
     /// The rank that a file has unless it is a marker.
     rank_if_large: Rank,
@@ -188,6 +190,7 @@ impl CommandContext<'_> {
             replaces_unstored_file: false,
             last_sequence: self.command_sequence,
             written_at: self.now,
+            was_closed: false,
             parent: InodeId::ROOT,
             rank_if_large: rank,
             busy_since: self.now,
@@ -282,7 +285,10 @@ impl CommandContext<'_> {
         }
         change.rank = if r.is_marker(n)? { Rank::Marker } else { change.rank_if_large };
         change.parent = n.parent;
-        if update.is_written {
+        if old.is_some() && update.is_changed && !change.was_closed {
+            change.was_closed = r.writers_of_file(n.id)?.is_empty();
+        }
+        if update.is_written && !change.was_closed {
             change.written_at = self.now;
         }
         if update.is_changed {
@@ -316,6 +322,7 @@ impl CommandContext<'_> {
         {
             let mut new = UnstoredChange { replaces_unstored_file: true, ..old.clone() };
             new.first = old.first.min(removed.first);
+            (new.written_at, new.was_closed) = (old.written_at.min(removed.written_at), true);
             if self.now.0 - removed.last.0 < QUEUE_DELAY_NS {
                 new.busy_since = removed.busy_since;
             }
@@ -376,8 +383,9 @@ impl CommandContext<'_> {
         self.replace_change(id, old.as_ref(), new.as_ref())
     }
 
-    /// Ranks a file that a rename has brought from another metadata shard.
-    pub(crate) fn reorder_moved_inode(&mut self, inode: InodeId) -> FsResult<()> {
+    /// Ranks a tmpfile that was linked, or a file that a rename has brought from another metadata
+    /// shard. A file that `Publish` names is a new file, whether it was a tmpfile or not.
+    pub(crate) fn rank_as_placed(&mut self, inode: InodeId) -> FsResult<()> {
         let n = self.reader().inode(inode)?;
         let was_dirty = n.dirty_queue_time_and_phase().is_some();
         let update = InodeUpdate { was_dirty, is_changed: true, ..InodeUpdate::default() };

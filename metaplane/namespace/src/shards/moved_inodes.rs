@@ -150,7 +150,7 @@ impl CommandContext<'_> {
         self.command_sequence = sequence;
         saved?;
         if place.is_some() {
-            self.reorder_moved_inode(id)?;
+            self.rank_as_placed(id)?;
         }
 
         let mut history = t.shard_history;

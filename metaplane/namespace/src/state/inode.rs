@@ -408,7 +408,7 @@ pub(crate) struct InodeUpdate {
     pub(crate) is_changed: bool,
     /// A writer has reported new bytes, or the inode was truncated.
     pub(crate) is_written: bool,
-    /// A tmpfile has got its name, or a rename has brought the inode from another metadata shard.
+    /// A tmpfile was linked, or a rename has brought the inode from another metadata shard.
     pub(crate) is_linked: bool,
     /// A directory above the inode may have been renamed.
     pub(crate) may_have_new_path: bool,
@@ -458,7 +458,7 @@ impl LoadedInode {
                 || is_written
                 || is_written_during_flush,
             is_written,
-            is_linked: !self.is_new && self.parent_at_load.is_none() && !self.is_staged(),
+            is_linked: false,
             may_have_new_path: ends_flush,
             is_written_during_flush,
             ends_flush,

@@ -177,9 +177,8 @@ impl CommandContext<'_> {
                 return Err(FsError::NotFound);
             }
             self.reader().check_quota_for_tmpfile_link(&n, &dir)?;
-            return self
-                .link_tmpfile(n, parent, name.to_vec(), self.now, false)
-                .map(OpOutcome::Attr);
+            let attr = self.link_tmpfile(n, parent, name.to_vec(), self.now, false)?;
+            return self.rank_as_placed(inode).map(|()| OpOutcome::Attr(attr));
         }
         if n.is_in_job_dir() {
             return Err(FsError::NotPermitted("a file in a job has one name".into()));

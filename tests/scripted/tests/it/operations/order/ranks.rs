@@ -8,6 +8,7 @@ use super::{
 };
 use crate::common::{SECOND, connect};
 use ebb_bucket::Operation::Put;
+use ebb_client::{FileOwner, FileReplaceCondition, PublishFileOptions};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::os::{Process, now};
@@ -77,6 +78,50 @@ fn a_checkpoint_stays_if_the_next_is_removed_before_its_upload() {
 #[test]
 fn a_checkpoint_stays_if_the_next_is_removed_during_its_upload() {
     remove_a_checkpoint_before_it_is_stored(8 * SECOND, false);
+}
+
+#[test]
+fn a_checkpoint_stays_if_the_next_is_saved_twice_and_then_removed() {
+    for by_rename in [false, true] {
+        run(async move |rig| {
+            let (client, since) = (start(rig, plan()).await, now());
+            disturb(rig, "saved", Hold);
+            client.write("run/saved-2", SHARD).await;
+            client.unlink("run/old").await;
+            sleep(10 * SECOND).await;
+            match by_rename {
+                true => write_and_rename(&client, "run/saved-2", SHARD).await,
+                false => client.write("run/saved-2", SHARD).await,
+            }
+            sleep(10 * SECOND).await;
+            client.write("run/saved-3", SHARD).await;
+            client.unlink("run/saved-2").await;
+            sleep(STORE_TIME_MAX).await;
+            finish(rig).await;
+            expect_order(rig, since, &["run/saved-3", "-run/old"]);
+        });
+    }
+}
+
+#[test]
+fn a_renamed_marker_waits_for_a_large_file_that_was_put() {
+    run(async |rig| {
+        let (client, since) = (start(rig, plan()).await, now());
+        disturb(rig, "shard", Hold);
+        let (owner, replace_condition) = (FileOwner::default(), FileReplaceCondition::Any);
+        let options = PublishFileOptions { mode: 0o644, owner, replace_condition };
+        let dir = client.stat("run").await;
+        let file = Box::pin(client.fs.create_tmpfile_to_publish(&dir, b"shard")).await;
+        let file = file.expect("a tmpfile").handle;
+        client.write_at(file, 0, SHARD).await;
+        let named = client.fs.link_tmpfile_under_name(file, dir.inode, b"shard", options);
+        Box::pin(named).await.expect("a name");
+        client.close(file).await;
+        write_and_rename(&client, "run/manifest", METADATA).await;
+        sleep(STORE_TIME_MAX).await;
+        finish(rig).await;
+        expect_order(rig, since, &["run/shard", "run/manifest"]);
+    });
 }
 
 #[test]
