@@ -134,8 +134,8 @@ fn each_lost_record_is_found_and_derived_ones_are_made_again() {
             // Old deletes, the process of a session, settings, and counters that are still above
             // all numbers in use.
             b'n' | b'X' | b'W' | b'V' | b'Z' | b'K' => true,
-            // Without its record, a change only loses its place in the bucket's order.
-            b'F' => true,
+            // Only a scope's spans of removed files have no second record.
+            b'F' => k[1] == b'r',
             b'M' => findings.is_empty(),
             // The renamed directory is about to be stored again, so its old object needn't have an
             // owner.
@@ -210,7 +210,7 @@ fn damage_ends_as_a_sound_state() {
                 2 if k[0] == b'M' => {
                     kv.0.insert(k, rng.random_range(0..9u64).to_le_bytes().to_vec());
                 }
-                3 if !b"MPI".contains(&k[0]) => {
+                3 if !b"MPI".contains(&k[0]) && k.len() > 1 => {
                     let mut new = k.clone();
                     let at = rng.random_range(1..new.len());
                     new[at] ^= 1;

@@ -594,6 +594,10 @@ impl CommandContext<'_> {
             return self.save_s3_key_state(&s3_key, &state);
         }
         self.unindex_s3_request(nonce);
+        let sent_delete = match attempt.mutation {
+            S3ObjectMutation::Delete => self.reader().unstored_delete(&s3_key)?,
+            _ => None,
+        };
         let is_uploaded = matches!(attempt.mutation, S3ObjectMutation::Store { .. })
             && matches!(result, S3MutationResult::Stored { .. });
         if attempt.signature_ttl_after_give_up_ns > 0 && !is_uploaded {
@@ -657,7 +661,8 @@ impl CommandContext<'_> {
                 }
             }
         }
-        self.reevaluate_s3_object_delete(&s3_key)
+        self.reevaluate_s3_object_delete(&s3_key)?;
+        sent_delete.map_or(Ok(()), |delete| self.keep_place_of_failed_delete(&delete))
     }
 
     /// Returns the size in bytes of the object that the cluster expects at an S3 key. The size is

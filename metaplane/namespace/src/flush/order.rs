@@ -364,6 +364,12 @@ impl CommandContext<'_> {
         self.set_change(&ChangeId::Delete(s3_key.to_owned()), new)
     }
 
+    /// Gives a delete that is pending again after its request the times that it had before.
+    pub(crate) fn keep_place_of_failed_delete(&mut self, sent: &UnstoredChange) -> FsResult<()> {
+        let Some(renewed) = self.reader().unstored_delete(&sent.s3_key)? else { return Ok(()) };
+        self.replace_change(&ChangeId::Delete(sent.s3_key.clone()), Some(&renewed), Some(sent))
+    }
+
     /// Records that the walk of the renamed directory `dir` has begun. `None`: it has ended.
     pub(super) fn update_order_of_walk(
         &mut self,

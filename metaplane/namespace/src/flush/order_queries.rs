@@ -19,6 +19,10 @@ impl StateReader<'_> {
         self.0.get(&id.record_key()).map(decode).transpose()
     }
 
+    pub(crate) fn unstored_delete(&self, s3_key: &str) -> FsResult<Option<UnstoredChange>> {
+        self.unstored_change(&ChangeId::Delete(s3_key.to_owned()))
+    }
+
     /// Whether any record of the order exists. None does after a shutdown.
     pub fn has_unstored_changes(&self) -> bool {
         self.has_key_with_prefix(&[ORDER_TABLE])
@@ -142,7 +146,14 @@ impl StateReader<'_> {
     pub(crate) fn is_order_record_stale(&self, k: &[u8]) -> FsResult<bool> {
         let rest = k.get(2..).unwrap_or_default();
         let id = match k.get(1) {
-            Some(b'c') => ChangeId::from_bytes(rest)?,
+            Some(b'c') => {
+                let id = ChangeId::from_bytes(rest)?;
+                let place = self.unstored_change(&id)?.map(|change| change.queue_key(&id));
+                if place.is_none_or(|place| self.0.get(&place).is_none()) {
+                    return Ok(true);
+                }
+                id
+            }
             Some(b'q') => {
                 let scope_bytes = rest.iter().position(|byte| *byte == 0).unwrap_or(rest.len());
                 let id = ChangeId::from_bytes(rest.get(scope_bytes + 10..).unwrap_or_default())?;

@@ -127,6 +127,8 @@ fn a_delete_that_arrives_late_does_not_hit_an_equal_file_made_anew() {
         );
         let sent = Instant::now();
         c.unlink(ROOT, "f").await.expect("removed");
+        // That makes the delete due at once.
+        c.admin(AdminCall::Flush { inode: ROOT, wait: false }).await.expect("begun");
         while world.head("f").await.is_some() {
             assert!(sent.elapsed() < late, "the delete was not repeated in time");
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -196,14 +196,20 @@ fn a_hard_link_blames_no_other_program_when_its_file_is_renamed() {
         rig.start(plan_with_flushes_after(200)).await;
         let m = rig.mount().await;
         m.write("old", "text").await;
+        // In the same directory, the delete of the old key would wait for the link.
+        m.mkdir("other").await;
         rig.flush().await;
-        rig.choose_faults(|r| only_if(r.operation == Copy && r.key == "link", FaultKind::Hold));
-        m.fs.link(m.stat("old").await.inode, InodeId::ROOT, b"link").await.expect("linked");
+        rig.choose_faults(|r| {
+            only_if(r.operation == Copy && r.key == "other/link", FaultKind::Hold)
+        });
+        m.fs.link(m.stat("old").await.inode, m.stat("other").await.inode, b"link")
+            .await
+            .expect("linked");
         m.rename("old", "new").await;
         wait_for("the rename in the bucket", MINUTE, async || rig.s3.get("old").is_none()).await;
-        assert!(!rig.seen(Copy, "link").is_empty(), "the script has missed its case");
+        assert!(!rig.seen(Copy, "other/link").is_empty(), "the script has missed its case");
         rig.serve_all();
-        wait_for("the link in the bucket", MINUTE, async || rig.has("link", "text")).await;
+        wait_for("the link in the bucket", MINUTE, async || rig.has("other/link", "text")).await;
         assert_eq!(rig.counter("flush_failures").await, 0);
     });
 }
