@@ -5,7 +5,6 @@ use super::rig::{
 };
 use crate::common::SECOND;
 use ebb_bucket::Operation::{Copy, Delete, DeleteMany, Head};
-use ebb_client::InodeId;
 use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::s3::{FaultKind, Object};
 use std::cell::Cell;

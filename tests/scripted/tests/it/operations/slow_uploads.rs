@@ -1,4 +1,5 @@
-//! Requests that S3 holds don't hold back other files, deletes and renames (R146).
+//! Requests that S3 holds don't hold back other files, deletes and renames (R146). The held
+//! requests are in a top-level directory of their own, because markers and deletes wait (R280).
 
 use super::client::Client;
 use super::rig::{
@@ -44,18 +45,19 @@ fn slow_uploads_hold_back_no_small_file_delete_or_rename() {
         m.write("gone", "x").await;
         m.write("old", "old").await;
         m.write("model", &model).await;
+        m.mkdir("large").await;
         rig.flush().await;
         rig.forget_requests();
         rig.choose_faults(|r| {
             let is_upload = matches!(r.operation, UploadPart | Put);
-            only_if(is_upload && r.key.starts_with("large"), FaultKind::Hold)
+            only_if(is_upload && r.key.starts_with("large/") && r.key != "large/", FaultKind::Hold)
         });
         let begun =
             || BTreeSet::from_iter(rig.seen(CreateMultipart, "").into_iter().map(|r| r.key));
         // These begin together, so one batch has a small file among large ones.
         let mut files = Vec::new();
         for n in 0..FILES {
-            files.push(m.create(&format!("large-{n}")).await);
+            files.push(m.create(&format!("large/{n}")).await);
             m.write_at(files[n], 128 * MIB, b"end").await;
         }
         files.push(m.create("log").await);
@@ -64,7 +66,7 @@ fn slow_uploads_hold_back_no_small_file_delete_or_rename() {
             m.close(file).await;
         }
         for n in 0..20 {
-            m.write(&format!("large-put-{n}"), vec![0; 2 * MIB]).await;
+            m.write(&format!("large/put-{n}"), vec![0; 2 * MIB]).await;
         }
         wait_for("the small file", STORE_TIME_MAX, async || rig.s3.get("log").is_some()).await;
         m.write("log", "again").await;
@@ -144,16 +146,18 @@ fn a_write_through_waits_for_no_other_file() {
         rig.start(plan_with_flushes_after(200)).await;
         let m = rig.mount().await;
         m.mkdir("out").await;
+        m.mkdir("other").await;
+        m.write("other/slow", "old").await;
         m.set_xattr("out", DURABILITY_XATTR, b"through").await;
         m.write("gone", "x").await;
         rig.flush().await;
         rig.forget_requests();
         rig.choose_faults(|r| {
-            let is_other = matches!(r.key.as_str(), "gone" | "slow");
+            let is_other = matches!(r.key.as_str(), "gone" | "other/slow");
             only_if(is_other && r.operation.is_mutation(), FaultKind::Hold)
         });
         m.unlink("gone").await;
-        m.write("slow", "x").await;
+        m.write("other/slow", "x").await;
         let changes = || {
             let all = rig.requests("").into_iter().filter(|r| r.operation.is_mutation());
             Vec::from_iter(all.map(|r| (r.operation, r.key)))

@@ -281,11 +281,14 @@ fn an_operator_drops_only_the_stuck_data_below_a_path() {
         m.sync().await;
         rig.flush().await;
         refuse_changes_below(rig, "d/");
-        for path in ["d/a/old", "d/a/new", "d/b/other"] {
+        // A file that only waits for others (R280) isn't stuck. So this one is tried first.
+        m.write("d/a/old", &data).await;
+        rig.try_flush().await;
+        for path in ["d/a/new", "d/b/other"] {
             m.write(path, &data).await;
         }
         for number in 0..20 {
-            m.write(&format!("d/a/small-{number}"), "inline").await;
+            m.write(&format!("d/a/small-{number}"), [7; 100]).await;
         }
         let open = m.open_to_write("d/a/new").await;
         m.sync().await;
@@ -326,6 +329,8 @@ fn drop_files_in_doubt(fate: FaultKind, is_stored: bool) {
         rig.start(plan()).await;
         let (client, data) = (rig.library().await, random_bytes(2 * MIB));
         client.write_synced("d/old", &data).await;
+        // Otherwise the old file would wait for the new one (R280).
+        sleep(2 * SECOND).await;
         client.write_synced("d/new", &data).await;
         let sent = RefCell::new(BTreeSet::new());
         rig.choose_faults(move |request| match (request.key.as_str(), request.operation) {
