@@ -185,6 +185,9 @@ impl DataNodeManager {
             let Some((last, _)) = page.last() else { break };
             after = *last;
             let n = page.len();
+            let has_truncates = page
+                .iter()
+                .any(|(_, notice)| matches!(notice, NotificationToPrimary::ApplyLayout { .. }));
             let acked = self.deliver_notification_page(page, &mut silent).await?;
             stuck |= acked.len() < n;
             self.event_counters
@@ -194,9 +197,12 @@ impl DataNodeManager {
                 self.voter.submit(Command::NoticesDone(acked)).await.map_err(fs_error)?;
                 // The primaries may have just acknowledged a truncate. Wakes the truncate calls
                 // that wait for this acknowledgement, and the flush loop, which may now flush those
-                // files.
+                // files. A wakeup after each flush would make many small batches, which is worth
+                // their log entries only while a node needs space.
                 self.loop_wakeups.notifications_to_nodes_acked.notify_waiters();
-                self.loop_wakeups.flush_due.notify_one();
+                if has_truncates || self.liveness.has_space_pressure() {
+                    self.loop_wakeups.flush_due.notify_one();
+                }
             }
         }
         Ok(stuck)
