@@ -34,6 +34,8 @@ const REMEMBERED_FAILURES_MAX: usize = 200_000;
 pub(crate) enum FailureCause {
     /// A retry may succeed, and none of the other causes applies.
     Transient,
+    /// Another request for the key is running, or another file's object is there.
+    KeyBusy,
     /// The upload needs a placement group that has no data node. The controller starts one.
     NoDataNode,
     /// The PUT's signature may have expired. By default it is valid for only seconds, so that S3
@@ -50,7 +52,7 @@ impl FailureCause {
     /// Whether S3 will refuse each retry until an operator fixes the cause.
     pub(crate) fn is_refusal(self) -> bool {
         match self {
-            Self::Transient | Self::NoDataNode | Self::SignatureExpired => false,
+            Self::Transient | Self::KeyBusy | Self::NoDataNode | Self::SignatureExpired => false,
             Self::RefusedData | Self::RefusedChange => true,
         }
     }
@@ -78,9 +80,10 @@ impl S3WriteFailure {
     /// Returns a message with the reason for the failure, and what a user can do about it.
     pub(crate) fn message_with_advice(&self) -> String {
         let advice = match self.cause {
-            FailureCause::Transient | FailureCause::NoDataNode | FailureCause::SignatureExpired => {
-                ""
-            }
+            FailureCause::Transient
+            | FailureCause::KeyBusy
+            | FailureCause::NoDataNode
+            | FailureCause::SignatureExpired => "",
             FailureCause::RefusedData => {
                 ". The data stays on the nodes: fix the cause and run `ebb flush`, or move the \
                  file. `ebb revert --drop-data` gives the data up"

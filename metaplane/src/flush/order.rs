@@ -244,7 +244,7 @@ impl<'a> OrderCheck<'a> {
             Err(blocker) => blocker,
         };
         if let Blocker::File(blocker) = blocker {
-            self.record_wait(id, change, blocker, now);
+            self.record_wait(r, id, change, blocker)?;
         }
         Ok(Turn::After(blocker))
     }
@@ -416,17 +416,31 @@ impl<'a> OrderCheck<'a> {
         Ok(())
     }
 
-    fn record_wait(&self, id: &ChangeId, change: &UnstoredChange, by: InodeId, now: UnixNanos) {
-        let has_failed = self.flusher.flush_tracker.flush_failures.get(&by).is_some();
+    fn record_wait(
+        &self,
+        r: StateReader<'_>,
+        id: &ChangeId,
+        change: &UnstoredChange,
+        by: InodeId,
+    ) -> FsResult<()> {
+        let tracker = &self.flusher.flush_tracker;
+        let has_failed = match tracker.flush_failures.get(&by).map(|failure| failure.cause) {
+            // A file that is replaced during each upload finds its key busy, though S3 works.
+            Some(FailureCause::KeyBusy) => r
+                .unstored_change(&ChangeId::Store(by))?
+                .is_some_and(|blocker| tracker.failures_by_s3_key.get(&blocker.s3_key).is_some()),
+            cause => cause.is_some(),
+        };
         let scopes = &mut self.flusher.order_tracker().waiting_scopes;
         let known = scopes.get(&change.scope).filter(|_| !has_failed);
         let wait = WaitingScope {
             waiter: id.clone(),
             blocker: by,
             seen_at: Instant::now(),
-            untroubled_since: known.map_or(now, |scope| scope.untroubled_since),
+            untroubled_since: known.map_or_else(now, |scope| scope.untroubled_since),
         };
         scopes.insert(change.scope.clone(), wait);
+        Ok(())
     }
 
     pub(super) fn count_exception(&self, r: StateReader<'_>, change: &UnstoredChange, why: &str) {

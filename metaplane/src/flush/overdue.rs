@@ -116,6 +116,7 @@ impl Flusher {
                 FlushResult::Refused(_) if change.can_revert => FailureCause::RefusedChange,
                 FlushResult::Refused(_) => FailureCause::RefusedData,
                 FlushResult::Failed(cause, _) => *cause,
+                FlushResult::Blocked(_) => FailureCause::KeyBusy,
                 _ => FailureCause::Transient,
             };
             failures.record_failure(*inode, cause, why, Instant::now());
