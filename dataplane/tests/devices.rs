@@ -140,8 +140,8 @@ async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
             "a damaged checkpoint",
             // The node may have written a second checkpoint, for a feature bit.
             Box::new(move |b| {
-                for number in [1, 2] {
-                    b[geometry.checkpoint_area_byte_offset(number) as usize + 70] ^= 1;
+                for area in [0, 1] {
+                    b[geometry.checkpoint_area_byte_offset(area) as usize + 70] ^= 1;
                 }
             }),
             [" is damaged at byte", "restore it"],
