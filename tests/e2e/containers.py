@@ -139,8 +139,9 @@ def test_a_command_in_a_mount_fails_if_anything_is_not_durable():
             check_ended(run, 5, "open for writing")
         wait_for("the mount's end", lambda: not any(mount_processes(m).values()))
 
-        # A `tee` ends a moment after its command.
-        c.ebb("mount", m, "--run", "sh", "-c", '(sleep 1; echo late) > "$0/tee" &', m)
+        # A `tee` ends a moment after its command. Its file is open before that.
+        late_writer = 'exec > "$0/tee"; (sleep 1; echo late) &'
+        c.ebb("mount", m, "--run", "sh", "-c", late_writer, m)
         check((reader / "tee").read_text() == "late\n", "the late write is lost")
 
         # The shell ignores the error of the close.

@@ -299,6 +299,8 @@ impl RequestedFlushes {
         let (mut pause, mut refused) = (FLUSH_RETRY_DELAY_MIN, HashSet::new());
         let (begun, asked_at) = (Instant::now(), std::time::Instant::now());
         let mut uploaded = self.flusher.upload_progress();
+        // For each waiting file, the last failure of a blocker that has counted as its attempt.
+        let mut counted = HashMap::new();
         while !waiting.is_empty() {
             self.context.check_still_leader(term)?;
             let ids: Vec<InodeId> = waiting.iter().copied().collect();
@@ -391,7 +393,9 @@ impl RequestedFlushes {
                             .extend(failure.as_ref().filter(|f| f.cause.is_refusal()).map(|_| id));
                         paused = true;
                         let why = format!("it {}", self.flusher.describe_wait(blocker));
-                        (usize::from(failure.is_some()), why)
+                        let failed_at = failure.map(|f| f.last_failed_at);
+                        let is_new = failed_at.is_some_and(|at| counted.insert(id, at) != Some(at));
+                        (usize::from(is_new), why)
                     }
                     // The controller starts a node, which takes longer than a few attempts.
                     FlushResult::Failed(FailureCause::NoDataNode, why) => {
