@@ -225,7 +225,9 @@ def test_writers_of_a_full_node_get_enospc_in_time_while_s3_takes_nothing():
     with cluster(s3="any", nodes=1, size="256MiB") as c:
         m, data, waits = directory(c.mount() / "d"), random.randbytes(60 * MIB), []
         full = refuse(400, "QuotaExceeded")
-        c.s3.front.rule = lambda r: full if r.changes and r.key.startswith("d/f") else None
+        # A file that waits for a refused one would go to a temporary key.
+        keys = ("d/f", ".ebb/tmp/")
+        c.s3.front.rule = lambda r: full if r.changes and r.key.startswith(keys) else None
         for n in range(5):
             begun = time.monotonic()
             if code := errno_of(lambda: (m / f"f{n}").write_bytes(data)):
