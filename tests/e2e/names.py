@@ -128,7 +128,8 @@ def test_restarted_nodes_keep_their_caches_and_a_stopped_one_can_be_removed():
         ebb = lambda *words: c.ebb(*p.flags, *words).stdout  # noqa: E731
         status = lambda: json.loads(ebb("status", "--json"))  # noqa: E731
         m, files = c.mount("mnt", *p.flags), {f"f{n}": os.urandom(200_000) for n in range(60)}
-        for name, data in files.items():
+        probes = {f"probe{n}": os.urandom(20_000) for n in range(200)}
+        for name, data in (files | probes).items():
             (m / name).write_bytes(data)
         c.umount(m)
         ebb("flush", "/", "--wait")
@@ -145,7 +146,16 @@ def test_restarted_nodes_keep_their_caches_and_a_stopped_one_can_be_removed():
         p.serve("data-0", "data-2", idle=[("data-1", False)])
         check([n["node"] for n in p.list("node")][:2] == ids, "they are the same nodes")
 
-        before, m = status()["totals"], c.mount("again", *p.flags)
+        # It takes two heartbeats until data-2 knows what data-1 has started with.
+        m, unread = c.mount("again", *p.flags), list(probes)
+
+        def reads_from_a_peer():
+            check(unread, "no read has come from another node")
+            (m / unread.pop()).read_bytes()
+            return "fills from other nodes" in ebb("status", "--verbose")
+
+        wait_for("a read from another node", reads_from_a_peer, pause=0.2)
+        before = status()["totals"]
         check(all((m / name).read_bytes() == data for name, data in files.items()), "wrong bytes")
         read = lambda: status()["totals"]["read_bytes"] - before["read_bytes"]  # noqa: E731
         wait_for("the nodes' counters", lambda: read() >= 60 * 200_000, pause=0.2)
