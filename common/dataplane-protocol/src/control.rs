@@ -152,7 +152,7 @@ pub enum ControlRequest {
         #[rkyv(with = Needs<2>)]
         range: ByteRange,
         /// When an operator last stopped keeping a path, as a version of the user table. At a
-        /// higher value than it knows, the core first drops all its marks.
+        /// higher value than it knows, the core soon drops the marks that aren't renewed.
         #[rkyv(with = Needs<2>)]
         last_removal: u64,
     },
@@ -401,8 +401,7 @@ pub struct CoreStats {
     pub dram_hits: u64,
     /// Number of bytes that are in use in the core's RAM cache for file data.
     pub dram_bytes: u64,
-    /// Number of reads that had to wait for a fetch from S3, or from the placement group's former
-    /// primary.
+    /// Number of reads that had to wait for a fetch from S3, or from another core's cache.
     pub misses: u64,
     /// An estimate of how many of the bytes that missed the cache would have been hits, if the
     /// cluster had one more data node with the same capacity as this one.

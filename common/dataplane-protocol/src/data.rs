@@ -112,9 +112,8 @@ impl WriteReply {
     }
 }
 
-/// The body of a [`crate::Opcode::PeerRead`], with which a data node reads clean data from a
-/// placement group's former node. The frame's header names the chunk and a block-aligned range in
-/// it.
+/// The body of a [`crate::Opcode::PeerRead`], with which a data node reads clean data from
+/// another core's cache. The frame's header names the chunk and a block-aligned range in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerRead {
     /// Identifies the version of the file's S3 content that the calling node needs. Cached data of

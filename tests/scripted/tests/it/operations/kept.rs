@@ -200,6 +200,57 @@ fn a_path_that_is_no_longer_kept_leaves_its_space_to_others_at_once() {
 }
 
 #[test]
+fn a_path_that_is_no_longer_kept_is_ordinary_data_after_ten_minutes() {
+    run_for(HOUR, async |rig| {
+        for (dir, count) in [("old", 2), ("stays", 2), ("scan", 64)] {
+            put_files(rig, dir, count);
+        }
+        rig.start(small_nodes(1)).await;
+        keep(rig, "old").await;
+        keep(rig, "stays").await;
+        stop_keeping(rig, "old").await;
+        sleep(11 * MINUTE).await;
+        scan(rig, 2).await;
+        assert_eq!(gets_to_read(rig, "stays").await, 0);
+        assert!(gets_to_read(rig, "old").await > 0, "it is still kept");
+    });
+}
+
+#[test]
+fn a_path_stays_kept_while_it_waits_for_its_renewal() {
+    run(async |rig| {
+        for (dir, count) in [("old", 2), ("stays", 2), ("scan", 64)] {
+            put_files(rig, dir, count);
+        }
+        let slow = ["a", "b", "c", "d", "e"];
+        slow.iter().for_each(|dir| rig.put(&format!("{dir}/slow"), "text"));
+        rig.start(small_nodes(1)).await;
+        keep(rig, "old").await;
+        keep(rig, "stays").await;
+        let hold_all_but = |free: &'static str| {
+            rig.choose_faults(move |request| {
+                let is_slow = request.key.ends_with("/slow") && request.key != free;
+                only_if(request.operation == Get && is_slow, FaultKind::Hold)
+            });
+        };
+        // Four slow paths take all turns. The fifth is before `stays` in the queue, and its mark
+        // tells the core of the removal.
+        hold_all_but("");
+        for dir in slow {
+            change(rig, UserTableChange::Keep(dir.into())).await.expect("the path is kept");
+            sleep(SECOND).await;
+        }
+        stop_keeping(rig, "old").await;
+        sleep(3 * SECOND).await;
+        hold_all_but("a/slow");
+        sleep(SECOND).await;
+        scan(rig, 2).await;
+        assert_eq!(gets_to_read(rig, "stays").await, 0);
+        rig.serve_all();
+    });
+}
+
+#[test]
 fn kept_data_returns_after_a_lost_node_and_after_an_election() {
     run(async |rig| {
         put_files(rig, "kept", 10);
