@@ -15,6 +15,8 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+/// Number of PersistentVolumes in one reply of the API server, as for `kubectl get`.
+const VOLUMES_PER_PAGE: u32 = 500;
 /// Name of the StatefulSet's annotation that holds the number of replicas that a controller has
 /// last set.
 const CONTROLLER_SET_REPLICAS_ANNOTATION: &str = "ebbtide.dev/replicas";
@@ -190,14 +192,22 @@ impl KubernetesApi {
     /// without a slash at either end.
     pub(crate) async fn paths_of_kept_volumes(&self, driver: &str) -> Result<BTreeSet<String>> {
         let volumes = kube::Api::<PersistentVolume>::all(self.client.clone());
-        let volumes = with_timeout(volumes.list(&ListParams::default())).await?;
         let kept_path = |volume: PersistentVolume| {
             let source = volume.spec?.csi.filter(|source| source.driver == driver)?;
             let attributes = source.volume_attributes?;
             let path = attributes.get("path").unwrap_or(&source.volume_handle).trim_matches('/');
             (attributes.get("keep")? == "true" && !path.is_empty()).then(|| path.to_owned())
         };
-        Ok(volumes.items.into_iter().filter_map(kept_path).collect())
+        let (mut paths, mut next) =
+            (BTreeSet::new(), ListParams::default().limit(VOLUMES_PER_PAGE));
+        loop {
+            let page = with_timeout(volumes.list(&next)).await?;
+            paths.extend(page.items.into_iter().filter_map(kept_path));
+            next.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if next.continue_token.is_none() {
+                return Ok(paths);
+            }
+        }
     }
 
     async fn patch_stateful_set(&self, change: Value) -> Result<()> {

@@ -30,13 +30,14 @@ pub(crate) async fn apply_keep_attributes(
     annotation: Option<&str>,
 ) -> Result<Vec<String>> {
     let wanted = api.paths_of_kept_volumes(driver).await?;
-    let before: BTreeSet<String> = serde_json::from_str(annotation.unwrap_or("[]"))?;
+    // A new StatefulSet has no list, but an earlier Helm release may have asked for these paths.
+    let before: BTreeSet<String> = annotation.map_or(Ok(wanted.clone()), serde_json::from_str)?;
     let kept = BTreeSet::from_iter(status.kept.iter().map(|kept| kept.path.clone()));
     let missing = Vec::from_iter(wanted.difference(&kept).take(KEPT_PATHS_MAX));
     // The annotation is written first, because a change may apply although its call times out.
     let ours: BTreeSet<String> =
         before.intersection(&kept).chain(missing.iter().copied()).cloned().collect();
-    if ours != before {
+    if annotation.is_none() || ours != before {
         let list = serde_json::to_string(&ours)?;
         api.annotate_stateful_set(KEPT_PATHS_ANNOTATION, Some(&list)).await?;
     }
