@@ -494,6 +494,10 @@ pub struct ClusterWideState {
     /// Whether another cluster has taken the first bucket (R266).
     #[rkyv(with = Since<2>)]
     pub is_bucket_lost: bool,
+    /// A count that rises while uploads make progress. Only the first shard hears the nodes, and
+    /// so sees the progress within one slow upload.
+    #[rkyv(with = Since<2>)]
+    pub upload_progress_count: u64,
 }
 
 /// Statistics of a metadata shard: its data and its pending work.

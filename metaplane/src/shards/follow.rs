@@ -63,6 +63,10 @@ impl MetadataShardService {
             has_space_pressure: self.nodes.liveness.has_space_pressure(),
             is_memory_node_space_low: self.flusher.is_memory_node_space_low(),
             may_writes_wait: self.flusher.may_writes_wait(),
+            upload_progress_count: self
+                .event_counters
+                .upload_progress_count
+                .load(Ordering::Relaxed),
             desired_and_last_nonzero_node_counts: (
                 counts.desired_node_count,
                 counts.last_nonzero_desired_node_count,
@@ -134,9 +138,9 @@ impl MetadataShardService {
     /// Runs the leader's loop that keeps polling the first metadata shard for the cluster map and
     /// the user table, and for whether this cluster still owns the bucket.
     pub(crate) async fn run_cluster_state_sync_loop(self: &Arc<Self>, stop: StopSignal) {
-        let mut heard = Instant::now();
+        let (mut heard, mut uploaded) = (Instant::now(), 0);
         while !stop.is_set() {
-            match self.sync_cluster_state_from_first_shard().await {
+            match self.sync_cluster_state_from_first_shard(&mut uploaded).await {
                 Ok(()) => {
                     heard = Instant::now();
                     continue;
@@ -153,8 +157,8 @@ impl MetadataShardService {
     }
 
     /// Long-polls the first metadata shard once for changes to the cluster-wide state, such as the
-    /// cluster map, and applies them in this shard.
-    async fn sync_cluster_state_from_first_shard(&self) -> FsResult<()> {
+    /// cluster map, and applies them in this shard. `uploaded` is its last count of upload steps.
+    async fn sync_cluster_state_from_first_shard(&self, uploaded: &mut u64) -> FsResult<()> {
         let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
             let counts = r.namespace_status()?;
             Ok((
@@ -174,6 +178,7 @@ impl MetadataShardService {
             may_writes_wait,
             owns_bucket,
             is_bucket_lost,
+            upload_progress_count,
             ..
         } = match self.poll_cluster_state_from_first_shard(version).await? {
             followed if followed.cluster_incarnation == incarnation => followed,
@@ -206,6 +211,9 @@ impl MetadataShardService {
             is_memory_node_space_low,
             may_writes_wait,
         );
+        if std::mem::replace(uploaded, upload_progress_count) < upload_progress_count {
+            crate::base::increment_counter(&self.event_counters.upload_progress_count);
+        }
         if has_space_pressure {
             self.loop_wakeups.flush_due.notify_one();
         }

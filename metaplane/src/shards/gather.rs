@@ -7,7 +7,7 @@ use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::shards::{
-    ShardCall, ShardReply, ShardStats, shard_of_inode, unexpected_shard_reply_error,
+    ShardCall, ShardReply, ShardStats, unexpected_shard_reply_error,
 };
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Request, Response, UnixNanos,
@@ -204,8 +204,11 @@ impl MetadataShardService {
             _ => return Ok(None),
         };
         if inode != InodeId::ROOT {
-            let shard = shard_of_inode(inode, self.shard.shard_count);
-            return if shard == self.shard.index { Ok(None) } else { ask(shard).await.map(Some) };
+            // The caller follows redirects, also those of an inode that has moved (R64).
+            return match self.remote_shard_of_inode(inode) {
+                Some(shard) => Err(FsError::Elsewhere { shard, count: self.shard.shard_count }),
+                None => Ok(None),
+            };
         }
         if let AdminCall::Flush { wait: true, .. } = call {
             return Ok(Some(AdminReply::Flushed(Box::pin(self.flush_all_shards(call)).await?)));

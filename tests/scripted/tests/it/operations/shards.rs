@@ -4,9 +4,11 @@ use super::client::{Client, errno};
 use super::rig::{MIB, MINUTE, Rig, only_if, plan_with_flushes_after, random_bytes, run, wait_for};
 use crate::common::SECOND;
 use ebb_bucket::Operation::{CreateMultipart, Put, UploadPart};
+use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::op::{RENAME_KEEP_WRITTEN, RENAME_NOREPLACE};
 use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_sim::cluster::ClusterPlan;
+use ebb_sim::os::Link;
 use ebb_sim::s3::FaultKind;
 use tokio::time::{sleep, timeout};
 
@@ -52,6 +54,46 @@ fn a_rename_to_another_shard_waits_for_no_multipart_upload() {
         assert!(rig.s3.get(&old).is_none());
         assert_eq!(rig.counter("flush_failures").await, 0);
     });
+}
+
+#[test]
+fn an_operator_flushes_warms_and_evicts_a_directory_that_came_from_another_shard() {
+    run(async |rig| {
+        let (m, [first, second]) = start(rig, 600_000).await;
+        for (from, to) in [(&first, &second), (&second, &first)] {
+            let (old, new) = (format!("{from}/old"), format!("{to}/new"));
+            m.mkdir(&old).await;
+            m.write_synced(&format!("{old}/model"), random_bytes(MIB)).await;
+            m.rename(&old, &new).await;
+            sleep(SECOND).await;
+            let inode = m.stat(&new).await.inode;
+            rig.flush_path(inode).await;
+            assert!(rig.s3.get(&format!("{new}/model")).is_some());
+            rig.admin(AdminCall::Evict { inode }).await;
+            assert_eq!(rig.warm(inode).await.fetched_bytes, MIB as u64);
+        }
+    });
+}
+
+/// The delete of the old key waits for that upload (R280).
+#[test]
+fn a_flush_of_a_moved_file_waits_for_a_slow_upload_in_its_former_shard() {
+    for is_from_first_shard in [true, false] {
+        run(async move |rig| {
+            let (m, [first, second]) = start(rig, 200).await;
+            let (from, to) = if is_from_first_shard { (first, second) } else { (second, first) };
+            let (old, new) = (format!("{from}/old"), format!("{to}/new"));
+            m.write_synced(&old, "text").await;
+            rig.flush().await;
+            // The upload takes longer than a flush waits without progress.
+            rig.s3.machine().set_link(Link { bytes_per_s: 400_000, ..Link::default() });
+            m.write_synced(&format!("{from}/model"), random_bytes(32 * MIB)).await;
+            m.rename(&old, &new).await;
+            wait_for("the new key", MINUTE, async || rig.has(&new, "text")).await;
+            rig.flush_path(m.stat(&new).await.inode).await;
+            assert_eq!(rig.keys(&format!("{from}/"))[1..], [format!("{from}/model")]);
+        });
+    }
 }
 
 #[test]
