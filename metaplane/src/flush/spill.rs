@@ -170,7 +170,7 @@ impl Flusher {
         let read = self.voter.read_local_state(|_, r| {
             inodes.retain(|&inode| {
                 let has_data =
-                    || r.unflushed_change(inode).ok().flatten().is_some_and(|c| !c.can_revert);
+                    || r.unflushed_change(inode).ok().flatten().is_some_and(|c| !c.is_whole_in_s3);
                 let turn = check.turn_of(r, &ChangeId::Store(inode), Order::Pull);
                 r.s3_key_of_inode_id(inode) == Ok(None)
                     || matches!(turn, Turn::After(_)) && has_data()

@@ -87,7 +87,10 @@ impl Flusher {
         let mut bytes_and_files = BTreeMap::<Share, (u64, usize)>::new();
         for (inode, change) in self.lock_failed_changes_by_inode().iter() {
             let share = Share::of(change.bucket, change.volume);
-            if change.can_revert || change.volume.is_job_volume() || stuck.0.contains_key(&share) {
+            if change.is_whole_in_s3
+                || change.volume.is_job_volume()
+                || stuck.0.contains_key(&share)
+            {
                 continue;
             }
             let Some(failure) = failures.get(inode).filter(|f| f.is_overdue(now)) else { continue };

@@ -10,7 +10,7 @@ use crate::nodes::abandon::SmallFileBytes;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::tables::CommandContext;
-use ebb_dataplane_protocol::{BucketId, InodeId, VolumeId};
+use ebb_dataplane_protocol::{BucketId, InodeId, ProtocolVersion, VolumeId};
 use ebb_metaplane_protocol::flush::OutsideChangeToS3Object;
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 
@@ -25,7 +25,9 @@ pub struct UnflushedInodeChange {
     /// The S3 key to which the flush must write the inode, which is the key of the inode's current
     /// path. `None` if the inode has no such key, for example because it is unlinked.
     pub target_s3_key: Option<String>,
-    /// Whether S3 already has all the file's bytes, so that the command `Revert` loses no data.
+    /// Whether S3 already has all the file's bytes, perhaps at a temporary key.
+    pub is_whole_in_s3: bool,
+    /// Whether S3 has them under a name, so that the command `Revert` loses no data.
     pub can_revert: bool,
     /// The bucket of the inode's own object.
     pub bucket: BucketId,
@@ -35,7 +37,7 @@ pub struct UnflushedInodeChange {
     pub size: u64,
 }
 
-fn can_revert_change_without_loss(n: &Inode) -> bool {
+fn is_whole_in_s3(n: &Inode) -> bool {
     let is_whole = n
         .layout
         .backing_object
@@ -44,13 +46,18 @@ fn can_revert_change_without_loss(n: &Inode) -> bool {
     n.nlink > 0 && (n.is_dir() || is_whole && !n.may_hold_dirty_data())
 }
 
+/// No listing finds the object of a spilled file, so a revert would lose that file.
+fn can_revert_change_without_loss(n: &Inode) -> bool {
+    is_whole_in_s3(n) && !n.is_spilled()
+}
+
 /// A flush renews `dirtied_at`, so a file with another time has data that nobody gave up.
 fn has_data_to_drop(n: &Inode, dirtied_at: UnixNanos) -> bool {
     n.is_file()
         && n.dirtied_at == dirtied_at
         && n.flush_phase != FlushPhase::Clean
         && !n.is_in_job_dir()
-        && !can_revert_change_without_loss(n)
+        && !is_whole_in_s3(n)
 }
 
 impl StateReader<'_> {
@@ -64,6 +71,7 @@ impl StateReader<'_> {
             dirtied_at: n.dirtied_at,
             ctime: n.ctime,
             target_s3_key,
+            is_whole_in_s3: is_whole_in_s3(&n),
             can_revert: can_revert_change_without_loss(&n),
             bucket: n.bucket_of_own_object(),
             volume: self.volume_of(&n)?,
@@ -123,10 +131,11 @@ impl CommandContext<'_> {
 
     fn revert_unflushed_inode_change(&mut self, inode: InodeId) -> FsResult<()> {
         let Some(mut n) = self.reader().find_inode(inode)? else { return Ok(()) };
-        if n.flush_phase != FlushPhase::Dirty
-            || n.is_moving_shards()
-            || !can_revert_change_without_loss(&n)
-        {
+        let can_revert = match self.reader().cluster_version() >= ProtocolVersion(2) {
+            true => can_revert_change_without_loss(&n),
+            false => is_whole_in_s3(&n),
+        };
+        if n.flush_phase != FlushPhase::Dirty || n.is_moving_shards() || !can_revert {
             return Ok(());
         }
         let wanted = self.reader().s3_key_of_inode(&n)?;

@@ -7,6 +7,7 @@
 //! object with exactly that generation's content, at the key of the inode's path (I3).
 
 use crate::state::inode::Inode;
+use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::{Generation, InodeId};
 use ebb_metaplane_protocol::{FsError, RetryReason, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -81,6 +82,12 @@ impl Inode {
             self.flush_phase = FlushPhase::Dirty;
             self.dirtied_at = now;
         }
+    }
+
+    /// Whether the inode's object has a temporary key, under which no listing shows it.
+    pub(crate) fn is_spilled(&self) -> bool {
+        let key = self.layout.backing_object.as_ref().map(|object| object_key(&object.key));
+        key.is_some_and(|key| key.starts_with(".ebb/"))
     }
 
     pub(crate) fn is_being_flushed(&self) -> bool {

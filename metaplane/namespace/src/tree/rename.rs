@@ -49,7 +49,8 @@ impl StateReader<'_> {
     /// Fails if the loss of this name could lose writes that S3 lacks, or later ones (R261).
     pub(crate) fn check_is_not_written(&self, name: &Inode) -> FsResult<()> {
         let file = self.inode(name.client_visible_inode_id())?;
-        let has_unflushed_data = file.may_hold_dirty_data() || file.has_inline_data();
+        let is_spilled = file.is_spilled() && self.cluster_version() >= ProtocolVersion(2);
+        let has_unflushed_data = is_spilled || file.may_hold_dirty_data() || file.has_inline_data();
         if has_unflushed_data || self.is_open_for_writing(file.id)? {
             return Err(FsError::Busy);
         }
