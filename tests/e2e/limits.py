@@ -31,8 +31,9 @@ def write_until_sizing_says(c, words):
     fail."""
     m, data, source = c.mount(), os.urandom(12 << 20), c.dir.parent / "source"
     source.write_bytes(data)
+    keys = "large", ".ebb/tmp/"
     c.s3.front.rule = lambda r: (
-        refuse(500, "InternalError") if r.op == "PUT" and "large" in r.key else None
+        refuse(500, "InternalError") if r.op == "PUT" and r.key.startswith(keys) else None
     )
     # Not a thread: each `ebb status` would inherit its file, and wait in the close.
     copies = 'for i in $(seq 20); do cp "$0" large$i; done'
