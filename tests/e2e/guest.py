@@ -321,7 +321,7 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
             ("/shut-out", "s3:PutObject"),
             ("kept/f", "s3:DeleteObject"),
             ("/mode", "`ebb revert`"),
-            ("/shut-data", "stays on the nodes"),
+            ("/shut-data", "The cluster keeps the data"),
         ]:
             said = wait_for(f"a warning for {name}", lambda: overdue(c, name), 30)
             check(words in said[0], said)
@@ -392,10 +392,11 @@ def test_names_that_minio_never_takes_are_refused_and_refused_data_is_dropped():
         c.s3.front.rule = lambda r: (
             refuse(403, "AccessDenied") if r.changes and r.key.startswith("shut/") else None
         )
+        # If `new` came within a second of `old`, then `old` would wait, and S3 wouldn't refuse it.
         for name in "old", "new":
             (m / "shut" / name).write_bytes(os.urandom(2 * MIB))
-        said = c.ebb("flush", "--wait", ok=False)
-        check(said.returncode == 4 and "`ebb revert --drop-data`" in said.stdout, said)
+            said = c.ebb("flush", "--wait", ok=False)
+            check(said.returncode == 4 and "`ebb revert --drop-data`" in said.stdout, said)
         said = c.ebb("revert", "--drop-data", "/shut").stdout
         check("/shut/new: LOST" in said and "/shut/old: goes back" in said, said)
         check((m / "shut/old").stat().st_size == 2 * MIB, "data is dropped without consent")

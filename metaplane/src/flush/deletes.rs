@@ -408,3 +408,21 @@ impl Flusher {
         ))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn beyond_a_million_waiting_deletes_only_the_excess_of_the_largest_scope_goes() {
+        let counts = [("small/", 20), ("large/", WAITING_DELETES_MAX - 15)];
+        let count_forced_deletes = |pass: &mut DeletePass| {
+            counts.map(|(scope, count)| (0..count).filter(|_| !pass.try_add_waiter(scope)).count())
+        };
+        let mut pass = DeletePass::default();
+        assert_eq!(count_forced_deletes(&mut pass), [0, 0]);
+        pass = pass.into_next(false);
+        assert_eq!(count_forced_deletes(&mut pass), [0, 5]);
+        assert!(pass.into_next(false).excess.is_some_and(|(_, count)| count == 0));
+    }
+}

@@ -63,6 +63,8 @@ pub(crate) struct S3WriteFailure {
     pub(crate) error_message: String,
     pub(crate) cause: FailureCause,
     pub(crate) first_failed_at: Instant,
+    /// When the present series of refusals began. A transient failure ends a series.
+    pub(crate) refused_since: Option<Instant>,
     /// When the most recent attempt failed.
     pub(crate) last_failed_at: Instant,
     /// When the next attempt is due. With `None`, the work is retried only when a user asks.
@@ -85,8 +87,8 @@ impl S3WriteFailure {
             | FailureCause::NoDataNode
             | FailureCause::SignatureExpired => "",
             FailureCause::RefusedData => {
-                ". The data stays on the nodes: fix the cause and run `ebb flush`, or move the \
-                 file. `ebb revert --drop-data` gives the data up"
+                ". The cluster keeps the data: fix the cause and run `ebb flush`, or move the \
+                 file. To give the data up, remove the file, or run `ebb revert --drop-data`"
             }
             FailureCause::RefusedChange => {
                 ". Fix the cause and run `ebb flush`, or take the change back with `ebb revert`"
@@ -132,6 +134,8 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
             all.clear();
         }
         let since = all.get(&key).map_or(now, |before| before.first_failed_at);
+        let refused_since = all.get(&key).and_then(|before| before.refused_since);
+        let refused_since = refused_since.or(cause.is_refusal().then_some(now));
         let next = retry_delay(cause, now - since).map(|pause| now + pause);
         all.insert(
             key,
@@ -139,6 +143,7 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
                 error_message,
                 cause,
                 first_failed_at: since,
+                refused_since: refused_since.filter(|_| cause != FailureCause::Transient),
                 last_failed_at: now,
                 retry_at: next,
                 is_held_up: false,

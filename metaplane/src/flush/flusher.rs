@@ -16,7 +16,7 @@
 use super::Flusher;
 use super::group::{PlannedUpload, UploadBatch};
 use super::lanes::{FlushBatchPermit, UploadSizeClass};
-use super::order::{Blocker, CheckedTurns, Order, Target};
+use super::order::{Blocker, Order, Target, Turn};
 use super::result::FlushResult;
 use super::round::{DirtyQueueScan, FlushUrgency, InodesDueForFlush, VolumeOrTopLevelDir};
 use super::tracker::{ActiveInodeFlush, FlushingInodesGuard};
@@ -289,6 +289,10 @@ impl Flusher {
         order: Order,
         batch_permit: Option<&FlushBatchPermit>,
     ) -> FlushResult {
+        let refused_for = |occupant, why: &str| {
+            let path = self.path_text(occupant);
+            FlushResult::Refused(format!("the object of {path} has its key: {why}"))
+        };
         let mut chain = vec![inode];
         let mut next = blocker;
         // Limit the number of flush attempts, because concurrent renames could keep occupying the
@@ -300,8 +304,7 @@ impl Flusher {
             let refused =
                 self.flush_tracker.flush_failures.get(&at).filter(|f| f.cause.is_refusal());
             if let Some(failure) = refused.filter(|_| self.flush_tracker.is_inode_in_backoff(at)) {
-                let (path, why) = (self.path_text(at), failure.error_message);
-                return FlushResult::Refused(format!("the object of {path} has its key: {why}"));
+                return refused_for(at, &failure.error_message);
             }
             let target = if via_temporary { Target::TemporaryKey } else { Target::OwnKey(order) };
             let result = self.flush_single_inode(at, target, batch_permit).await;
@@ -319,7 +322,10 @@ impl Flusher {
                 // open. Its object occupies an S3 key that another file needs, but has no new path
                 // to move to. So move the object to a temporary key.
                 FlushResult::Skipped | FlushResult::Waits(_) if !via_temporary => {
-                    self.flush_single_inode(at, Target::TemporaryKey, batch_permit).await;
+                    let moved = self.flush_single_inode(at, Target::TemporaryKey, batch_permit);
+                    if let FlushResult::Refused(why) = moved.await {
+                        return refused_for(at, &why);
+                    }
                 }
                 _ => {}
             }
@@ -422,10 +428,12 @@ impl Flusher {
             }
         };
         let turns = self.check_turns(&inodes, target);
-        let result_of =
-            |inode| turns.blocker_of(inode).map_or(FlushResult::Skipped, FlushResult::Waits);
+        let result_of = |inode| match turns.get(&inode) {
+            Some(Turn::After(blocker)) => FlushResult::Waits(*blocker),
+            _ => FlushResult::Skipped,
+        };
         let may_go = |inode: &InodeId| {
-            turns.blocker_of(*inode).is_none() && !self.departures.contains(*inode)
+            !matches!(turns.get(inode), Some(Turn::After(_))) && !self.departures.contains(*inode)
         };
         let expected = inodes.iter().copied().filter(may_go).map(|id| (id, flush_of(id))).collect();
         let mut small = UploadBatch {
@@ -513,7 +521,7 @@ impl Flusher {
         &self,
         inodes: &[InodeId],
         target: Target,
-        turns: &CheckedTurns,
+        turns: &HashMap<InodeId, Turn>,
         results: &mut HashMap<InodeId, FlushResult>,
     ) -> FsResult<Vec<PlannedUpload>> {
         let via_temporary_key = target == Target::TemporaryKey;
@@ -572,7 +580,10 @@ impl Flusher {
                     .copied()
                     .filter(|_| self.flush_tracker.can_use_short_lived_signature(t.inode))
                     .filter(|_| !self.is_large_on_slow_link(t.inode, found.written_end_offset)),
-                order_checked_at: turns.checked_at(t.inode),
+                order_checked_at: match turns.get(&t.inode) {
+                    Some(Turn::Now { checked_at }) => Some(*checked_at),
+                    _ => None,
+                },
             });
             seal_results.insert(t.inode, found);
         }

@@ -79,33 +79,12 @@ pub(crate) enum Blocker {
 /// Whether a change may go to the bucket now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Turn {
-    /// It may, unless it changes again before its upload is planned.
-    Now,
+    /// It may, unless it changes after the command with this sequence number.
+    Now { checked_at: u64 },
     /// It may, and has no order.
     Unordered,
     /// It must wait.
     After(Blocker),
-}
-
-/// The turns of a batch of files, as of one command.
-#[derive(Debug, Default)]
-pub(super) struct CheckedTurns {
-    turns: HashMap<InodeId, Turn>,
-    command_sequence: u64,
-}
-
-impl CheckedTurns {
-    pub(super) fn blocker_of(&self, inode: InodeId) -> Option<Blocker> {
-        match self.turns.get(&inode) {
-            Some(Turn::After(blocker)) => Some(*blocker),
-            _ => None,
-        }
-    }
-
-    /// Returns the command after which the file must not have changed, if it has an order.
-    pub(super) fn checked_at(&self, inode: InodeId) -> Option<u64> {
-        (self.turns.get(&inode) == Some(&Turn::Now)).then_some(self.command_sequence)
-    }
 }
 
 /// What stands before the changes of one rank in one scope. One search serves all their horizons.
@@ -113,17 +92,39 @@ impl CheckedTurns {
 struct Blockers {
     /// The horizons that each blocker holds back. Lower ranks come first.
     spans: Vec<(Range<UnixNanos>, Blocker)>,
+    /// The time in which all lasting opens overlap, and the file that was heard of least recently.
+    lasting_opens: Option<(Range<UnixNanos>, InodeId)>,
     /// The earliest horizon for which the order gives way, and why.
     exception: Option<(UnixNanos, &'static str)>,
     are_pulled: bool,
 }
 
 impl Blockers {
-    /// Adds a blocker of all horizons from `first` on, unless it has an earlier one before it.
-    fn add(&mut self, first: UnixNanos, blocker: Blocker) {
-        if !self.spans.iter().any(|(span, _)| span.start <= first && span.end == END_OF_TIME) {
-            self.spans.push((first..END_OF_TIME, blocker));
+    /// Adds an open file. It blocks the changes from before this open, and those that it has not
+    /// outlasted yet.
+    fn add_open_file(&mut self, first: UnixNanos, open: Range<UnixNanos>, inode: InodeId) {
+        if first < open.start {
+            self.spans.push((first..open.start, Blocker::File(inode)));
         }
+        let (overlap, quietest) = self.lasting_opens.get_or_insert((open.clone(), inode));
+        overlap.start = overlap.start.max(open.start);
+        if open.end < overlap.end {
+            (overlap.end, *quietest) = (open.end, inode);
+        }
+    }
+
+    fn first_for(&self, waiter: &UnstoredChange, horizon: UnixNanos) -> Option<Blocker> {
+        let closed = self.spans.iter().find(|(span, _)| span.contains(&horizon));
+        closed.map(|(_, blocker)| *blocker).or_else(|| {
+            let (open, inode) = self.lasting_opens.clone()?;
+            // No log would outlast the last change of a file that is rewritten every few seconds.
+            let may_use_first = waiter.is_busy(now()) || is_reached(horizon, now());
+            let change = match may_use_first && open.start <= waiter.first {
+                true => waiter.first,
+                false => UnixNanos(horizon.0 - QUEUE_DELAY_NS),
+            };
+            (open.end <= later(change, OPEN_FILE_WAIT)).then_some(Blocker::File(inode))
+        })
     }
 
     fn give_way_from(&mut self, first: UnixNanos, why: &'static str) {
@@ -157,6 +158,10 @@ impl OrderTracker {
         let taken = self.pulled_files.extract_if(.., |_, own| *own == bucket);
         taken.map(|(inode, _)| inode).collect()
     }
+}
+
+fn turn_as_of(r: StateReader<'_>) -> FsResult<Turn> {
+    Ok(Turn::Now { checked_at: r.last_applied_command_sequence()? })
 }
 
 fn later(time: UnixNanos, by: Duration) -> UnixNanos {
@@ -193,12 +198,13 @@ impl<'a> OrderCheck<'a> {
         if order == Order::Ignore {
             return Turn::Unordered;
         }
-        match r.unstored_change(id) {
+        let turn = match r.unstored_change(id) {
             Ok(Some(change)) if change.rank > Rank::New => {
-                self.turn_of_waiter(r, id, &change, order).unwrap_or(Turn::Unordered)
+                self.turn_of_waiter(r, id, &change, order)
             }
-            _ => Turn::Now,
-        }
+            _ => turn_as_of(r),
+        };
+        turn.unwrap_or(Turn::Unordered)
     }
 
     fn turn_of_waiter(
@@ -211,7 +217,12 @@ impl<'a> OrderCheck<'a> {
         let (now, mut horizon) = (now(), r.horizon_of(change)?);
         let mut exception = None;
         if let ChangeId::Store(inode) = *id {
-            if r.is_write_through(inode)? || self.lasting_open(r, inode, change.first)?.is_some() {
+            // A new log that didn't wait would push the rotated one to a temporary key.
+            let occupant = r.inode_backed_by_s3_key(&change.s3_key)?.filter(|at| *at != inode);
+            let is_key_free = occupant.is_none_or(|at| r.s3_key_of_inode_id(at) == Ok(None));
+            let is_exempt = r.has_left_its_scope(inode, change)?
+                || self.lasting_open(r, inode, change.first)?.is_some();
+            if r.is_write_through(inode)? || is_exempt && is_key_free {
                 return Ok(Turn::Unordered);
             }
             if r.has_outdated_key(inode, change)? {
@@ -235,7 +246,7 @@ impl<'a> OrderCheck<'a> {
                 if let Some(why) = exception.or(passed_over) {
                     self.count_exception(r, change, why);
                 }
-                return Ok(if exception.is_some() { Turn::Unordered } else { Turn::Now });
+                return if exception.is_some() { Ok(Turn::Unordered) } else { turn_as_of(r) };
             }
             Err(_) if is_busy && order == Order::PullUnlessBusy => {
                 self.count_exception(r, change, "a flush needs it, and it keeps changing");
@@ -297,8 +308,8 @@ impl<'a> OrderCheck<'a> {
             Some(known) => known,
             None => self.find_blockers(r, waiter)?,
         };
-        let found = match blockers.spans.iter().find(|(span, _)| span.contains(&horizon)) {
-            Some((_, blocker)) => Err(*blocker),
+        let found = match blockers.first_for(waiter, horizon) {
+            Some(blocker) => Err(blocker),
             None => Ok(blockers.exception.filter(|(from, _)| *from <= horizon).map(|(_, why)| why)),
         };
         if found.is_err() && order != Order::Keep && !blockers.are_pulled {
@@ -320,7 +331,7 @@ impl<'a> OrderCheck<'a> {
             for queued in r.queued_changes(&waiter.scope, rank) {
                 let (first, id) = queued?;
                 let ChangeId::Store(inode) = id else {
-                    blockers.add(first, Blocker::Unknown);
+                    blockers.spans.push((first..END_OF_TIME, Blocker::Unknown));
                     break;
                 };
                 let failure = self.flusher.flush_tracker.flush_failures.get(&inode);
@@ -341,12 +352,7 @@ impl<'a> OrderCheck<'a> {
                 if failure.is_some() && r.is_s3_prefix_in_use(&format!("{}/", change.s3_key)) {
                     // The file may need the deletes of an old directory of its name (R269).
                 } else if let Some(open) = self.lasting_open(r, inode, UnixNanos(0))? {
-                    // It blocks the changes from before this open, and those that it has not
-                    // outlasted yet.
-                    let before = Some(first..open.start).filter(|span| !span.is_empty());
-                    blockers.spans.extend(before.map(|span| (span, Blocker::File(inode))));
-                    let outlasted = open.end.0 - OPEN_FILE_WAIT.as_nanos() as i64 + QUEUE_DELAY_NS;
-                    blockers.add(first.max(UnixNanos(outlasted)), Blocker::File(inode));
+                    blockers.add_open_file(first, open, inode);
                 } else if change.replaces_unstored_file
                     && change.last > self.end_of_patience(&change, now())
                 {
@@ -355,21 +361,21 @@ impl<'a> OrderCheck<'a> {
                         "an earlier file is replaced faster than S3 can follow",
                     );
                 } else {
-                    blockers.add(first, Blocker::File(inode));
+                    blockers.spans.push((first..END_OF_TIME, Blocker::File(inode)));
                     break;
                 }
             }
         }
-        let mut all = Blockers { exception: blockers.exception, ..Blockers::default() };
         match refused.into_iter().min() {
             Some((first, _)) if is_attempt_due => {
-                all.give_way_from(first, "S3 refuses an earlier file")
+                blockers.give_way_from(first, "S3 refuses an earlier file")
             }
-            Some((first, inode)) => all.add(first, Blocker::File(inode)),
+            Some((first, inode)) => {
+                blockers.spans.insert(0, (first..END_OF_TIME, Blocker::File(inode)))
+            }
             None => {}
         }
-        all.spans.append(&mut blockers.spans);
-        Ok(all)
+        Ok(blockers)
     }
 
     /// Makes the oldest files of one rank in the waiter's scope due, for all its waiters. An open
@@ -456,7 +462,8 @@ impl<'a> OrderCheck<'a> {
 }
 
 fn is_refused_for_long(failure: &S3WriteFailure) -> bool {
-    failure.cause.is_refusal() && failure.last_failed_at - failure.first_failed_at >= GIVE_WAY_AFTER
+    let is_long = |since| failure.last_failed_at - since >= GIVE_WAY_AFTER;
+    failure.cause.is_refusal() && failure.refused_since.is_some_and(is_long)
 }
 
 impl Flusher {
@@ -464,15 +471,12 @@ impl Flusher {
         self.flush_tracker.order.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Decides which of these files may be stored now.
-    pub(super) fn check_turns(&self, inodes: &[InodeId], target: Target) -> CheckedTurns {
-        let Target::OwnKey(order) = target else { return CheckedTurns::default() };
+    /// Decides which of these files may be stored now. A file that is missing has no order.
+    pub(super) fn check_turns(&self, inodes: &[InodeId], target: Target) -> HashMap<InodeId, Turn> {
+        let Target::OwnKey(order) = target else { return HashMap::new() };
         let mut check = OrderCheck::new(self, true);
-        let read = self.read_state(|r| {
-            let turn_of =
-                |inode: &InodeId| (*inode, check.turn_of(r, &ChangeId::Store(*inode), order));
-            let turns = inodes.iter().map(turn_of).collect();
-            Ok(CheckedTurns { turns, command_sequence: r.last_applied_command_sequence()? })
+        let read = self.voter.read_local_state(|_, r| {
+            inodes.iter().map(|id| (*id, check.turn_of(r, &ChangeId::Store(*id), order))).collect()
         });
         // Without its state the leader can't begin a flush, either.
         read.unwrap_or_default()

@@ -28,6 +28,8 @@ pub const QUEUE_DELAY_NS: i64 = 1_000_000_000;
 const BUSY_AFTER_NS: i64 = 5_000_000_000;
 /// Maximum number of removal spans of one scope. Beyond it the newest merge, which only adds waits.
 const REMOVAL_SPANS_MAX: usize = 64;
+/// Maximum number of changes of one rank that follow a new or a former volume into its new scope.
+const RESCOPED_CHANGES_MAX: usize = 10_000;
 
 /// A change waits for the earlier changes of lower ranks in its scope.
 #[derive(
@@ -219,7 +221,7 @@ impl CommandContext<'_> {
         places[1].iter().for_each(|place| self.kv.put_new(place, &[]));
         if let Some(UnstoredChange { scope, .. }) = old.filter(|old| old.rank > Rank::New)
             && self.kv.get(&removal_spans_key(scope)).is_some()
-            && self.reader().oldest_change_above(scope, Rank::New)?.is_none()
+            && self.reader().oldest_change(scope, |rank| *rank > Rank::New)?.is_none()
         {
             self.kv.delete(&removal_spans_key(scope));
         }
@@ -280,7 +282,10 @@ impl CommandContext<'_> {
         };
         // A new writer replaces the object that the running flush makes.
         let is_rewritten = update.is_written_during_flush && !r.is_open_for_writing(n.id)?;
-        if is_renamed || is_rewritten || update.is_linked {
+        // The rename of a directory may bring a new file to the key of an older one.
+        let is_occupied = old.is_some_and(|old| old.s3_key != change.s3_key)
+            && r.inode_backed_by_s3_key(&change.s3_key)?.is_some_and(|other| other != n.id);
+        if is_renamed || is_rewritten || is_occupied || update.is_linked {
             change.rank_if_large = Rank::Placed;
         }
         change.rank = if r.is_marker(n)? { Rank::Marker } else { change.rank_if_large };
@@ -335,10 +340,10 @@ impl CommandContext<'_> {
 
     fn record_removal_span(&mut self, removed: &UnstoredChange) -> FsResult<()> {
         let (r, scope) = (self.reader(), &removed.scope);
-        if r.oldest_change_above(scope, removed.rank)?.is_none() {
+        if r.oldest_change(scope, |rank| *rank > removed.rank)?.is_none() {
             return Ok(());
         }
-        let oldest_waiter = r.oldest_change_above(scope, Rank::New)?;
+        let oldest_waiter = r.oldest_change(scope, |rank| *rank > Rank::New)?;
         let mut spans = r.removal_spans(scope)?;
         spans.retain(|(_, end)| Some(*end) >= oldest_waiter);
         // The file's close may have been in a queue. A short-lived file gets less room for that, or
@@ -396,6 +401,31 @@ impl CommandContext<'_> {
         let was_dirty = n.dirty_queue_time_and_phase().is_some();
         let update = InodeUpdate { was_dirty, is_changed: true, ..InodeUpdate::default() };
         self.update_order_of_inode(&n, InodeUpdate { is_linked: true, ..update })
+    }
+
+    /// Moves the changes below `path` to their new scope, because it has become a volume, or has
+    /// stopped being one.
+    pub(crate) fn rescope_changes(&mut self, path: &str) -> FsResult<()> {
+        let top_level_dir = path.split('/').next().unwrap_or_default();
+        let mut queued = Vec::new();
+        for scope in [format!("{top_level_dir}/"), format!("{path}/")] {
+            for rank in Rank::ALL {
+                queued
+                    .extend(self.reader().queued_changes(&scope, rank).take(RESCOPED_CHANGES_MAX));
+            }
+        }
+        for entry in queued {
+            let (_, id) = entry?;
+            let Some(old) = self.reader().unstored_change(&id)? else { continue };
+            let scope = self.reader().scope_of_key(&old.s3_key)?;
+            if scope != old.scope {
+                // The removal spans stay behind, so the change takes its horizon along.
+                let last = UnixNanos(self.reader().horizon_of(&old)?.0 - QUEUE_DELAY_NS);
+                let new = UnstoredChange { scope, last, ..old.clone() };
+                self.replace_change(&id, Some(&old), Some(&new))?;
+            }
+        }
+        Ok(())
     }
 
     /// Gives a file below a renamed directory its new key, and the time of that rename.

@@ -23,11 +23,6 @@ impl StateReader<'_> {
         self.unstored_change(&ChangeId::Delete(s3_key.to_owned()))
     }
 
-    /// Whether any record of the order exists. None does after a shutdown.
-    pub fn has_unstored_changes(&self) -> bool {
-        self.has_key_with_prefix(&[ORDER_TABLE])
-    }
-
     /// Returns a scope's changes of one rank, oldest first, each with its `first`.
     pub fn queued_changes(
         &self,
@@ -46,7 +41,8 @@ impl StateReader<'_> {
         })
     }
 
-    fn oldest_change_among(
+    /// Returns the earliest `first` of a scope's changes of the chosen ranks.
+    pub(super) fn oldest_change(
         &self,
         scope: &str,
         is_chosen: impl Fn(&Rank) -> bool,
@@ -54,15 +50,6 @@ impl StateReader<'_> {
         let oldest_of = |rank| self.queued_changes(scope, rank).next();
         let oldest = Rank::ALL.into_iter().filter(is_chosen).filter_map(oldest_of);
         Ok(oldest.collect::<FsResult<Vec<_>>>()?.into_iter().map(|(first, _)| first).min())
-    }
-
-    /// Returns the earliest `first` of a scope's changes above `rank`.
-    pub(super) fn oldest_change_above(
-        &self,
-        scope: &str,
-        rank: Rank,
-    ) -> FsResult<Option<UnixNanos>> {
-        self.oldest_change_among(scope, |other| *other > rank)
     }
 
     pub(super) fn removal_spans(&self, scope: &str) -> FsResult<RemovalSpans> {
@@ -83,6 +70,15 @@ impl StateReader<'_> {
             && self.s3_key_of_inode_id(inode)?.is_some_and(|key| key != change.s3_key))
     }
 
+    /// Whether a file of rank 2 has its object in another scope. There nothing would keep that
+    /// object's key while the file waits, so its bytes could end up without any name.
+    pub fn has_left_its_scope(&self, inode: InodeId, change: &UnstoredChange) -> FsResult<bool> {
+        let file = self.inode(inode)?;
+        let object = file.layout.backing_object.as_ref().filter(|_| !file.is_spilled());
+        let Some(object) = object.filter(|_| change.rank == Rank::Placed) else { return Ok(false) };
+        Ok(self.scope_of_key(&object.key)? != change.scope)
+    }
+
     /// Whether a file may have to wait after all, because it has changed since the leader checked
     /// its order at the command `checked_at` (R280).
     pub(super) fn has_lost_its_turn(
@@ -100,7 +96,7 @@ impl StateReader<'_> {
         }
         // A busy file changes during each attempt. It may go if nothing could come before it.
         Ok(!change.is_busy(now)
-            || self.oldest_change_among(&change.scope, |rank| *rank < change.rank)?.is_some())
+            || self.oldest_change(&change.scope, |rank| *rank < change.rank)?.is_some())
     }
 
     /// Whether the delete at `s3_key` has no order. That is so in a write-through directory, and
@@ -164,7 +160,7 @@ impl StateReader<'_> {
             }
             _ => {
                 let scope = String::from_utf8_lossy(rest);
-                return Ok(self.oldest_change_above(&scope, Rank::New)?.is_none());
+                return Ok(self.oldest_change(&scope, |rank| *rank > Rank::New)?.is_none());
             }
         };
         Ok(match id {

@@ -285,6 +285,11 @@ impl CommandContext<'_> {
             self.kv.put_record(&[USER_TABLE], user_table);
             self.sync_with_user_table()?;
             self.sync_buckets_with_user_table()?;
+            let paths_of =
+                |t: &UserTable| BTreeSet::from_iter(t.volumes.iter().map(|v| v.path.clone()));
+            for path in paths_of(&before).symmetric_difference(&paths_of(user_table)) {
+                self.rescope_changes(path)?;
+            }
         }
         Ok(())
     }

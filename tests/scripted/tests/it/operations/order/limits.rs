@@ -8,13 +8,13 @@ use super::{
     wait_for_delete, wait_until_stored, write_and_rename,
 };
 use crate::common::SECOND;
-use ebb_bucket::Operation::Put;
+use ebb_bucket::Operation::{Copy, Put};
 use ebb_client::{FileOwner, FileReplaceCondition, PublishFileOptions};
 use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::os::now;
-use ebb_sim::s3::FaultKind::{Delay, Denied, Hold};
+use ebb_sim::s3::FaultKind::{Delay, Denied, Hold, SlowDown};
 use ebb_sim::s3::S3Faults;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -116,6 +116,24 @@ fn the_last_node_leaves_although_its_file_waits_and_the_order_holds() {
 }
 
 #[test]
+fn a_revert_keeps_a_spilled_file_that_s3_refuses_under_its_name() {
+    run(async |rig| {
+        let client = start(rig, plan()).await;
+        write_inline_shard(rig, &client).await;
+        write_and_rename(&client, "run/model", SHARD).await;
+        client.disconnect().await;
+        rig.scale(0).await;
+        disturb(rig, "run/model", Denied);
+        sleep(STORE_TIME_MAX).await;
+        assert!(rig.try_flush().await.is_refused_by_s3, "the script has missed its case");
+        rig.admin(AdminCall::Revert).await;
+        rig.serve_all();
+        rig.flush().await;
+        assert!(rig.has("run/model", SHARD), "the file is lost");
+    });
+}
+
+#[test]
 fn files_that_wait_do_not_fill_a_node_and_the_order_holds() {
     run(async |rig| {
         let plan = ClusterPlan { node_capacity_bytes: 48 * MIB as u64, ..plan() };
@@ -210,6 +228,43 @@ mod long {
             rig.flush().await;
             trainer.expect_order(rig);
             trainer.expect_only_newest(rig);
+        });
+    }
+
+    #[test]
+    fn one_refusal_at_the_end_of_an_outage_frees_no_delete() {
+        run_for(HOUR, async |rig| {
+            let mut trainer = Trainer::start(rig, plan()).await;
+            disturb(rig, "1/shard", SlowDown);
+            trainer.save().await;
+            sleep(15 * MINUTE).await;
+            disturb(rig, "1/shard", Denied);
+            sleep(2 * MINUTE).await;
+            rig.serve_all();
+            wait_until_stored(rig, 10 * MINUTE).await;
+            trainer.expect_order(rig);
+        });
+    }
+
+    /// The new `flag` needs the key of the old one, which waits for it, and can't be copied away.
+    #[test]
+    fn a_full_bucket_gets_its_deletes_although_a_waiting_file_occupies_a_key() {
+        run_for(HOUR, async |rig| {
+            let client = start(rig, plan()).await;
+            client.write("run/flag", "tiny").await;
+            rig.flush().await;
+            let s3 = rig.s3.clone();
+            rig.choose_faults(move |request| {
+                let is_file = request.key.starts_with("run/") || request.key.contains("/tmp/");
+                let needs_space = is_file && matches!(request.operation, Put | Copy);
+                only_if(needs_space && s3.get("run/old").is_some(), Denied)
+            });
+            client.rename("run/flag", "run/former").await;
+            client.write("run/flag", METADATA).await;
+            client.unlink("run/old").await;
+            wait_for_delete(rig, "run/old", 35 * MINUTE).await;
+            rig.flush().await;
+            assert!(rig.has("run/former", "tiny") && rig.has("run/flag", METADATA));
         });
     }
 

@@ -6,7 +6,9 @@ use super::{
     METADATA, SHARD, STORE_TIME_MAX, disturb, expect_order, finish, plan, start, wait_until_stored,
 };
 use crate::common::SECOND;
+use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
+use ebb_metaplane_protocol::user_table::UserTableChange::{CreateVolume, RemoveVolume};
 use ebb_sim::os::now;
 use ebb_sim::s3::FaultKind::Hold;
 use tokio::time::sleep;
@@ -59,6 +61,106 @@ fn a_file_is_stored_at_the_key_of_a_renamed_file_that_waits_for_it() {
         mount.sync().await;
         wait_until_stored(rig, 2 * STORE_TIME_MAX).await;
         assert!(rig.has("run/former", "tiny") && rig.has("run/flag", METADATA));
+        finish(rig).await;
+    });
+}
+
+#[test]
+fn a_directory_that_makes_way_for_a_new_one_is_copied_before_it_is_overwritten() {
+    run(async |rig| {
+        let client = start(rig, plan()).await;
+        client.mkdir("run/last").await;
+        client.write("run/last/shard", SHARD).await;
+        rig.flush().await;
+        let since = now();
+        client.mkdir("run/next").await;
+        client.write("run/next/shard", METADATA).await;
+        client.rename("run/last", "run/former").await;
+        client.rename("run/next", "run/last").await;
+        finish(rig).await;
+        expect_order(rig, since, &["run/former/shard", "run/last/shard"]);
+        assert!(rig.requests(".ebb/tmp/").is_empty(), "the old shard had no name for a while");
+    });
+}
+
+#[test]
+fn changes_keep_their_order_if_their_directory_becomes_a_volume_or_stops_being_one() {
+    run(async |rig| {
+        let (client, path) = (start(rig, plan()).await, String::from("run/ada"));
+        client.mkdir(&path).await;
+        let create = CreateVolume { path: path.clone(), owner: None, limits: Default::default() };
+        for (step, change) in [create, RemoveVolume(path)].into_iter().enumerate() {
+            let (shard, marker) = (format!("run/ada/shard-{step}"), format!("run/ada/done-{step}"));
+            let since = now();
+            disturb(rig, "shard", Hold);
+            client.write(&shard, SHARD).await;
+            rig.admin(AdminCall::Change(change)).await;
+            client.write(&marker, "").await;
+            sleep(STORE_TIME_MAX).await;
+            finish(rig).await;
+            expect_order(rig, since, &[&shard, &marker]);
+        }
+    });
+}
+
+#[test]
+fn a_stored_file_has_a_name_in_the_bucket_while_a_new_log_takes_its_key() {
+    for rotated in ["run/old.1", "other/old"] {
+        run(async move |rig| {
+            let mut plan = plan();
+            plan.timings.flush_after_max_ms = 10_000;
+            let client = start(rig, plan).await;
+            client.mkdir("other").await;
+            disturb(rig, "shard", Hold);
+            client.write(&format!("{rotated}-shard"), SHARD).await;
+            client.rename("run/old", rotated).await;
+            let log = client.create("run/old").await;
+            client.write_at(log, 0, &METADATA).await;
+            client.fsync(log).await;
+            sleep(3 * STORE_TIME_MAX).await;
+            assert!(rig.has("run/old", SHARD) || rig.has(rotated, SHARD), "{:?}", rig.keys(""));
+            client.close(log).await;
+            finish(rig).await;
+            assert!(rig.has("run/old", METADATA) && rig.has(rotated, SHARD));
+        });
+    }
+}
+
+#[test]
+fn a_stored_file_has_a_name_in_the_bucket_while_one_from_elsewhere_takes_its_key() {
+    run(async |rig| {
+        let client = start(rig, plan()).await;
+        client.mkdir("other").await;
+        client.write("other/new", METADATA).await;
+        rig.flush().await;
+        disturb(rig, "shard", Hold);
+        client.write("run/shard", SHARD).await;
+        client.rename("run/old", "run/former").await;
+        client.rename("other/new", "run/old").await;
+        sleep(2 * STORE_TIME_MAX).await;
+        assert!(rig.has("run/old", SHARD) || rig.has("run/former", SHARD), "{:?}", rig.keys(""));
+        finish(rig).await;
+        assert!(rig.has("run/old", METADATA) && rig.has("run/former", SHARD));
+    });
+}
+
+#[test]
+fn a_checkpoint_stays_if_the_next_is_removed_unstored_before_its_volume_is_made() {
+    run(async |rig| {
+        let client = start(rig, plan()).await;
+        client.mkdir("run/ada").await;
+        client.write("run/ada/1", SHARD).await;
+        rig.flush().await;
+        disturb(rig, "shard", Hold);
+        for (new, old) in [("shard-2", "1"), ("shard-3", "shard-2")] {
+            client.write(&format!("run/ada/{new}"), SHARD).await;
+            client.unlink(&format!("run/ada/{old}")).await;
+            sleep(3 * SECOND).await;
+        }
+        let (path, limits) = ("run/ada".into(), Default::default());
+        rig.admin(AdminCall::Change(CreateVolume { path, owner: None, limits })).await;
+        sleep(STORE_TIME_MAX).await;
+        assert!(rig.has("run/ada/1", SHARD), "the last whole checkpoint is gone");
         finish(rig).await;
     });
 }

@@ -264,6 +264,36 @@ fn a_marker_waits_for_a_file_whose_release_is_late() {
     release_a_shard_late(20 * SECOND, true);
 }
 
+fn rewrite_a_file_beside_an_open_log(period: Duration) {
+    run(async move |rig| {
+        let mut plan = plan();
+        plan.timings.flush_after_max_ms = 60_000;
+        let client = start(rig, plan).await;
+        // `old` would count as a new file until its first writer's release has arrived.
+        sleep(5 * SECOND).await;
+        let log = client.create("run/log").await;
+        let program = async {
+            for line in 0.. {
+                client.write_at(log, line * METADATA.len(), &METADATA).await;
+                client.fsync(log).await;
+                client.write("run/old", METADATA).await;
+                sleep(period).await;
+            }
+        };
+        let is_stored = async || rig.has("run/old", METADATA);
+        tokio::select! {
+            () = program => {}
+            () = wait_for("the rewritten file", 2 * STORE_TIME_MAX, is_stored) => {}
+        }
+    });
+}
+
+#[test]
+fn a_file_that_is_never_closed_delays_no_file_that_is_often_rewritten() {
+    rewrite_a_file_beside_an_open_log(SECOND / 2);
+    rewrite_a_file_beside_an_open_log(3 * SECOND);
+}
+
 #[test]
 fn a_file_that_is_never_closed_delays_no_marker_and_no_delete() {
     run(async |rig| {
