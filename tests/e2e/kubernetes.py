@@ -411,6 +411,10 @@ def classes_and_volumes_keep_their_folders():
     wait_for("both paths", lambda: len(kept()) == 2, pause=1)
     wait_for("the claim", lambda: get("pvc", "kept")["spec"].get("volumeName"), pause=1)
     check(kept() == {"by/hand", path_of("kept")}, kept())
+    # After a reinstall the StatefulSet lacks the controller's list of paths.
+    kubectl("-n", "ebb", "annotate", "statefulset/ebb-data", "ebbtide.dev/kept-")
+    annotations = lambda: get("-n", "ebb", "statefulset/ebb-data")["metadata"]["annotations"]  # noqa: E731
+    wait_for("a new list", lambda: "by/hand" in annotations().get("ebbtide.dev/kept", ""), pause=1)
     kubectl("delete", "pvc/kept", "pv/by-hand")
     wait_for("their end", lambda: not kept(), pause=1)
 
