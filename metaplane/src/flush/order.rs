@@ -118,7 +118,8 @@ impl Blockers {
         closed.map(|(_, blocker)| *blocker).or_else(|| {
             let (open, inode) = self.lasting_opens.clone()?;
             // No log would outlast the last change of a file that is rewritten every few seconds.
-            let may_use_first = waiter.is_busy(now()) || is_reached(horizon, now());
+            let may_use_first = waiter.last >= later(waiter.first, OPEN_FILE_WAIT)
+                && (waiter.is_busy(now()) || is_reached(horizon, now()));
             let change = match may_use_first && open.start <= waiter.first {
                 true => waiter.first,
                 false => UnixNanos(horizon.0 - QUEUE_DELAY_NS),
