@@ -332,8 +332,9 @@ impl ClusterClientState {
             true => {
                 let read_inodes = match op {
                     Op::Open { inode, open } if !open.write => Some(std::slice::from_ref(inode)),
-                    // No change of a file with a handle is queued.
-                    Op::Regrant { .. } => Some(&[][..]),
+                    // No change of a file with a handle is queued. A release that waited for data
+                    // nodes would make its file look like an open log, which has no order (R282).
+                    Op::Regrant { .. } | Op::Release { .. } => Some(&[][..]),
                     _ => None,
                 };
                 self.queue()

@@ -38,8 +38,9 @@ impl ChangeQueue<'_> {
     /// Once a batch has been unanswered for one second, the wait goes on only while the queue has
     /// changes for the metadata shard `shard`. If `shard` is `None`, changes for any shard count.
     ///
-    /// `read_inodes` has the files of a request that only asks for a grant. If the queue may be
-    /// waiting for data nodes, such a request waits only for changes of these files (R254).
+    /// `read_inodes` has the files of a request that only asks for a grant, or releases handles. If
+    /// the queue may be waiting for data nodes, such a request waits only for changes of these
+    /// files (R254).
     pub(crate) async fn wait_for_queued_batches(
         self,
         shard: Option<u8>,
