@@ -210,6 +210,9 @@ fn seeds_that_found_a_defect_still_pass() {
         // After a restart, a repeated removal was answered immediately, but a member had not got it
         // yet.
         835, 861,
+        // A member had a seal that its new primary lacked. It lost a pin in the backfill, and took
+        // over.
+        22,
     ];
     run_all(found.into_iter().map(replicated), STEPS);
 }

@@ -2,9 +2,9 @@
 //! R3–R17, R21–R27). They begin and end a file's flush to S3, apply truncates, fence old writers,
 //! drop deleted inodes, migrate placement groups, and evict clean data.
 //!
-//! Each call, except an eviction and a group's removal, appends at most one journal record.
 //! Repeated calls are recognised, so the metadata leader may send everything twice: `Ok(None)`
-//! means that the change is durable already.
+//! means that the change is durable already. A call that appends several journal records returns
+//! the last one's ticket.
 
 use crate::error::{ControlOperationError, MutationWaitReason};
 use crate::extent::ChunkExtent;
@@ -129,40 +129,46 @@ impl Store {
     /// The caller must first journal the file's pending truncates with `update_file_layout`. A
     /// truncate applied after the seal would shorten the current data but not the snapshot.
     /// `record_flush_done` would then wrongly assume that the current data is what was uploaded.
+    ///
+    /// A repeated seal keeps the snapshot, unless it lacks a chunk (R46). A backfill from a primary
+    /// that never got the seal leaves such a snapshot. Then it is dropped, and taken again.
     pub fn seal_write_generation(
         &mut self,
         scope: FileScopeInPg,
         g: Generation,
     ) -> Result<Option<JournalTicket>, ControlOperationError> {
         self.check_pg_exists(scope.pg)?;
-        let seals = self
-            .index
-            .entries_by_inode_and_pg
-            .get(&scope)
-            .map_or(&[][..], |i| i.end_offset_by_sealed_generation());
-        let known = seals.iter().any(|s| s.0 == g);
-        let pending = self
-            .pending_inode_changes
-            .get(&scope)
-            .map(|h| (h.pending_record_count, h.last_record_ticket));
-        match (known, pending) {
-            (true, None) => return Ok(None),
-            (false, _)
-                if seals.len() + pending.map_or(0, |p| p.0 as usize)
-                    >= SEALED_GENERATIONS_PER_INODE_MAX =>
-            {
-                return if pending.is_some() {
-                    Err(ControlOperationError::Wait(MutationWaitReason::Control))
-                } else {
-                    Err(ControlOperationError::TooManySeals { inode: scope.inode })
-                };
+        let entry = self.index.entries_by_inode_and_pg.get(&scope);
+        let seals = entry.map_or(&[][..], |i| i.end_offset_by_sealed_generation());
+        let is_repeated = seals.iter().any(|s| s.0 == g);
+        // The index, which decides below, shows only durable records.
+        let writes = self.pending_writes_by_file_scope.get(&scope);
+        if self.pending_inode_changes.contains_key(&scope)
+            || (is_repeated && writes.is_some_and(|w| w.highest_write_generation <= g))
+        {
+            return Err(ControlOperationError::Wait(MutationWaitReason::Control));
+        }
+        if is_repeated {
+            if self.has_all_pins(scope, g) {
+                return Ok(None);
             }
-            _ => {}
+            self.record_flush_aborted(scope, g)?;
+        } else if seals.len() >= SEALED_GENERATIONS_PER_INODE_MAX {
+            return Err(ControlOperationError::TooManySeals { inode: scope.inode });
         }
         self.append_control_record(JournalRecord::Seal { scope, generation: g }, true, |h| {
             h.min_writable_generation = h.min_writable_generation.max(g.next());
         })
         .map(Some)
+    }
+
+    /// Whether each chunk with dirty data of generations up to `g` has a pin for that flush.
+    fn has_all_pins(&self, scope: FileScopeInPg, g: Generation) -> bool {
+        self.index.chunk_keys_of_inode_in_pg(scope).iter().all(|key| {
+            let chunk = &self.index.chunks[key];
+            chunk.extents_pinned_for_generation(g).is_some()
+                || !chunk.extents.0.iter().any(|e| e.dirty_state.is_dirty_in_generation_or_older(g))
+        })
     }
 
     /// Returns the dirty byte ranges that the inode's flush number `g` must upload from this store

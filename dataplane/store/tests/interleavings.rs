@@ -174,6 +174,35 @@ fn a_seal_answers_the_same_when_repeated_and_refuses_older_generations() {
     assert_eq!(r.store.sealed_dirty_ranges(SCOPE, Generation(1)), first);
 }
 
+/// R46. This store is a backup that got a seal, and its new primary didn't.
+#[test]
+fn a_repeated_seal_pins_what_a_backfill_has_unpinned() {
+    let g = Generation(1);
+    for is_write_durable in [true, false] {
+        let mut r = Rig::new(32 << 20);
+        r.write(0, 4096, 1, b'a', NONE);
+        let t = r.store.seal_write_generation(SCOPE, g);
+        r.done(t);
+        let t = r.store.drop_chunk_missing_on_primary(INODE, CHUNK, Vec::new());
+        r.done(t.map(Some));
+        let op = r.op(0, 4096, 1, NONE);
+        let plan = r.store.begin_replicated_write(&op).expect("the primary decides");
+        let bytes = [b'b'; 4096];
+        assert!(plan.is_data_in_journal);
+        r.store.commit_write(plan.id, &[crc32c(&bytes)], &bytes).expect("commits");
+        if !is_write_durable {
+            let wait = ControlOperationError::Wait(MutationWaitReason::Control);
+            assert_eq!(r.store.seal_write_generation(SCOPE, g), Err(wait));
+        }
+        r.settle();
+        let t = r.store.seal_write_generation(SCOPE, g);
+        r.done(t);
+        r.reopen();
+        assert_eq!(r.read_pinned(1, 0..1, NONE), bytes);
+        assert_eq!(r.store.seal_write_generation(SCOPE, g), Ok(None));
+    }
+}
+
 #[test]
 fn flush_done_never_cleans_data_that_was_not_sealed_here() {
     let mut r = rig();
