@@ -295,6 +295,30 @@ fn a_queue_that_waits_for_the_only_node_keeps_its_session_and_its_inodes() {
     });
 }
 
+/// The leader would take the closed file for an open log, which has no order in the bucket (R282).
+#[test]
+fn a_release_passes_a_queue_that_waits_for_a_node() {
+    ebb_sim::test(|| async {
+        let mut team = Team::start(1).await;
+        let ((fs, dir), map) = (users_held_dir(&team).await, team.cluster.status().await.map);
+        let (operator, volume) = (team.operator.clone(), team.inode("shared").await);
+        let shard = make(&operator, volume, "shard").await;
+        close(&operator, &shard).await;
+        let flags = OpenFlags { write: true, ..OpenFlags::default() };
+        let shard = fs.open(shard.attr.inode, flags).await.expect("opened");
+        // An unlinked file ends with its last handle, which shows that the leader has the release.
+        operator.unlink(volume, b"shard").await.expect("removed");
+        let exists = async || operator.getattr_uncached(shard.attr.inode).await.is_ok();
+        let manifest = open_manifest(&fs, &dir).await;
+        let _node = team.cluster.lose_node(map.nodes[0].id).await;
+        queue_files(&fs, &dir, &manifest).await;
+        assert!(exists().await);
+        fs.release(shard.handle).await.expect("released");
+        sleep(Duration::from_secs(4)).await;
+        assert!(!exists().await, "the release waits for the node");
+    });
+}
+
 /// The put waits for the node by itself, so the queue stays free.
 #[test]
 fn no_shard_lets_a_client_queue_a_file_for_a_silent_node() {
