@@ -176,7 +176,7 @@ fn a_seal_answers_the_same_when_repeated_and_refuses_older_generations() {
 
 /// R46. This store is a backup that got a seal, and its new primary didn't.
 #[test]
-fn a_repeated_seal_pins_what_a_backfill_has_unpinned() {
+fn a_repeated_seal_restores_a_pin_that_a_backfill_has_removed() {
     let g = Generation(1);
     for is_write_durable in [true, false] {
         let mut r = Rig::new(32 << 20);
