@@ -5,7 +5,7 @@ use super::flush::{
     FLUSH_RETRY_DELAY_MAX, FLUSH_RETRY_DELAY_MIN, INODES_PER_TREE_WALK_STEP, KEYS_PER_SCAN_STEP,
     KeyScope, REPORTED_FLUSH_FAILURES_MAX, RequestedFlushes,
 };
-use crate::base::{UPLOAD_PROGRESS_COUNTER_NAME, fs_error};
+use crate::base::fs_error;
 use crate::bucket::keys::start_after_to_include_key;
 use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::flush::failures::S3WriteFailure;
@@ -259,14 +259,12 @@ impl RequestedFlushes {
                 let own =
                     self.context.voter.read_local_state(|_, r| due.retain(|(_, i)| is_own(r, *i)));
                 own.map_err(fs_error)?;
-                let (mut progressed, mut uploaded) = (Instant::now(), None);
+                let mut progressed = Instant::now();
                 while !due.is_empty() {
-                    if progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT / 2 {
-                        let count = self.progress_of_blockers_in_shard(shard).await?;
-                        if count.is_some() && uploaded.is_some() && count != uploaded {
-                            progressed = Instant::now();
-                        }
-                        uploaded = count;
+                    if progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT / 2
+                        && self.are_blockers_moving_in_shard(shard).await?
+                    {
+                        progressed = Instant::now();
                     }
                     if progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT {
                         let keys = due.into_iter().map(|(key, _)| key).collect();
@@ -315,18 +313,13 @@ impl RequestedFlushes {
         Ok(shards)
     }
 
-    /// Returns a count that rises with a shard's uploads, if deletes there may be waiting for files
-    /// (R280), and none of its uploads keeps failing.
-    async fn progress_of_blockers_in_shard(&self, shard: u8) -> FsResult<Option<u64>> {
-        let stats = match self.context.call_shard_leader(shard, ShardCall::Counts).await? {
-            ShardReply::Counts(stats) => stats,
+    /// Whether changes of a shard wait for files (R280), and none of its uploads fails or stalls.
+    async fn are_blockers_moving_in_shard(&self, shard: u8) -> FsResult<bool> {
+        let problems = match self.context.call_shard_leader(shard, ShardCall::Counts).await? {
+            ShardReply::Counts(stats) => stats.write_back_problems,
             other => return unexpected_shard_reply_error(&other),
         };
-        let problems = &stats.write_back_problems;
-        let is_moving =
-            !problems.order.waits.is_empty() && problems.overdue_flush_warnings.is_empty();
-        let count = stats.counters.iter().find(|(name, _)| name == UPLOAD_PROGRESS_COUNTER_NAME);
-        Ok(count.filter(|_| is_moving).map(|(_, count)| *count))
+        Ok(!problems.order.waits.is_empty() && problems.overdue_flush_warnings.is_empty())
     }
 
     async fn old_keys_in_shard(&self, shard: u8, after: &str) -> FsResult<Vec<(String, InodeId)>> {

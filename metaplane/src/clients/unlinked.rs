@@ -7,7 +7,7 @@
 
 use crate::base::{ShardContext, StopSignal, fs_error};
 use crate::flush::Flusher;
-use crate::flush::order::Target;
+use crate::flush::order::Order;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
@@ -101,7 +101,7 @@ impl UnlinkedFiles {
             if Instant::now() >= move_at {
                 let files: Vec<InodeId> =
                     left.keys().copied().take(UNLINKED_FILES_PER_FLUSH_MAX).collect();
-                self.flusher.flush_batch(files, Target::TemporaryKey).await;
+                self.flusher.flush_batch(files, Order::Spill).await;
                 move_at = Instant::now() + CACHE_LEASE_DURATION;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -1,20 +1,15 @@
 //! Flushes of inodes that may be in another metadata shard.
 
 use super::Flusher;
-use super::order::{Order, Target};
+use super::order::Order;
 use super::result::FlushResult;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply};
 use ebb_metaplane_protocol::{Command, FsResult};
-use std::time::{Duration, Instant};
-
-/// How long a file that must leave its nodes waits for its turn (R280). Then it is spilled.
-const TURN_WAIT_MAX: Duration = Duration::from_secs(3);
-const TURN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Flusher {
-    /// Flushes those of the inodes that are in this metadata shard. An inode without an S3 key is
-    /// written to a temporary key. Returns how many failed.
+    /// Flushes those of the inodes that are in this metadata shard. An inode without an S3 key, or
+    /// one that must still wait for its turn, is written to a temporary key. Counts the failures.
     pub(crate) async fn flush_in_shard_counting_failures(
         &self,
         inodes: Vec<InodeId>,
@@ -24,27 +19,17 @@ impl Flusher {
         if let Some(staged) = staged.ok().filter(|staged| !staged.is_empty()) {
             self.submit_server_command(Command::DiscardStaged(staged)).await?;
         }
-        let mut here: Vec<InodeId> = inodes
+        let here = inodes
             .iter()
             .copied()
             .filter(|inode| self.remote_shard_of_inode(*inode).is_none())
             .collect();
-        let (begun, mut failed) = (Instant::now(), 0);
-        loop {
-            let batch = std::mem::take(&mut here);
-            for (inode, result) in self.flush_inodes_and_key_occupants(batch, Order::Pull).await {
-                match result {
-                    FlushResult::Failed(..) | FlushResult::Refused(_) => failed += 1,
-                    FlushResult::Waits(_) => here.push(inode),
-                    _ => {}
-                }
-            }
-            if here.is_empty() || begun.elapsed() >= TURN_WAIT_MAX {
-                break;
-            }
-            tokio::time::sleep(TURN_POLL_INTERVAL).await;
-        }
-        Ok(failed + self.spill_in_shard_counting_failures(inodes).await?)
+        let results = self.flush_inodes_and_key_occupants(here, Order::Pull).await;
+        let has_failed = |result: &FlushResult| {
+            matches!(result, FlushResult::Failed(..) | FlushResult::Refused(_))
+        };
+        let failed = results.iter().filter(|(_, result)| has_failed(result)).count();
+        Ok(failed as u64 + self.spill_in_shard_counting_failures(inodes).await?)
     }
 
     /// Flushes inodes, whichever metadata shard has them. An inode without an S3 key is spilled:
@@ -106,8 +91,8 @@ impl Flusher {
         inode: InodeId,
         via_temporary: bool,
     ) -> u64 {
-        let target = if via_temporary { Target::TemporaryKey } else { Target::OwnKey(Order::Pull) };
-        let results = self.flush_batch(vec![inode], target).await;
+        let order = if via_temporary { Order::Spill } else { Order::Pull };
+        let results = self.flush_batch(vec![inode], order).await;
         results.iter().filter(|(_, r)| !matches!(r, FlushResult::Done(_))).count() as u64
     }
 }

@@ -43,8 +43,8 @@ const DELETE_BATCHES_IN_FLIGHT_MAX: usize = 5;
 const DELETES_PER_BATCH_MIN: usize = 16;
 /// A delete is due after `flush_after_ms`, or after this many ms if that is sooner.
 const DELETE_DELAY_MS_MAX: u64 = 5_000;
-/// If more deletes of one bucket wait for their turn, those of the largest scope go.
-const WAITING_DELETES_MAX: u64 = 1_000_000;
+/// If more deletes of one scope wait for their turn, the further ones go.
+const WAITING_DELETES_MAX: u32 = 1_000_000;
 /// The loop's pause after a pass, for each delete that has stayed.
 const PAUSE_PER_WAITING_DELETE: Duration = Duration::from_micros(30);
 /// The longest such pause. The loop also serves the other scopes of its bucket.
@@ -56,38 +56,23 @@ pub(super) struct DeletePass {
     /// Whether a caller waits, so that all deletes are due.
     is_awaited: bool,
     /// The number of deletes that have stayed, also those that aren't due.
-    left_count: u32,
-    waiting_count_by_scope: BTreeMap<String, u64>,
-    /// The scope that had most waiting deletes in the last pass, and how many of them must go.
-    excess: Option<(String, u64)>,
+    left_count_by_scope: BTreeMap<String, u32>,
 }
 
 impl DeletePass {
-    pub(super) fn awaited() -> Self {
-        Self { is_awaited: true, ..Self::default() }
-    }
-
-    pub(super) fn into_next(self, is_awaited: bool) -> Self {
-        let excess =
-            self.waiting_count_by_scope.values().sum::<u64>().saturating_sub(WAITING_DELETES_MAX);
-        let largest = self.waiting_count_by_scope.into_iter().max_by_key(|(_, count)| *count);
-        Self { is_awaited, excess: largest.map(|(scope, _)| (scope, excess)), ..Self::default() }
+    pub(super) fn new(is_awaited: bool) -> Self {
+        Self { is_awaited, ..Self::default() }
     }
 
     pub(super) fn pause(&self) -> Duration {
-        PAUSE_MAX.min(PAUSE_PER_WAITING_DELETE * self.left_count)
+        PAUSE_MAX.min(PAUSE_PER_WAITING_DELETE * self.left_count_by_scope.values().sum::<u32>())
     }
 
-    /// Counts a delete that would wait. Returns `false` if there are too many, so that it must go.
-    fn try_add_waiter(&mut self, scope: &str) -> bool {
-        if let Some((largest, excess @ 1..)) = &mut self.excess
-            && largest == scope
-        {
-            *excess -= 1;
-            return false;
-        }
-        *self.waiting_count_by_scope.entry(scope.to_owned()).or_default() += 1;
-        true
+    /// Counts a delete that would stay. Returns `false` if its scope has too many.
+    fn try_leave(&mut self, scope: &str) -> bool {
+        let count = self.left_count_by_scope.entry(scope.to_owned()).or_default();
+        *count += 1;
+        *count <= WAITING_DELETES_MAX
     }
 }
 
@@ -158,8 +143,8 @@ impl Flusher {
         // The deletes of one second become due together, and so share their requests.
         let step_ns = delay_ns.clamp(1, 1_000_000_000);
         let now = UnixNanos(now().0 / step_ns * step_ns);
-        let mut check = OrderCheck::new(self, true);
         self.read_state(|r| {
+            let mut check = OrderCheck::new(self, r, true);
             work.retain(|w| {
                 let id = ChangeId::Delete(w.key.clone());
                 let is_delete = w.kind == PendingS3KeyOpKind::Delete;
@@ -170,14 +155,13 @@ impl Flusher {
                 let is_due =
                     pass.is_awaited || is_reached(UnixNanos(change.last.0 + delay_ns), now);
                 if r.is_delete_unordered(&w.key) == Ok(true)
-                    || is_due && !matches!(check.turn_of(r, &id, order), Turn::After(_))
+                    || is_due && !matches!(check.turn_of(&id, order), Turn::After(_))
                 {
                     return true;
                 }
-                pass.left_count += 1;
-                let must_go = is_due && !pass.try_add_waiter(&change.scope);
+                let must_go = !pass.try_leave(&change.scope) && is_due;
                 if must_go {
-                    check.count_exception(r, &change, "too many deletes wait");
+                    check.count_exception(&change, "too many deletes wait");
                 }
                 must_go
             });
@@ -187,17 +171,13 @@ impl Flusher {
 
     /// Pulls the files for which the deletes of `keys` wait. Returns such a file for each key.
     pub(crate) fn pull_blockers_of_deletes(&self, keys: &[String]) -> Vec<Option<Blocker>> {
-        let mut check = OrderCheck::new(self, false);
         let read = self.voter.read_local_state(|_, r| {
-            let blocker_of = |key: &String| match check.turn_of(
-                r,
-                &ChangeId::Delete(key.clone()),
-                Order::PullUnlessBusy,
-            ) {
+            let mut check = OrderCheck::new(self, r, false);
+            let mut turn_of = |key| check.turn_of(&ChangeId::Delete(key), Order::PullUnlessBusy);
+            Vec::from_iter(keys.iter().map(|key| match turn_of(key.clone()) {
                 Turn::After(blocker) if r.is_delete_unordered(key) != Ok(true) => Some(blocker),
                 _ => None,
-            };
-            Vec::from_iter(keys.iter().map(blocker_of))
+            }))
         });
         let blockers = read.unwrap_or_default();
         if blockers.iter().any(Option::is_some) {
@@ -414,15 +394,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn beyond_a_million_waiting_deletes_only_the_excess_of_the_largest_scope_goes() {
-        let counts = [("small/", 20), ("large/", WAITING_DELETES_MAX - 15)];
-        let count_forced_deletes = |pass: &mut DeletePass| {
-            counts.map(|(scope, count)| (0..count).filter(|_| !pass.try_add_waiter(scope)).count())
-        };
-        let mut pass = DeletePass::default();
-        assert_eq!(count_forced_deletes(&mut pass), [0, 0]);
-        pass = pass.into_next(false);
-        assert_eq!(count_forced_deletes(&mut pass), [0, 5]);
-        assert!(pass.into_next(false).excess.is_some_and(|(_, count)| count == 0));
+    fn beyond_a_million_waiting_deletes_only_the_excess_of_that_scope_goes() {
+        let mut pass = DeletePass::new(false);
+        let counts = [("large/", WAITING_DELETES_MAX + 5), ("small/", 20)];
+        let forced = counts.map(|(scope, n)| (0..n).filter(|_| !pass.try_leave(scope)).count());
+        assert_eq!(forced, [5, 0]);
     }
 }

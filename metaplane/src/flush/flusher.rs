@@ -16,7 +16,7 @@
 use super::Flusher;
 use super::group::{PlannedUpload, UploadBatch};
 use super::lanes::{FlushBatchPermit, UploadSizeClass};
-use super::order::{Blocker, Order, Target, Turn};
+use super::order::{Order, Turn};
 use super::result::FlushResult;
 use super::round::{DirtyQueueScan, FlushUrgency, InodesDueForFlush, VolumeOrTopLevelDir};
 use super::tracker::{ActiveInodeFlush, FlushingInodesGuard};
@@ -250,7 +250,7 @@ impl Flusher {
         ended: impl Fn(InodeId, &FlushResult) + Sync,
     ) -> Vec<(InodeId, FlushResult)> {
         let PlannedFlushBatch { small_uploads: small, large_upload_batches: large } =
-            self.plan_flush_batch(inodes, Target::OwnKey(order), batch_permit).await;
+            self.plan_flush_batch(inodes, order, batch_permit).await;
         let note = |results: &[(InodeId, FlushResult)]| {
             self.record_flush_results(results);
             results.iter().for_each(|(inode, result)| ended(*inode, result));
@@ -306,8 +306,8 @@ impl Flusher {
             if let Some(failure) = refused.filter(|_| self.flush_tracker.is_inode_in_backoff(at)) {
                 return refused_for(at, &failure.error_message);
             }
-            let target = if via_temporary { Target::TemporaryKey } else { Target::OwnKey(order) };
-            let result = self.flush_single_inode(at, target, batch_permit).await;
+            let own_order = if via_temporary { Order::Spill } else { order };
+            let result = self.flush_single_inode(at, own_order, batch_permit).await;
             match result {
                 FlushResult::Refused(_) => {
                     self.record_flush_results(&[(at, result)]);
@@ -322,7 +322,7 @@ impl Flusher {
                 // open. Its object occupies an S3 key that another file needs, but has no new path
                 // to move to. So move the object to a temporary key.
                 FlushResult::Skipped | FlushResult::Waits(_) if !via_temporary => {
-                    let moved = self.flush_single_inode(at, Target::TemporaryKey, batch_permit);
+                    let moved = self.flush_single_inode(at, Order::Spill, batch_permit);
                     if let FlushResult::Refused(why) = moved.await {
                         return refused_for(at, &why);
                     }
@@ -334,9 +334,7 @@ impl Flusher {
             // still occupied, that flush returns `Blocked` again.
             match chain.pop() {
                 Some(first) if chain.is_empty() => {
-                    return self
-                        .flush_single_inode(first, Target::OwnKey(order), batch_permit)
-                        .await;
+                    return self.flush_single_inode(first, order, batch_permit).await;
                 }
                 Some(waiting) => next = Some(waiting),
                 None => break,
@@ -348,18 +346,18 @@ impl Flusher {
     async fn flush_single_inode(
         &self,
         inode: InodeId,
-        target: Target,
+        order: Order,
         batch_permit: Option<&FlushBatchPermit>,
     ) -> FlushResult {
         if let Some(shard) = self.remote_shard_of_inode(inode) {
             // This inode's S3 object is in the way of another file's upload, but the inode was
             // renamed to another metadata shard. Only that shard can flush the inode, and so move
             // the object off its old key.
-            let via_temporary = target == Target::TemporaryKey;
+            let via_temporary = order == Order::Spill;
             return self.ask_shard_to_flush_renamed_inode(shard, inode, via_temporary).await;
         }
         let PlannedFlushBatch { small_uploads: small, large_upload_batches: large } =
-            self.plan_flush_batch(vec![inode], target, batch_permit).await;
+            self.plan_flush_batch(vec![inode], order, batch_permit).await;
         if let Some(batch_permit) = batch_permit.filter(|_| !large.is_empty()) {
             batch_permit.release();
         }
@@ -377,12 +375,12 @@ impl Flusher {
     pub(crate) async fn flush_batch(
         &self,
         inodes: Vec<InodeId>,
-        target: Target,
+        order: Order,
     ) -> Vec<(InodeId, FlushResult)> {
         let mut batches = Vec::new();
         for (_, inodes) in self.group_by_bucket(&inodes) {
             batches.push(async move {
-                let planned = self.plan_flush_batch(inodes, target, None).await;
+                let planned = self.plan_flush_batch(inodes, order, None).await;
                 self.upload_planned_batch(planned).await
             });
         }
@@ -400,7 +398,7 @@ impl Flusher {
     async fn plan_flush_batch(
         &self,
         inodes: Vec<InodeId>,
-        target: Target,
+        order: Order,
         batch_permit: Option<&FlushBatchPermit>,
     ) -> PlannedFlushBatch<'_> {
         // An error here means a damaged record. It is ignored, because the flush itself reports it.
@@ -427,7 +425,7 @@ impl Flusher {
                 lacks_data_node: false,
             }
         };
-        let turns = self.check_turns(&inodes, target);
+        let turns = self.check_turns(&inodes, order);
         let result_of = |inode| match turns.get(&inode) {
             Some(Turn::After(blocker)) => FlushResult::Waits(*blocker),
             _ => FlushResult::Skipped,
@@ -457,9 +455,7 @@ impl Flusher {
             }
         }
         if !ready.is_empty() {
-            match self
-                .seal_inodes_and_plan_uploads(&ready, target, &turns, &mut small.results)
-                .await
+            match self.seal_inodes_and_plan_uploads(&ready, order, &turns, &mut small.results).await
             {
                 Ok(planned) => uploads = planned,
                 Err(e) => small.fail_unfinished(&e.to_string()),
@@ -520,11 +516,11 @@ impl Flusher {
     async fn seal_inodes_and_plan_uploads(
         &self,
         inodes: &[InodeId],
-        target: Target,
+        order: Order,
         turns: &HashMap<InodeId, Turn>,
         results: &mut HashMap<InodeId, FlushResult>,
     ) -> FsResult<Vec<PlannedUpload>> {
-        let via_temporary_key = target == Target::TemporaryKey;
+        let via_temporary_key = order == Order::Spill;
         let begin = Command::FlushBegin { inodes: inodes.to_vec(), via_temporary_key };
         let reply = self.submit_server_command(begin).await?;
         let CommandReply::Tickets(tickets) = reply else { return Err(unexpected_reply(&reply)) };
@@ -604,7 +600,7 @@ impl Flusher {
                 FlushPlan::Clean => drop(results.insert(inode, FlushResult::Done(0))),
                 FlushPlan::Gone => drop(results.insert(inode, FlushResult::Done(0))),
                 FlushPlan::OutOfTurn(_) => {
-                    results.insert(inode, FlushResult::Waits(Blocker::Unknown));
+                    results.insert(inode, FlushResult::Waits(None));
                 }
                 FlushPlan::Blocked { blocker } => {
                     results.insert(inode, FlushResult::Blocked(blocker));

@@ -207,13 +207,12 @@ impl Flusher {
         mut unanswered: UnansweredRequestsByNonce,
     ) {
         let tick = self.config.timings.idle_loop_interval();
-        let mut pass = DeletePass::default();
         while !stop.is_stopped_after_wakeup(&bucket.key_ops_due, tick).await {
             let is_awaited = bucket.are_deletes_urgent.swap(false, Ordering::AcqRel);
             if !self.bucket_manager.owns(bucket) {
                 continue;
             }
-            pass = pass.into_next(is_awaited);
+            let mut pass = DeletePass::new(is_awaited);
             let work = self.process_pending_s3_key_ops(bucket, &stop, &mut unanswered, &mut pass);
             if let Err(e) = work.await {
                 tracing::debug!(error = %e, "working on S3 keys failed; retrying");
@@ -303,7 +302,7 @@ impl Flusher {
             let Some(last) = page.last() else { break };
             rest = &rest[rest.partition_point(|key| *key <= last.key).max(1)..];
             page.retain(|w| w.key >= *first && keys.binary_search(&w.key).is_ok());
-            self.retain_due_deletes(&mut page, &mut DeletePass::awaited(), Order::Pull)?;
+            self.retain_due_deletes(&mut page, &mut DeletePass::new(true), Order::Pull)?;
             work.append(&mut page);
         }
         self.send_due_s3_deletes(&work).await

@@ -18,7 +18,9 @@ use ebb_metaplane_protocol::admin::BucketOrderStatus;
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use ebb_namespace::{ChangeId, QUEUE_DELAY_NS, Rank, StateReader, UnstoredChange};
 use ebb_voter::raft::clock::now;
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::mem::replace;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
@@ -43,7 +45,6 @@ const PULLED_FILES_MAX: usize = 10_000;
 const WAITING_SCOPE_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of waits that `ebb status` shows for one metadata shard.
 const REPORTED_WAITS_MAX: usize = 5;
-const END_OF_TIME: UnixNanos = UnixNanos(i64::MAX);
 
 /// How a flush treats the order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,25 +57,13 @@ pub(crate) enum Order {
     PullUnlessBusy,
     /// Nothing waits, as for a write-through call.
     Ignore,
+    /// Nothing waits, because the file is spilled: it gets a temporary key, which no reader sees.
+    Spill,
 }
 
-/// Where a flush stores a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Target {
-    /// At the key of its path, in this order.
-    OwnKey(Order),
-    /// At a key below `.ebb/`, which no reader sees. That needs no order.
-    TemporaryKey,
-}
-
-/// What a change waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Blocker {
-    /// A file that isn't in the bucket yet.
-    File(InodeId),
-    /// The walk of a renamed directory, or a change that may be on its way to the leader.
-    Unknown,
-}
+/// The file that a change waits for. `None` stands for the walk of a renamed directory, or for a
+/// change that may be on its way to the leader.
+pub(crate) type Blocker = Option<InodeId>;
 
 /// Whether a change may go to the bucket now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,42 +79,30 @@ pub(super) enum Turn {
 /// What stands before the changes of one rank in one scope. One search serves all their horizons.
 #[derive(Debug, Default)]
 struct Blockers {
-    /// The horizons that each blocker holds back. Lower ranks come first.
-    spans: Vec<(Range<UnixNanos>, Blocker)>,
-    /// The time in which all lasting opens overlap, and the file that was heard of least recently.
-    lasting_opens: Option<(Range<UnixNanos>, InodeId)>,
+    /// Those that hold back each horizon from their `first` on. Lower ranks come first.
+    closed: Vec<(UnixNanos, Blocker)>,
+    /// The files with a lasting open, each with its `first` and the time of that open.
+    open: Vec<(UnixNanos, Range<UnixNanos>, InodeId)>,
     /// The earliest horizon for which the order gives way, and why.
     exception: Option<(UnixNanos, &'static str)>,
     are_pulled: bool,
 }
 
 impl Blockers {
-    /// Adds an open file. It blocks the changes from before this open, and those that it has not
-    /// outlasted yet.
-    fn add_open_file(&mut self, first: UnixNanos, open: Range<UnixNanos>, inode: InodeId) {
-        if first < open.start {
-            self.spans.push((first..open.start, Blocker::File(inode)));
-        }
-        let (overlap, quietest) = self.lasting_opens.get_or_insert((open.clone(), inode));
-        overlap.start = overlap.start.max(open.start);
-        if open.end < overlap.end {
-            (overlap.end, *quietest) = (open.end, inode);
-        }
-    }
-
+    /// An open file blocks the changes from before its open, and those that it has not outlasted.
     fn first_for(&self, waiter: &UnstoredChange, horizon: UnixNanos) -> Option<Blocker> {
-        let closed = self.spans.iter().find(|(span, _)| span.contains(&horizon));
-        closed.map(|(_, blocker)| *blocker).or_else(|| {
-            let (open, inode) = self.lasting_opens.clone()?;
-            // No log would outlast the last change of a file that is rewritten every few seconds.
-            let may_use_first = waiter.last >= later(waiter.first, OPEN_FILE_WAIT)
-                && (waiter.is_busy(now()) || is_reached(horizon, now()));
-            let change = match may_use_first && open.start <= waiter.first {
-                true => waiter.first,
-                false => UnixNanos(horizon.0 - QUEUE_DELAY_NS),
-            };
-            (open.end <= later(change, OPEN_FILE_WAIT)).then_some(Blocker::File(inode))
-        })
+        if let Some((_, blocker)) = self.closed.iter().find(|(first, _)| *first <= horizon) {
+            return Some(*blocker);
+        }
+        // No log would outlast the last change of a file that is rewritten every few seconds.
+        let may_use_first = waiter.last >= later(waiter.first, OPEN_FILE_WAIT)
+            && (waiter.is_busy(now()) || is_reached(horizon, now()));
+        let last = UnixNanos(horizon.0 - QUEUE_DELAY_NS);
+        let open = self.open.iter().find(|(first, open, _)| {
+            let at = if may_use_first && open.start <= waiter.first { waiter.first } else { last };
+            (*first..open.start).contains(&horizon) || open.end <= later(at, OPEN_FILE_WAIT)
+        });
+        open.map(|(_, _, inode)| Some(*inode))
     }
 
     fn give_way_from(&mut self, first: UnixNanos, why: &'static str) {
@@ -133,7 +110,7 @@ impl Blockers {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct WaitingScope {
     waiter: ChangeId,
     blocker: InodeId,
@@ -148,8 +125,8 @@ pub(super) struct OrderTracker {
     /// The last wait in each scope. A scope without a dirty file has none for long.
     waiting_scopes: BTreeMap<String, WaitingScope>,
     pulled_files: BTreeMap<InodeId, BucketId>,
-    exception_count: u64,
-    last_exception: Option<String>,
+    /// How often the order has given way, and the last such case.
+    exceptions: (u64, Option<String>),
 }
 
 impl OrderTracker {
@@ -159,10 +136,6 @@ impl OrderTracker {
         let taken = self.pulled_files.extract_if(.., |_, own| *own == bucket);
         taken.map(|(inode, _)| inode).collect()
     }
-}
-
-fn turn_as_of(r: StateReader<'_>) -> FsResult<Turn> {
-    Ok(Turn::Now { checked_at: r.last_applied_command_sequence()? })
 }
 
 fn later(time: UnixNanos, by: Duration) -> UnixNanos {
@@ -180,94 +153,80 @@ pub(super) fn is_reached(time: UnixNanos, now: UnixNanos) -> bool {
     time <= now || is_far_ahead(time, now)
 }
 
-/// Checks the order of some changes. It remembers its searches, so use it with one state only.
+/// Checks the order of some changes in one state, and remembers its searches.
 pub(super) struct OrderCheck<'a> {
     flusher: &'a Flusher,
+    r: StateReader<'a>,
     /// Whether the changes that may go are sent next. Only then exceptions are counted.
     is_final: bool,
     blockers: HashMap<(String, Rank), Blockers>,
-    has_delegations: Option<bool>,
+    /// Only the holder of a delegation can have a closed file that the leader doesn't know.
+    has_delegations: OnceCell<bool>,
 }
 
 impl<'a> OrderCheck<'a> {
-    pub(super) fn new(flusher: &'a Flusher, is_final: bool) -> Self {
-        Self { flusher, is_final, blockers: HashMap::new(), has_delegations: None }
+    pub(super) fn new(flusher: &'a Flusher, r: StateReader<'a>, is_final: bool) -> Self {
+        Self { flusher, r, is_final, blockers: HashMap::new(), has_delegations: OnceCell::new() }
     }
 
     /// Decides whether a change may go now. A damaged record has no order: the flush reports it.
-    pub(super) fn turn_of(&mut self, r: StateReader<'_>, id: &ChangeId, order: Order) -> Turn {
-        if order == Order::Ignore {
-            return Turn::Unordered;
-        }
-        let turn = match r.unstored_change(id) {
-            Ok(Some(change)) if change.rank > Rank::New => {
-                self.turn_of_waiter(r, id, &change, order)
-            }
-            _ => turn_as_of(r),
-        };
-        turn.unwrap_or(Turn::Unordered)
+    pub(super) fn turn_of(&mut self, id: &ChangeId, order: Order) -> Turn {
+        self.find_turn(id, order).unwrap_or(Turn::Unordered)
     }
 
-    fn turn_of_waiter(
-        &mut self,
-        r: StateReader<'_>,
-        id: &ChangeId,
-        change: &UnstoredChange,
-        mut order: Order,
-    ) -> FsResult<Turn> {
-        let (now, mut horizon) = (now(), r.horizon_of(change)?);
-        let mut exception = None;
+    fn find_turn(&mut self, id: &ChangeId, mut order: Order) -> FsResult<Turn> {
+        let (r, now) = (self.r, now());
+        if matches!(order, Order::Ignore | Order::Spill) {
+            return Ok(Turn::Unordered);
+        }
+        let Some(change) = &r.unstored_change(id)?.filter(|change| change.rank > Rank::New) else {
+            return Ok(Turn::Now { checked_at: r.last_applied_command_sequence()? });
+        };
+        let (mut horizon, mut exception) = (r.horizon_of(change)?, None);
         if let ChangeId::Store(inode) = *id {
             // A new log that didn't wait would push the rotated one to a temporary key.
             let occupant = r.inode_backed_by_s3_key(&change.s3_key)?.filter(|at| *at != inode);
             let is_key_free = occupant.is_none_or(|at| r.s3_key_of_inode_id(at) == Ok(None));
             let is_exempt = r.has_left_its_scope(inode, change)?
-                || self.lasting_open(r, inode, change.first)?.is_some();
+                || self.lasting_open(inode, change.first)?.is_some();
             if r.is_write_through(inode)? || is_exempt && is_key_free {
                 return Ok(Turn::Unordered);
             }
             if r.has_outdated_key(inode, change)? {
-                return Ok(Turn::After(Blocker::Unknown));
+                return Ok(Turn::After(None));
             }
             let limit = self.end_of_patience(change, now);
             if horizon > limit && now > limit {
                 (horizon, exception) = (limit, Some("it changes faster than S3 can follow"));
             }
         }
+        let blockers = self.blockers_of(change)?;
+        let Some(blocker) = blockers.first_for(change, horizon) else {
+            let passed_over = blockers.exception.filter(|(from, _)| *from <= horizon);
+            let has_holders = || r.delegation_holders_and_epochs(VolumeId::NONE) != Ok(Vec::new());
+            let is_early = !is_reached(horizon, now) && !change.is_busy(now);
+            if is_early && *self.has_delegations.get_or_init(has_holders) {
+                return Ok(Turn::After(None));
+            }
+            if let Some(why) = exception.or(passed_over.map(|(_, why)| why)) {
+                self.count_exception(change, why);
+            }
+            let checked_at = r.last_applied_command_sequence()?;
+            return Ok(exception.map_or(Turn::Now { checked_at }, |_| Turn::Unordered));
+        };
         let flush_after = Duration::from_millis(self.flusher.config.timings.flush_after_ms);
         if order == Order::Keep && now >= later(change.first, flush_after + PULL_AFTER) {
             order = Order::Pull;
         }
-        let is_busy = change.is_busy(now);
-        let blocker = match self.search(r, change, horizon, order)? {
-            Ok(_) if !is_reached(horizon, now) && !is_busy && self.has_delegations(r)? => {
-                Blocker::Unknown
-            }
-            Ok(passed_over) => {
-                if let Some(why) = exception.or(passed_over) {
-                    self.count_exception(r, change, why);
-                }
-                return if exception.is_some() { Ok(Turn::Unordered) } else { turn_as_of(r) };
-            }
-            Err(_) if is_busy && order == Order::PullUnlessBusy => {
-                self.count_exception(r, change, "a flush needs it, and it keeps changing");
-                return Ok(Turn::Unordered);
-            }
-            Err(blocker) => blocker,
-        };
-        if let Blocker::File(blocker) = blocker {
-            self.record_wait(r, id, change, blocker)?;
+        if order != Order::Keep && !replace(&mut self.blockers_of(change)?.are_pulled, true) {
+            change.rank.lower().try_for_each(|rank| self.pull(change, rank, horizon, order))?;
         }
+        if order == Order::PullUnlessBusy && change.is_busy(now) {
+            self.count_exception(change, "a flush needs it, and it keeps changing");
+            return Ok(Turn::Unordered);
+        }
+        self.record_wait(id, change, blocker)?;
         Ok(Turn::After(blocker))
-    }
-
-    /// Only the holder of a delegation can have a closed file that the leader doesn't know.
-    fn has_delegations(&mut self, r: StateReader<'_>) -> FsResult<bool> {
-        if self.has_delegations.is_none() {
-            self.has_delegations =
-                Some(!r.delegation_holders_and_epochs(VolumeId::NONE)?.is_empty());
-        }
-        Ok(self.has_delegations == Some(true))
     }
 
     /// Returns the time after which the further changes of a file no longer count (R282).
@@ -279,60 +238,34 @@ impl<'a> OrderCheck<'a> {
 
     /// Returns the time for which a writer has certainly had the file open, if that reaches
     /// [`OPEN_FILE_WAIT`] beyond the open and beyond `since`.
-    fn lasting_open(
-        &self,
-        r: StateReader<'_>,
-        inode: InodeId,
-        since: UnixNanos,
-    ) -> FsResult<Option<Range<UnixNanos>>> {
-        Ok(r.writers_of_file(inode)?.into_iter().find_map(|(session, opened_at)| {
+    fn lasting_open(&self, file: InodeId, since: UnixNanos) -> FsResult<Option<Range<UnixNanos>>> {
+        Ok(self.r.writers_of_file(file)?.into_iter().find_map(|(session, opened_at)| {
             let heard_at = self.flusher.session_contacts.last_heard_at(session)?;
             let end = later(since.max(opened_at), OPEN_FILE_WAIT);
             match heard_at >= end {
                 true => Some(opened_at..heard_at),
-                false => is_far_ahead(end, now()).then_some(opened_at..END_OF_TIME),
+                false => is_far_ahead(end, now()).then_some(opened_at..UnixNanos(i64::MAX)),
             }
         }))
     }
 
-    /// Returns the first blocker of a change with this horizon, or else why the order gives way, if
-    /// it does. Pulls the blockers unless `order` is [`Order::Keep`].
-    fn search(
-        &mut self,
-        r: StateReader<'_>,
-        waiter: &UnstoredChange,
-        horizon: UnixNanos,
-        order: Order,
-    ) -> FsResult<Result<Option<&'static str>, Blocker>> {
+    fn blockers_of(&mut self, waiter: &UnstoredChange) -> FsResult<&mut Blockers> {
         let question = (waiter.scope.clone(), waiter.rank);
-        let mut blockers = match self.blockers.remove(&question) {
-            Some(known) => known,
-            None => self.find_blockers(r, waiter)?,
-        };
-        let found = match blockers.first_for(waiter, horizon) {
-            Some(blocker) => Err(blocker),
-            None => Ok(blockers.exception.filter(|(from, _)| *from <= horizon).map(|(_, why)| why)),
-        };
-        if found.is_err() && order != Order::Keep && !blockers.are_pulled {
-            for rank in Rank::ALL.into_iter().filter(|rank| *rank < waiter.rank) {
-                self.pull(r, waiter, rank, horizon, order)?;
-            }
-            blockers.are_pulled = true;
-        }
-        self.blockers.insert(question, blockers);
-        Ok(found)
+        let known = self.blockers.remove(&question);
+        let blockers = known.map_or_else(|| self.find_blockers(waiter), Ok)?;
+        Ok(self.blockers.entry(question).or_insert(blockers))
     }
 
     /// Reads each lower rank up to its first file that blocks without an exception.
-    fn find_blockers(&self, r: StateReader<'_>, waiter: &UnstoredChange) -> FsResult<Blockers> {
-        let mut blockers = Blockers::default();
+    fn find_blockers(&self, waiter: &UnstoredChange) -> FsResult<Blockers> {
+        let (r, mut blockers) = (self.r, Blockers::default());
         // The files that S3 has refused for long, and whether one of them was refused just now.
         let (mut refused, mut is_attempt_due) = (Vec::new(), false);
-        for rank in Rank::ALL.into_iter().filter(|rank| *rank < waiter.rank) {
+        for rank in waiter.rank.lower() {
             for queued in r.queued_changes(&waiter.scope, rank) {
                 let (first, id) = queued?;
                 let ChangeId::Store(inode) = id else {
-                    blockers.spans.push((first..END_OF_TIME, Blocker::Unknown));
+                    blockers.closed.push((first, None));
                     break;
                 };
                 let failure = self.flusher.flush_tracker.flush_failures.get(&inode);
@@ -352,17 +285,15 @@ impl<'a> OrderCheck<'a> {
                 let Some(change) = r.unstored_change(&id)? else { continue };
                 if failure.is_some() && r.is_s3_prefix_in_use(&format!("{}/", change.s3_key)) {
                     // The file may need the deletes of an old directory of its name (R269).
-                } else if let Some(open) = self.lasting_open(r, inode, UnixNanos(0))? {
-                    blockers.add_open_file(first, open, inode);
+                } else if let Some(open) = self.lasting_open(inode, UnixNanos(0))? {
+                    blockers.open.push((first, open, inode));
                 } else if change.replaces_unstored_file
                     && change.last > self.end_of_patience(&change, now())
                 {
-                    blockers.give_way_from(
-                        first,
-                        "an earlier file is replaced faster than S3 can follow",
-                    );
+                    let why = "an earlier file is replaced faster than S3 can follow";
+                    blockers.give_way_from(first, why);
                 } else {
-                    blockers.spans.push((first..END_OF_TIME, Blocker::File(inode)));
+                    blockers.closed.push((first, Some(inode)));
                     break;
                 }
             }
@@ -371,9 +302,7 @@ impl<'a> OrderCheck<'a> {
             Some((first, _)) if is_attempt_due => {
                 blockers.give_way_from(first, "S3 refuses an earlier file")
             }
-            Some((first, inode)) => {
-                blockers.spans.insert(0, (first..END_OF_TIME, Blocker::File(inode)))
-            }
+            Some((first, inode)) => blockers.closed.insert(0, (first, Some(inode))),
             None => {}
         }
         Ok(blockers)
@@ -383,7 +312,6 @@ impl<'a> OrderCheck<'a> {
     /// file stays as it is, unless it was opened again after the `horizon`.
     fn pull(
         &self,
-        r: StateReader<'_>,
         waiter: &UnstoredChange,
         rank: Rank,
         horizon: UnixNanos,
@@ -391,7 +319,7 @@ impl<'a> OrderCheck<'a> {
     ) -> FsResult<()> {
         let (tracker, bucket) = (&self.flusher.flush_tracker, BucketId::of_key(&waiter.s3_key));
         let (mut count, mut is_new) = (0, false);
-        for queued in r.queued_changes(&waiter.scope, rank) {
+        for queued in self.r.queued_changes(&waiter.scope, rank) {
             let (first, ChangeId::Store(inode)) = queued? else { continue };
             // A refused rename is retried for as long as a change waits for it.
             if let Some(failure) = tracker.flush_failures.get(&inode) {
@@ -405,7 +333,7 @@ impl<'a> OrderCheck<'a> {
             {
                 let stays =
                     |(_, opened_at): &(_, UnixNanos)| !(first..*opened_at).contains(&horizon);
-                if r.writers_of_file(inode)?.iter().any(stays) {
+                if self.r.writers_of_file(inode)?.iter().any(stays) {
                     continue;
                 }
                 let pulled = &mut self.flusher.order_tracker().pulled_files;
@@ -423,14 +351,9 @@ impl<'a> OrderCheck<'a> {
         Ok(())
     }
 
-    fn record_wait(
-        &self,
-        r: StateReader<'_>,
-        id: &ChangeId,
-        change: &UnstoredChange,
-        by: InodeId,
-    ) -> FsResult<()> {
-        let tracker = &self.flusher.flush_tracker;
+    fn record_wait(&self, id: &ChangeId, change: &UnstoredChange, by: Blocker) -> FsResult<()> {
+        let Some(by) = by else { return Ok(()) };
+        let (r, tracker) = (self.r, &self.flusher.flush_tracker);
         let has_failed = match tracker.flush_failures.get(&by).map(|failure| failure.cause) {
             // A file that is replaced during each upload finds its key busy, though S3 works.
             Some(FailureCause::KeyBusy) => r
@@ -450,15 +373,15 @@ impl<'a> OrderCheck<'a> {
         Ok(())
     }
 
-    pub(super) fn count_exception(&self, r: StateReader<'_>, change: &UnstoredChange, why: &str) {
+    pub(super) fn count_exception(&self, change: &UnstoredChange, why: &str) {
         if !self.is_final {
             return;
         }
-        let text = format!("the order gives way for /{}: {why}", r.path_of_key(&change.s3_key));
+        let text =
+            format!("the order gives way for /{}: {why}", self.r.path_of_key(&change.s3_key));
         tracing::warn!("{text}");
-        let mut tracker = self.flusher.order_tracker();
-        tracker.exception_count += 1;
-        tracker.last_exception = Some(text);
+        let exceptions = &mut self.flusher.order_tracker().exceptions;
+        *exceptions = (exceptions.0 + 1, Some(text));
     }
 }
 
@@ -473,11 +396,10 @@ impl Flusher {
     }
 
     /// Decides which of these files may be stored now. A file that is missing has no order.
-    pub(super) fn check_turns(&self, inodes: &[InodeId], target: Target) -> HashMap<InodeId, Turn> {
-        let Target::OwnKey(order) = target else { return HashMap::new() };
-        let mut check = OrderCheck::new(self, true);
+    pub(super) fn check_turns(&self, inodes: &[InodeId], order: Order) -> HashMap<InodeId, Turn> {
         let read = self.voter.read_local_state(|_, r| {
-            inodes.iter().map(|id| (*id, check.turn_of(r, &ChangeId::Store(*id), order))).collect()
+            let mut check = OrderCheck::new(self, r, true);
+            inodes.iter().map(|id| (*id, check.turn_of(&ChangeId::Store(*id), order))).collect()
         });
         // Without its state the leader can't begin a flush, either.
         read.unwrap_or_default()
@@ -486,7 +408,7 @@ impl Flusher {
     /// Returns the failure of a blocker's last flush, unless that flush runs again, or only waits
     /// for a data node to start.
     pub(crate) fn failure_of_blocker(&self, blocker: Blocker) -> Option<S3WriteFailure> {
-        let Blocker::File(inode) = blocker else { return None };
+        let inode = blocker?;
         let failure = self.flush_tracker.flush_failures.get(&inode)?;
         let is_running = self.flush_tracker.is_inode_being_flushed(inode);
         (failure.cause != FailureCause::NoDataNode && !is_running).then_some(failure)
@@ -501,7 +423,7 @@ impl Flusher {
 
     /// Says what a change waits for, in words that follow the change's name.
     pub(crate) fn describe_wait(&self, blocker: Blocker) -> String {
-        let Blocker::File(inode) = blocker else { return "waits for earlier changes".into() };
+        let Some(inode) = blocker else { return "waits for earlier changes".into() };
         let why = self.flush_failure_reason(inode).map(|why| format!(": {why}"));
         let path = self.path_text(inode);
         format!("waits for {path}, which is not in the bucket yet{}", why.unwrap_or_default())
@@ -510,22 +432,17 @@ impl Flusher {
     /// Returns the waits and exceptions of this metadata shard, for `ebb status`.
     pub(super) fn order_status(&self) -> BucketOrderStatus {
         let tracker = self.order_tracker();
-        let mut status = BucketOrderStatus {
-            waits: Vec::new(),
-            exception_count: tracker.exception_count,
-            last_exception: tracker.last_exception.clone(),
-        };
-        let waits = tracker.waiting_scopes.values().map(|s| (s.waiter.clone(), s.blocker));
-        let waits = Vec::from_iter(waits);
+        let (exception_count, last_exception) = tracker.exceptions.clone();
+        let waits = Vec::from_iter(tracker.waiting_scopes.values().cloned());
         drop(tracker);
         let change_of = |id: &ChangeId| self.read_state(|r| r.unstored_change(id)).ok().flatten();
-        let describe = |(waiter, blocker): (ChangeId, InodeId)| {
+        let describe = |WaitingScope { waiter, blocker, .. }| {
             change_of(&ChangeId::Store(blocker))?;
             let path = self.key_text(&change_of(&waiter)?.s3_key);
             let kind = if matches!(waiter, ChangeId::Delete(_)) { "the delete of " } else { "" };
-            Some(format!("{kind}/{path} {}", self.describe_wait(Blocker::File(blocker))))
+            Some(format!("{kind}/{path} {}", self.describe_wait(Some(blocker))))
         };
-        status.waits.extend(waits.into_iter().filter_map(describe).take(REPORTED_WAITS_MAX));
-        status
+        let waits = waits.into_iter().filter_map(describe).take(REPORTED_WAITS_MAX).collect();
+        BucketOrderStatus { waits, exception_count, last_exception }
     }
 }

@@ -171,7 +171,6 @@ impl Flusher {
     /// pass. A pulled file pulls its own blockers, because its waiter needs them, too.
     fn waits_for_its_turn(
         &self,
-        r: StateReader<'_>,
         check: &mut OrderCheck<'_>,
         scan: &DirtyQueueScan,
         urgency: FlushUrgency,
@@ -179,7 +178,7 @@ impl Flusher {
     ) -> bool {
         let is_needed = urgency == FlushUrgency::All || scan.pulled_files.contains(&dirty.inode);
         let order = if is_needed { Order::Pull } else { Order::Keep };
-        let Turn::After(blocker) = check.turn_of(r, &ChangeId::Store(dirty.inode), order) else {
+        let Turn::After(blocker) = check.turn_of(&ChangeId::Store(dirty.inode), order) else {
             return false;
         };
         // Behind a file that keeps failing, data would fill the nodes without counting as stuck
@@ -218,13 +217,13 @@ impl Flusher {
                 let is_at_end = page.is_empty();
                 let read = &self.event_counters.dirty_queue_entries_read;
                 read.fetch_add(page.len() as u64, Ordering::Relaxed);
-                let mut order = OrderCheck::new(self, false);
+                let mut order = OrderCheck::new(self, r, false);
                 for dirty in page {
                     if due.dirty_inodes.len() == FLUSH_BATCH_INODES_MAX {
                         break;
                     }
                     scan.queue_cursor = Some((dirty.dirtied_at, dirty.inode));
-                    if !self.waits_for_its_turn(r, &mut order, scan, urgency, &dirty) {
+                    if !self.waits_for_its_turn(&mut order, scan, urgency, &dirty) {
                         self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, &mut due);
                     }
                 }
@@ -271,11 +270,11 @@ impl Flusher {
             let step = self.voter.read_local_state_then_yield(|_, r| -> FsResult<()> {
                 let (begun, room) =
                     (Instant::now(), FLUSH_BATCH_INODES_MAX - due.dirty_inodes.len());
-                let mut order = OrderCheck::new(self, false);
+                let mut order = OrderCheck::new(self, r, false);
                 for inode in std::iter::from_fn(|| inodes.pop_first()).take(room) {
                     let young = r.dirty_inode(inode)?.filter(|d| d.dirtied_at > older_than);
                     if let Some(dirty) = young
-                        && !self.waits_for_its_turn(r, &mut order, scan, urgency, &dirty)
+                        && !self.waits_for_its_turn(&mut order, scan, urgency, &dirty)
                     {
                         self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, due);
                     }

@@ -10,7 +10,7 @@
 
 use super::Flusher;
 use super::flusher::FLUSH_BATCH_INODES_MAX;
-use super::order::{Order, OrderCheck, Target, Turn};
+use super::order::{Order, OrderCheck, Turn};
 use super::result::FlushResult;
 use crate::base::{StopSignal, fs_error};
 use ebb_dataplane_protocol::control::CoreStats;
@@ -166,18 +166,18 @@ impl Flusher {
         &self,
         mut inodes: Vec<InodeId>,
     ) -> FsResult<u64> {
-        let mut check = OrderCheck::new(self, false);
         let read = self.voter.read_local_state(|_, r| {
+            let mut check = OrderCheck::new(self, r, false);
             inodes.retain(|&inode| {
                 let has_data =
                     || r.unflushed_change(inode).ok().flatten().is_some_and(|c| !c.is_whole_in_s3);
-                let turn = check.turn_of(r, &ChangeId::Store(inode), Order::Pull);
+                let turn = check.turn_of(&ChangeId::Store(inode), Order::Pull);
                 r.s3_key_of_inode_id(inode) == Ok(None)
                     || matches!(turn, Turn::After(_)) && has_data()
             })
         });
         read.map_err(fs_error)?;
-        let results = self.flush_batch(inodes, Target::TemporaryKey).await;
+        let results = self.flush_batch(inodes, Order::Spill).await;
         self.record_flush_results(&results);
         let mut failed = 0;
         for (_, result) in results {

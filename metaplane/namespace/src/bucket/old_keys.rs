@@ -4,9 +4,8 @@
 
 use crate::StateReader;
 use crate::bucket::key_state::{S3KeyState, S3ObjectMutation};
-use crate::state::dirtiness::FlushPhase;
+use crate::state::dirtiness::{FlushPhase, is_reserved_key};
 use crate::state::tables::*;
-use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::{BucketId, InodeId, ProtocolVersion, codec};
 use ebb_metaplane_protocol::FsResult;
 
@@ -67,7 +66,7 @@ impl StateReader<'_> {
                 (Some(inode), _) => self.is_at_or_below(inode, top),
                 (None, Some(prefix)) => Ok(s3_key.starts_with(prefix)
                     && BucketId::of_key(&s3_key) == BucketId::of_key(prefix)
-                    && !object_key(&s3_key).starts_with(".ebb/")),
+                    && !is_reserved_key(&s3_key)),
                 (None, None) => Ok(false),
             };
             if state.needs_delete && (is_chosen(&s3_key) || is_old_key()?) {
@@ -158,8 +157,8 @@ impl StateReader<'_> {
 impl CommandContext<'_> {
     /// Records that the object of `inode` has moved away from `s3_key`, if that is to be deleted.
     pub(crate) fn record_old_key_of_inode(&mut self, s3_key: &str, inode: InodeId) -> FsResult<()> {
-        let is_recorded = self.reader().cluster_version() >= ProtocolVersion(2)
-            && !object_key(s3_key).starts_with(".ebb/");
+        let is_recorded =
+            self.reader().cluster_version() >= ProtocolVersion(2) && !is_reserved_key(s3_key);
         match self.reader().stored_s3_key_state(s3_key)? {
             Some(state) if is_recorded => {
                 self.save_s3_key_state(s3_key, &S3KeyState { left_by: Some(inode), ..state })

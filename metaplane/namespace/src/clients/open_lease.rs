@@ -7,10 +7,9 @@
 //! session has an open lease on it.
 
 use crate::StateReader;
-use crate::state::dirtiness::FlushPhase;
+use crate::state::dirtiness::{FlushPhase, is_reserved_key};
 use crate::state::inode::Inode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId};
 use ebb_metaplane_protocol::{Attr, FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,11 +28,7 @@ impl Inode {
             FlushPhase::Flushing(flush) => Some(&flush.s3_key),
             _ => None,
         };
-        stored
-            .into_iter()
-            .chain(coming)
-            .map(String::as_str)
-            .find(|key| !object_key(key).starts_with(".ebb/"))
+        stored.into_iter().chain(coming).map(String::as_str).find(|key| !is_reserved_key(key))
     }
 }
 

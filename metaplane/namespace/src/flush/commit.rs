@@ -6,10 +6,9 @@
 
 use super::plan::unpin_notification_for_fence_during_flush;
 use crate::bucket::key_state::{ExpectedObject, S3KeyState};
-use crate::state::dirtiness::{FlushPhase, RunningFlush};
+use crate::state::dirtiness::{FlushPhase, RunningFlush, is_reserved_key};
 use crate::state::inode::LoadedInode;
 use crate::state::tables::CommandContext;
-use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::{BackingObject, InodeId, LayoutVersion};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::{
@@ -69,7 +68,7 @@ impl CommandContext<'_> {
                 // cluster's temporary objects. And the marker object `dir/` belongs to the
                 // directory, even if another program wrote it.
                 let marker = s3_key.ends_with('/');
-                let overwrite = marker || object_key(s3_key).starts_with(".ebb/");
+                let overwrite = marker || is_reserved_key(s3_key);
                 state.expected_s3_object = if overwrite {
                     ExpectedObject::Etag(object.etag.clone())
                 } else {

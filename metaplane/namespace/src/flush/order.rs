@@ -13,6 +13,7 @@
 //! | `r` | scope | the [`RemovalSpans`] of its removed files |
 
 use crate::StateReader;
+use crate::state::dirtiness::is_reserved_key;
 use crate::state::inode::{Inode, InodeUpdate};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::bucket_key::object_key;
@@ -49,6 +50,11 @@ pub enum Rank {
 impl Rank {
     /// All ranks, from the lowest.
     pub const ALL: [Self; 4] = [Self::New, Self::Placed, Self::Marker, Self::Delete];
+
+    /// Returns the ranks below this one, from the lowest.
+    pub fn lower(self) -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().filter(move |rank| *rank < self)
+    }
 }
 
 /// Names an [`UnstoredChange`].
@@ -221,7 +227,7 @@ impl CommandContext<'_> {
         places[1].iter().for_each(|place| self.kv.put_new(place, &[]));
         if let Some(UnstoredChange { scope, .. }) = old.filter(|old| old.rank > Rank::New)
             && self.kv.get(&removal_spans_key(scope)).is_some()
-            && self.reader().oldest_change(scope, |rank| *rank > Rank::New)?.is_none()
+            && self.reader().oldest_above(scope, Rank::New)?.is_none()
         {
             self.kv.delete(&removal_spans_key(scope));
         }
@@ -340,10 +346,10 @@ impl CommandContext<'_> {
 
     fn record_removal_span(&mut self, removed: &UnstoredChange) -> FsResult<()> {
         let (r, scope) = (self.reader(), &removed.scope);
-        if r.oldest_change(scope, |rank| *rank > removed.rank)?.is_none() {
+        if r.oldest_above(scope, removed.rank)?.is_none() {
             return Ok(());
         }
-        let oldest_waiter = r.oldest_change(scope, |rank| *rank > Rank::New)?;
+        let oldest_waiter = r.oldest_above(scope, Rank::New)?;
         let mut spans = r.removal_spans(scope)?;
         spans.retain(|(_, end)| Some(*end) >= oldest_waiter);
         // The file's close may have been in a queue. A short-lived file gets less room for that, or
@@ -364,7 +370,7 @@ impl CommandContext<'_> {
     /// Records whether the object at `s3_key` awaits its delete. The cluster's own objects below
     /// `.ebb/` have no order.
     pub(crate) fn update_order_of_delete(&mut self, s3_key: &str, is_due: bool) -> FsResult<()> {
-        let is_ordered = is_due && !object_key(s3_key).starts_with(".ebb/");
+        let is_ordered = is_due && !is_reserved_key(s3_key);
         let new = is_ordered.then_some((s3_key.to_owned(), Rank::Delete));
         self.set_change(&ChangeId::Delete(s3_key.to_owned()), new)
     }
@@ -376,13 +382,9 @@ impl CommandContext<'_> {
     }
 
     /// Records that the walk of the renamed directory `dir` has begun. `None`: it has ended.
-    pub(super) fn update_order_of_walk(
-        &mut self,
-        number: u64,
-        dir: Option<InodeId>,
-    ) -> FsResult<()> {
+    pub(super) fn update_order_of_walk(&mut self, walk: u64, dir: Option<InodeId>) -> FsResult<()> {
         let prefix = dir.and_then(|dir| self.reader().s3_prefix_of_dir(dir).ok());
-        self.set_change(&ChangeId::Walk(number), prefix.map(|prefix| (prefix, Rank::New)))
+        self.set_change(&ChangeId::Walk(walk), prefix.map(|prefix| (prefix, Rank::New)))
     }
 
     fn set_change(&mut self, id: &ChangeId, key_and_rank: Option<(String, Rank)>) -> FsResult<()> {
@@ -407,12 +409,10 @@ impl CommandContext<'_> {
     /// stopped being one.
     pub(crate) fn rescope_changes(&mut self, path: &str) -> FsResult<()> {
         let top_level_dir = path.split('/').next().unwrap_or_default();
-        let mut queued = Vec::new();
+        let (r, mut queued) = (self.reader(), Vec::new());
         for scope in [format!("{top_level_dir}/"), format!("{path}/")] {
-            for rank in Rank::ALL {
-                queued
-                    .extend(self.reader().queued_changes(&scope, rank).take(RESCOPED_CHANGES_MAX));
-            }
+            let oldest = |rank| r.queued_changes(&scope, rank).take(RESCOPED_CHANGES_MAX);
+            queued.extend(Rank::ALL.into_iter().flat_map(oldest));
         }
         for entry in queued {
             let (_, id) = entry?;

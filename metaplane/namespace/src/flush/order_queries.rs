@@ -41,14 +41,10 @@ impl StateReader<'_> {
         })
     }
 
-    /// Returns the earliest `first` of a scope's changes of the chosen ranks.
-    pub(super) fn oldest_change(
-        &self,
-        scope: &str,
-        is_chosen: impl Fn(&Rank) -> bool,
-    ) -> FsResult<Option<UnixNanos>> {
-        let oldest_of = |rank| self.queued_changes(scope, rank).next();
-        let oldest = Rank::ALL.into_iter().filter(is_chosen).filter_map(oldest_of);
+    /// Returns the earliest `first` of a scope's changes above `rank`.
+    pub(super) fn oldest_above(&self, scope: &str, rank: Rank) -> FsResult<Option<UnixNanos>> {
+        let higher = Rank::ALL.into_iter().filter(|other| *other > rank);
+        let oldest = higher.filter_map(|rank| self.queued_changes(scope, rank).next());
         Ok(oldest.collect::<FsResult<Vec<_>>>()?.into_iter().map(|(first, _)| first).min())
     }
 
@@ -95,8 +91,8 @@ impl StateReader<'_> {
             return self.has_outdated_key(inode, &change);
         }
         // A busy file changes during each attempt. It may go if nothing could come before it.
-        Ok(!change.is_busy(now)
-            || self.oldest_change(&change.scope, |rank| *rank < change.rank)?.is_some())
+        let has_changes = |rank| self.queued_changes(&change.scope, rank).next().is_some();
+        Ok(!change.is_busy(now) || change.rank.lower().any(has_changes))
     }
 
     /// Whether the delete at `s3_key` has no order. That is so in a write-through directory, and
@@ -141,34 +137,23 @@ impl StateReader<'_> {
     /// Whether a record of [`ORDER_TABLE`] describes no pending change, for `ebb fsck`.
     pub(crate) fn is_order_record_stale(&self, k: &[u8]) -> FsResult<bool> {
         let rest = k.get(2..).unwrap_or_default();
-        let id = match k.get(1) {
-            Some(b'c') => {
-                let id = ChangeId::from_bytes(rest)?;
-                let place = self.unstored_change(&id)?.map(|change| change.queue_key(&id));
-                if place.is_none_or(|place| self.0.get(&place).is_none()) {
-                    return Ok(true);
-                }
-                id
-            }
+        let id = ChangeId::from_bytes(match k.get(1) {
+            Some(b'c') => rest,
             Some(b'q') => {
                 let scope_bytes = rest.iter().position(|byte| *byte == 0).unwrap_or(rest.len());
-                let id = ChangeId::from_bytes(rest.get(scope_bytes + 10..).unwrap_or_default())?;
-                if self.unstored_change(&id)?.is_none_or(|change| change.queue_key(&id) != k) {
-                    return Ok(true);
-                }
-                id
+                rest.get(scope_bytes + 10..).unwrap_or_default()
             }
             _ => {
-                let scope = String::from_utf8_lossy(rest);
-                return Ok(self.oldest_change(&scope, |rank| *rank > Rank::New)?.is_none());
+                return Ok(self.oldest_above(&String::from_utf8_lossy(rest), Rank::New)?.is_none());
             }
+        })?;
+        let Some(change) = self.unstored_change(&id)? else { return Ok(true) };
+        let is_pending = match &id {
+            ChangeId::Store(inode) => self.dirty_inode(*inode)?.is_some(),
+            ChangeId::Walk(n) => self.0.get(&key(DIR_RENAME_TABLE, &[&be_bytes(*n)])).is_some(),
+            ChangeId::Delete(s3_key) => self.is_s3_object_delete_pending(s3_key)?,
         };
-        Ok(match id {
-            ChangeId::Store(inode) => self.dirty_inode(inode)?.is_none(),
-            ChangeId::Walk(number) => {
-                self.0.get(&key(DIR_RENAME_TABLE, &[&be_bytes(number)])).is_none()
-            }
-            ChangeId::Delete(s3_key) => !self.is_s3_object_delete_pending(&s3_key)?,
-        })
+        let place = change.queue_key(&id);
+        Ok(!is_pending || self.0.get(&place).is_none() || k[1] == b'q' && k != place)
     }
 }

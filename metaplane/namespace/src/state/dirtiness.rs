@@ -73,6 +73,11 @@ impl FlushPhase {
     }
 }
 
+/// Whether `s3_key` is one of the cluster's own keys below `.ebb/`, in any bucket.
+pub(crate) fn is_reserved_key(s3_key: &str) -> bool {
+    object_key(s3_key).starts_with(".ebb/")
+}
+
 impl Inode {
     /// Marks a clean inode as dirty, so that it is flushed to S3. The root directory stays clean,
     /// because it has no object. So does a file whose data was lost.
@@ -86,8 +91,7 @@ impl Inode {
 
     /// Whether the inode's object has a temporary key, under which no listing shows it.
     pub(crate) fn is_spilled(&self) -> bool {
-        let key = self.layout.backing_object.as_ref().map(|object| object_key(&object.key));
-        key.is_some_and(|key| key.starts_with(".ebb/"))
+        self.layout.backing_object.as_ref().is_some_and(|object| is_reserved_key(&object.key))
     }
 
     pub(crate) fn is_being_flushed(&self) -> bool {
