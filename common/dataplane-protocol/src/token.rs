@@ -5,6 +5,7 @@
 //! revoked. The token's *secret* is the end of a chain of HMACs: the cluster key signs user and
 //! epoch, and each MAC is the key for the next caveat. So a holder can add a caveat, and can't
 //! remove one. Servers store no token: they compute the secret from the claims.
+//! So to revoke one token, its first caveat is an id, which each token derived from it has, too.
 
 use crate::auth::{ClusterKey, MAC_BYTES};
 use base64::Engine as _;
@@ -16,6 +17,8 @@ use sha2::{Digest, Sha256};
 pub const CLAIMS_BYTES_MAX: usize = 2048;
 /// Maximum length of a user's name, in bytes.
 pub const USER_NAME_BYTES_MAX: usize = 64;
+/// Maximum length of a token's id, in bytes: `machine:` and the longest name of a Kubernetes node.
+pub const TOKEN_ID_BYTES_MAX: usize = 261;
 /// The prefix of a token's text, which names the format version.
 const TOKEN_TEXT_PREFIX: &str = "ebb1.";
 /// The prefix of an S3 access key that encodes a token's claims.
@@ -43,6 +46,13 @@ pub fn is_user_name(name: &str) -> bool {
     (1..=USER_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
 }
 
+/// Whether a token may have this id: 1 to [`TOKEN_ID_BYTES_MAX`] ASCII letters, digits, `.`, `-`
+/// and `:`.
+pub fn is_token_id(id: &str) -> bool {
+    let is_plain = |b: u8| b.is_ascii_alphanumeric() || b".-:".contains(&b);
+    (1..=TOKEN_ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_plain)
+}
+
 /// Returns whether `path` is valid as the path of a volume. A valid path has no leading or trailing
 /// slash, and no control character. Its components have 1 to 255 bytes, and are neither `.` nor
 /// `..`.
@@ -60,6 +70,9 @@ pub enum Caveat {
     ReadOnly,
     /// The token expires at this time, in seconds since 1970.
     Until(u64),
+    /// The token ends when this id ([`is_token_id`]) is revoked. Only the first caveat can be an
+    /// id. Release 0.1.0 refuses it, so add it only in cluster version 2.
+    Id(String),
 }
 
 impl Caveat {
@@ -68,6 +81,7 @@ impl Caveat {
             Self::Volumes(paths) => format!("volumes {}", paths.join("\t")),
             Self::ReadOnly => "read-only".into(),
             Self::Until(seconds) => format!("until {seconds}"),
+            Self::Id(id) => format!("id {id}"),
         }
     }
 
@@ -78,7 +92,8 @@ impl Caveat {
             Some(("volumes", paths)) if paths.split('\t').all(is_volume_path) => {
                 Ok(Self::Volumes(paths.split('\t').map(str::to_owned).collect()))
             }
-            Some(("volumes", _)) => Err(BadToken::Form),
+            Some(("id", id)) if is_token_id(id) => Ok(Self::Id(id.to_owned())),
+            Some(("volumes" | "id", _)) => Err(BadToken::Form),
             _ => Err(BadToken::UnknownCaveat),
         }
     }
@@ -120,7 +135,9 @@ impl Claims {
         let epoch = epoch.parse().map_err(|_| BadToken::Form)?;
         let caveats = lines.map(Caveat::parse).collect::<Result<_, _>>()?;
         let claims = Self { user: user.to_owned(), revocation_epoch: epoch, caveats };
-        (is_user_name(user) && claims.to_text() == text).then_some(claims).ok_or(BadToken::Form)
+        let has_late_id = claims.caveats.iter().skip(1).any(|c| matches!(c, Caveat::Id(_)));
+        let is_valid = is_user_name(user) && !has_late_id && claims.to_text() == text;
+        is_valid.then_some(claims).ok_or(BadToken::Form)
     }
 
     fn of_base64(text: &str) -> Result<Self, BadToken> {
@@ -151,11 +168,16 @@ impl Claims {
         self.caveats.iter().map(end).min().unwrap_or(u64::MAX)
     }
 
+    /// Returns the id by which the token can be revoked, if it has one.
+    pub fn id(&self) -> Option<&str> {
+        if let Some(Caveat::Id(id)) = self.caveats.first() { Some(id) } else { None }
+    }
+
     /// Returns an identity that a token shares with its renewals: a hash of the claims without
-    /// their expiry time (R117).
+    /// their expiry time and their id (R117).
     pub fn token_identity_hash(&self) -> u128 {
         let mut lasting = self.clone();
-        lasting.caveats.retain(|c| !matches!(c, Caveat::Until(_)));
+        lasting.caveats.retain(|c| !matches!(c, Caveat::Until(_) | Caveat::Id(_)));
         let hash = Sha256::digest(lasting.to_text());
         hash.into_iter().take(16).fold(0, |sum, byte| sum << 8 | u128::from(byte))
     }
@@ -278,17 +300,22 @@ mod tests {
     }
 
     #[test]
-    fn only_the_end_leaves_the_principal_as_it_is() {
+    fn only_the_end_and_the_id_leave_the_principal_as_it_is() {
         let token = Token::new(&ClusterKey::new([7; 32]), [3; 32], "ada", 5);
         let with =
             |caveat| token.clone().with_caveat(caveat).expect("valid").claims.token_identity_hash();
         assert_eq!(with(Caveat::Until(1)), token.claims.token_identity_hash());
+        assert_eq!(with(Caveat::Id("a".into())), token.claims.token_identity_hash());
         assert_ne!(with(Caveat::ReadOnly), token.claims.token_identity_hash());
     }
 
     #[test]
     fn claims_that_are_unknown_or_ambiguous_are_refused() {
         assert_eq!(Claims::parse("ada 5\nonly mondays"), Err(BadToken::UnknownCaveat));
+        assert_eq!(Claims::parse("ada 5\nid a:b\nread-only").expect("valid").id(), Some("a:b"));
+        for text in ["ada 5\nid a\nid b", "ada 5\nread-only\nid a", "ada 5\nid ", "ada 5\nid a b"] {
+            assert_eq!(Claims::parse(text), Err(BadToken::Form), "{text:?}");
+        }
         for text in ["", "ada", "ada 05", "ada +5", "a/b 5", "ada 5\nvolumes a/../b", "ada 5\n"] {
             assert!(Claims::parse(text).is_err(), "{text:?}");
         }

@@ -249,6 +249,8 @@ pub enum AdminCall {
         #[rkyv(with = Needs<2>)]
         yes: bool,
     },
+    /// Lists the tokens that have sessions, and the revoked ids. Reply [`AdminReply::Tokens`].
+    Tokens(#[rkyv(with = Needs<2>)] ()),
 }
 
 impl AdminCall {
@@ -786,4 +788,6 @@ pub enum AdminReply {
     /// The labels (client descriptions) of the sessions that match the requested prefix. Reply to
     /// [`AdminCall::Labels`].
     Labels(Vec<String>),
+    /// The revoked ids, and then up to 10,000 tokens in use. Reply to [`AdminCall::Tokens`].
+    Tokens(#[rkyv(with = Needs<2>)] Vec<crate::user_table::TokenStatus>),
 }

@@ -232,6 +232,9 @@ fn requests() -> Vec<Vec<u8>> {
             inode: InodeId(2),
             open: op::OpenMode { write: true, truncate: false, defers_write_grant: true },
         }),
+        Request::Admin(AdminCall::Tokens(())),
+        Request::Admin(AdminCall::Change(user_table::UserTableChange::RevokeToken("a".into()))),
+        Request::Admin(AdminCall::Change(user_table::UserTableChange::RestoreToken("a".into()))),
     ]
     .iter()
     .map(|value| codec::encode(value, ProtocolVersion::NEWEST))

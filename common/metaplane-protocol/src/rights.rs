@@ -11,6 +11,7 @@ use crate::op::{NewFileContentSource, Op};
 use crate::query::Query;
 use crate::user_table::{AccessRight, UserTable, UserTableChange, is_path_within};
 use crate::{FsError, FsResult, xattr};
+use ebb_dataplane_protocol::codec::Since;
 use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{HandleId, InodeId, UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -52,8 +53,8 @@ pub fn read_only_token_error() -> FsError {
 }
 
 impl UserTable {
-    /// Computes the rights of a token whose secret the caller has verified. Doesn't check the
-    /// expiry: the caller checks [`Claims::expires_at_unix_s`].
+    /// Computes the rights of a token whose secret the caller has verified. The caller checks
+    /// the token's expiry and its id, which its renewals don't share.
     pub fn rights(&self, claims: &Claims) -> FsResult<TokenRights> {
         // No user has the revocation epoch 0. That value marks a token that only opens the
         // cluster's web page.
@@ -70,7 +71,7 @@ impl UserTable {
         let most = if is_read_only { AccessRight::Read } else { AccessRight::Write };
         let lists = claims.caveats.iter().filter_map(|caveat| match caveat {
             Caveat::Volumes(paths) => Some(paths),
-            Caveat::ReadOnly | Caveat::Until(_) => None,
+            Caveat::ReadOnly | Caveat::Until(_) | Caveat::Id(_) => None,
         });
         let lists: Vec<&Vec<String>> = lists.collect();
         let is_listed = |path: &str| lists.iter().all(|list| list.iter().any(|p| p == path));
@@ -102,12 +103,13 @@ impl UserTable {
         })
     }
 
-    /// Whether any access right of the session's user was revoked or reduced since the session was
-    /// opened. The session must then end, because its open files and caches may still rely on that
-    /// right (R118).
+    /// Whether the session's token is revoked, or any access right of its user was revoked or
+    /// reduced since the session was opened. The session must then end, because its open files and
+    /// caches may still rely on that right (R118).
     pub fn has_session_user_lost_rights(&self, session_token: &SessionTokenInfo) -> bool {
         self.user_by_id(session_token.user)
             .is_none_or(|user| session_token.user_table_version < user.lost_at)
+            || session_token.id.as_ref().is_some_and(|id| self.is_token_revoked(id))
     }
 
     /// Returns whether a token without an operator's rights may make `change` to the user table.
@@ -178,7 +180,7 @@ impl TokenRights {
 
 /// What a session records about the token that its client authenticated with: the user, the token's
 /// identity and its expiry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SessionTokenInfo {
     /// The token's user.
     pub user: UserId,
@@ -188,6 +190,9 @@ pub struct SessionTokenInfo {
     pub expires_at_unix_s: u64,
     /// The version of the user table that allowed the session.
     pub user_table_version: u64,
+    /// The token's id ([`Claims::id`]).
+    #[rkyv(with = Since<2>)]
+    pub id: Option<String>,
 }
 
 /// A permission that a token must have for a request.
@@ -342,6 +347,7 @@ impl AdminCall {
             Self::Change(_)
             | Self::Users
             | Self::Token(_)
+            | Self::Tokens(())
             | Self::Revert
             | Self::DropStuckData { .. }
             | Self::Status

@@ -9,7 +9,9 @@ use crate::job::RESERVED_DIR_NAME;
 use crate::keep::KeptPath;
 use crate::{FsError, FsResult};
 use ebb_dataplane_protocol::codec::{self, Needs, Since};
-use ebb_dataplane_protocol::token::{USER_NAME_BYTES_MAX, is_user_name, is_volume_path};
+use ebb_dataplane_protocol::token::{
+    USER_NAME_BYTES_MAX, is_token_id, is_user_name, is_volume_path,
+};
 use ebb_dataplane_protocol::{BucketId, NAME_BYTES_MAX, UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -19,6 +21,8 @@ use std::collections::BTreeSet;
 pub const USER_TABLE_BYTES_MAX: usize = 512 << 10;
 /// Maximum length of a volume's path, in bytes. It leaves half of an S3 key for the names below.
 const VOLUME_PATH_BYTES_MAX: usize = 512;
+/// Maximum number of revoked token ids.
+const REVOKED_TOKEN_IDS_MAX: usize = 1_024;
 
 /// A quota: the maximum bytes and directory entries of a volume, or of all jobs of a user.
 /// `u64::MAX` means unlimited.
@@ -205,6 +209,10 @@ pub struct UserTable {
     #[rkyv(with = Since<2>)]
     #[serde(default, skip_serializing_if = "is_zero")]
     pub last_kept_path_removal: u64,
+    /// The ids of the tokens that were revoked one by one, sorted.
+    #[rkyv(with = Since<2>)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub revoked_token_ids: Vec<String>,
 }
 
 fn is_zero(number: &u64) -> bool {
@@ -270,6 +278,10 @@ pub enum UserTableChange {
     Keep(#[rkyv(with = Needs<2>)] String),
     /// Stops keeping this path.
     StopKeeping(#[rkyv(with = Needs<2>)] String),
+    /// Ends the tokens with this id, and the sessions that they have opened.
+    RevokeToken(#[rkyv(with = Needs<2>)] String),
+    /// Makes the tokens with this id valid again.
+    RestoreToken(#[rkyv(with = Needs<2>)] String),
 }
 
 fn invalid_argument_error<T>(why: String) -> FsResult<T> {
@@ -286,6 +298,11 @@ impl UserTable {
     /// Finds the user with this id.
     pub fn user_by_id(&self, id: UserId) -> Option<&User> {
         self.users.get((id.0 as usize).checked_sub(1)?)
+    }
+
+    /// Whether the tokens with this id are revoked.
+    pub fn is_token_revoked(&self, id: &str) -> bool {
+        self.revoked_token_ids.binary_search_by(|revoked| revoked.as_str().cmp(id)).is_ok()
     }
 
     fn volume_index(&self, path: &str) -> FsResult<usize> {
@@ -438,6 +455,12 @@ impl UserTable {
             }
             UserTableChange::Keep(path) => self.add_kept_path(path, version)?,
             UserTableChange::StopKeeping(path) => self.remove_kept_path(path, version)?,
+            UserTableChange::RevokeToken(id) => {
+                if let Err(at) = self.revoked_token_ids.binary_search(id) {
+                    self.revoked_token_ids.insert(at, id.clone());
+                }
+            }
+            UserTableChange::RestoreToken(id) => self.revoked_token_ids.retain(|other| other != id),
             UserTableChange::Share { path, user, right } => {
                 let (id, at) = (self.user_by_name(user)?.id, self.volume_index(path)?);
                 let volume = &mut self.volumes[at];
@@ -469,6 +492,16 @@ impl UserTable {
     /// needs this check.
     pub fn check_invariants(&self) -> FsResult<()> {
         self.check_buckets()?;
+        let revoked = &self.revoked_token_ids;
+        if revoked.len() > REVOKED_TOKEN_IDS_MAX {
+            return invalid_argument_error(format!(
+                "{REVOKED_TOKEN_IDS_MAX} tokens are revoked already: revoke the user instead, or \
+                 free the ids of expired tokens with `ebb token revoke --undo`"
+            ));
+        }
+        if !revoked.is_sorted() || !revoked.iter().all(|id| is_token_id(id)) {
+            return invalid_argument_error("a token's id is malformed, or out of order".into());
+        }
         let (mut names, mut logins) = (BTreeSet::new(), BTreeSet::new());
         for (at, user) in self.users.iter().enumerate() {
             if !is_user_name(&user.name) {
@@ -535,6 +568,19 @@ pub struct VolumeStatus {
     /// Whether the volume's usage, in the fields `bytes` and `names`, is complete. If false, the
     /// volume's existing files are still being counted.
     pub counted: bool,
+}
+
+/// The tokens with one id and one user that have opened sessions, or an id that is revoked.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+pub struct TokenStatus {
+    /// `None` for tokens without an id, such as those of release 0.1.0.
+    pub id: Option<String>,
+    /// The user's name. `None` for a revoked id.
+    pub user: Option<String>,
+    /// Whether the id is revoked.
+    pub is_revoked: bool,
+    /// Number of sessions.
+    pub session_count: u64,
 }
 
 /// How much of a volume is used in one metadata shard.

@@ -85,7 +85,7 @@ impl CommandContext<'_> {
                 ))
             }
             Command::OpenSession { client, label, holder, sessions_max } => {
-                CommandReply::Session(self.open_session(*client, label, *holder, *sessions_max))
+                CommandReply::Session(self.open_session(*client, label, holder.clone(), *sessions_max))
             }
             Command::EndSessions(ids) => command_reply_from_result(self.end_sessions(ids)),
             Command::RegisterNode(call) => {

@@ -21,13 +21,14 @@ fn world_with_user() -> (World, SessionTokenInfo) {
         user: table.users[0].id,
         token_identity_hash: 1,
         expires_at_unix_s: u64::MAX,
+id: None,
         user_table_version: table.version,
     };
     (w, token)
 }
 
-fn open(w: &mut World, token: SessionTokenInfo) -> SessionId {
-    let (client, label, holder) = (w.nonce(), String::new(), Some(token));
+fn open(w: &mut World, token: &SessionTokenInfo) -> SessionId {
+    let (client, label, holder) = (w.nonce(), String::new(), Some(token.clone()));
     match w.apply(Command::OpenSession { client, label, holder, sessions_max: u64::MAX }) {
         CommandReply::Session(Ok(session)) => session,
         other => panic!("{other:?}"),
@@ -58,18 +59,18 @@ impl DataNode {
 #[test]
 fn a_data_node_gets_only_the_sessions_that_have_ended_or_begun() {
     let (mut w, token) = world_with_user();
-    let mut live: Vec<_> = (0..500).map(|_| open(&mut w, token)).collect();
+    let mut live: Vec<_> = (0..500).map(|_| open(&mut w, &token)).collect();
     let mut node = DataNode::default();
     assert_eq!((node.heartbeat(&w), node.heartbeat(&w)), (500, 0));
     for _ in 0..10 {
         // The end of a session without a token must not hide the token session that began before.
-        live.push(open(&mut w, token));
+        live.push(open(&mut w, &token));
         let without_token = w.session();
         w.done(Command::EndSessions(vec![without_token]));
         assert_eq!(node.heartbeat(&w), 0);
         assert!(live.iter().all(|id| !node.list.has_ended(*id)));
 
-        let ended = [open(&mut w, token), live.remove(7)];
+        let ended = [open(&mut w, &token), live.remove(7)];
         w.done(Command::EndSessions(ended.to_vec()));
         assert_eq!(node.heartbeat(&w), 3);
         assert_eq!(node.list.live_session_ids, live);
@@ -83,7 +84,7 @@ fn a_data_node_gets_only_the_sessions_that_have_ended_or_begun() {
 #[test]
 fn a_peer_that_is_too_far_behind_starts_again_with_all_sessions() {
     let (mut w, token) = world_with_user();
-    let [first, second, third] = [(); 3].map(|()| open(&mut w, token));
+    let [first, second, third] = [(); 3].map(|()| open(&mut w, &token));
     let mut node = DataNode::default();
     node.heartbeat(&w);
     let known = node.version.expect("it has a list");

@@ -519,7 +519,7 @@ impl MetadataShardService {
                 Err(self.shard.redirect_error(0))
             }
             SessionCall::Open { client, label } => {
-                let token_info = caller.map(|caller| caller.token_info);
+                let token_info = caller.map(|caller| &caller.token_info);
                 let user = token_info.map_or(UserId::OPERATOR, |token_info| token_info.user);
                 let user_limits =
                     token_info.map(|_| self.users.limiter.concurrency_limits_of(user));
@@ -530,7 +530,7 @@ impl MetadataShardService {
                 if let Some(bound) = session_count_bound.as_deref_mut() {
                     self.users.limiter.check_session_limit(user, client, bound)?;
                 }
-                let (holder, sessions_max) = (token_info, self.config.clients_max);
+                let (holder, sessions_max) = (token_info.cloned(), self.config.clients_max);
                 let open = Command::OpenSession { client, label, holder, sessions_max };
                 let reply = self.submit_command(open).await?;
                 let CommandReply::Session(opened) = reply else {

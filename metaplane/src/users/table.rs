@@ -12,10 +12,12 @@ use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::shards::{
     ShardCall, ShardReply, shard_of_s3_key, unexpected_shard_reply_error,
 };
-use ebb_metaplane_protocol::user_table::{UserTable, UserTableChange, Volume, VolumeStatus};
+use ebb_metaplane_protocol::user_table::{
+    TokenStatus, UserTable, UserTableChange, Volume, VolumeStatus,
+};
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_voter::raft::clock;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +32,8 @@ const USER_TABLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// After this long, the import of a volume gives way to the next one. A bucket's listing may never
 /// end (R259).
 const VOLUME_IMPORT_TURN: Duration = Duration::from_secs(120);
+/// Maximum number of tokens in use that `ebb token list` shows. So many fit into one reply.
+const LISTED_TOKENS_MAX: usize = 10_000;
 
 /// Changes and shows the user table, and carries out what follows from a change.
 pub(crate) struct UserTableAdmin {
@@ -155,7 +159,8 @@ impl UserTableAdmin {
         }
     }
 
-    /// Ends the sessions that were opened before their user lost a right (R118).
+    /// Ends the sessions that were opened before their user lost a right, or with a token that is
+    /// revoked now (R118).
     async fn end_sessions_that_lost_rights(&self) -> FsResult<()> {
         let table = self.context.user_table()?;
         if table.version == 0 {
@@ -177,6 +182,30 @@ impl UserTableAdmin {
         }
         let server = ebb_rpc::tls::public_key(&self.context.cluster_key);
         Ok(Token::new(&self.context.cluster_key, server, name, user.epoch).to_text())
+    }
+
+    /// Answers [`AdminCall::Tokens`](ebb_metaplane_protocol::AdminCall::Tokens).
+    pub(crate) async fn token_statuses(&self) -> FsResult<Vec<TokenStatus>> {
+        let sessions = self.context.voter.read(|_, r| r.token_authenticated_sessions()).await;
+        let (table, mut counts) = (self.context.user_table()?, BTreeMap::new());
+        for (_, token, _) in sessions.map_err(fs_error)?? {
+            if !table.has_session_user_lost_rights(&token) {
+                *counts.entry((token.user, token.id)).or_insert(0) += 1;
+            }
+        }
+        let revoked = table.revoked_token_ids.iter().map(|id| TokenStatus {
+            id: Some(id.clone()),
+            user: None,
+            is_revoked: true,
+            session_count: 0,
+        });
+        let in_use = counts.into_iter().map(|((user, id), session_count)| TokenStatus {
+            id,
+            user: table.user_by_id(user).map(|user| user.name.clone()),
+            is_revoked: false,
+            session_count,
+        });
+        Ok(revoked.chain(in_use.take(LISTED_TOKENS_MAX)).collect())
     }
 
     /// Returns the status of the volumes that a token with these rights may use. With `rights` =

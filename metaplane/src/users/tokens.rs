@@ -40,10 +40,11 @@ pub(crate) struct AuthenticatedCaller {
 impl AuthenticatedCaller {
     /// Whether this caller may use a session. `opener` describes the token with which the session
     /// was opened. All of these must hold:
-    /// - Both tokens are the same, apart from their expiry times (equal `token_identity_hash`).
+    /// - Both tokens are the same, apart from their expiry times and ids.
     /// - The caller's token doesn't expire before the opener's. A user can derive a shorter-lived
     ///   token for another person, who must not take over the user's session.
-    /// - No access right was taken from the user since the session was opened.
+    /// - No access right was taken from the user since the session was opened, and the opener's
+    ///   token isn't revoked.
     pub(crate) fn can_use_session_opened_by(&self, opener: &SessionTokenInfo) -> bool {
         let is_same_token = opener.token_identity_hash == self.token_info.token_identity_hash
             && opener.expires_at_unix_s <= self.token_info.expires_at_unix_s;
@@ -204,6 +205,9 @@ impl TokenAuthenticator {
             return Err(FsError::Denied("the token has ended: get a new one".into()));
         }
         let table = self.context.load_user_table_cached(r)?;
+        if let Some(id) = claims.id().filter(|id| table.is_token_revoked(id)) {
+            return Err(FsError::Denied(format!("the token {id} was revoked: ask for a new one")));
+        }
         let mut known = self.rights_cache();
         if std::mem::replace(&mut known.user_table_version, table.version) != table.version {
             known.rights_by_token_identity_hash.clear();
@@ -239,6 +243,7 @@ impl TokenAuthenticator {
                 token_identity_hash,
                 expires_at_unix_s,
                 user_table_version: table.version,
+                id: claims.id().map(str::to_owned),
             },
             rights,
             user_table: table,

@@ -1,4 +1,4 @@
-//! `ebb token`: makes, narrows and shows tokens (docs/run/USERS.md).
+//! `ebb token`: makes, narrows, shows, lists and revokes tokens (docs/run/USERS.md).
 
 use super::limit::none_if_unlimited;
 use super::volume::{fetch_volumes, parse_volume_path};
@@ -8,9 +8,10 @@ use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{GlobalOptions, parse_seconds};
 use ebb_cli::{find, output};
-use ebb_dataplane_protocol::token::{Caveat, Token};
+use ebb_dataplane_protocol::ProtocolVersion;
+use ebb_dataplane_protocol::token::{Caveat, Token, is_token_id};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::user_table::VolumeStatus;
+use ebb_metaplane_protocol::user_table::{TokenStatus, UserTableChange, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 
@@ -30,6 +31,16 @@ pub(crate) enum TokenCommand {
     Narrow(TokenRestrictionArgs),
     /// Show what your token says; needs no cluster
     Show,
+    /// List the tokens that clients use, and the revoked ones
+    List,
+    /// End one token, and all that were narrowed from it
+    Revoke {
+        /// The token's id, as `ebb token list` and `ebb token show` print it
+        id: String,
+        /// Make the token valid again
+        #[arg(long)]
+        undo: bool,
+    },
 }
 
 /// Restrictions of a token.
@@ -58,10 +69,61 @@ pub(crate) async fn token_command(
         )?,
         TokenCommand::Narrow(caveats) => restrict_token(read_callers_token(cli)?, caveats)?,
         TokenCommand::Show => return print_token_claims(cli, &read_callers_token(cli)?),
+        TokenCommand::List => return print_tokens(cli).await,
+        TokenCommand::Revoke { id, undo } => return revoke_token(cli, id, *undo).await,
     };
     match cli.json {
-        true => output::print_json(&serde_json::json!({ "token": token.to_text() })),
+        true => output::print_json(
+            &serde_json::json!({ "token": token.to_text(), "id": token.claims().id() }),
+        ),
         false => output::print_line(&token.to_text()),
+    }
+}
+
+async fn fetch_tokens(meta: &MetaClient) -> Result<Vec<TokenStatus>, CliError> {
+    match send_admin_call(meta, AdminCall::Tokens(())).await? {
+        AdminReply::Tokens(tokens) => Ok(tokens),
+        other => Err(unexpected_reply_error(&other)),
+    }
+}
+
+async fn print_tokens(cli: &GlobalOptions) -> Result<(), CliError> {
+    let tokens = fetch_tokens(&find::admin_meta_client(cli)?).await?;
+    if cli.json {
+        return output::print_json(&tokens);
+    }
+    tokens.iter().try_for_each(|token| {
+        let state = match &token.user {
+            Some(user) => format!("{user}, {}", output::format_count(token.session_count, "client")),
+            None => "revoked".to_owned(),
+        };
+        output::print_line(&format!("{:<24} {state}", token.id.as_deref().unwrap_or("(no id)")))
+    })
+}
+
+async fn revoke_token(cli: &GlobalOptions, id: &str, is_undo: bool) -> Result<(), CliError> {
+    // A whole token that was taken for an id would be shown and stored with its secret.
+    if !is_token_id(id) || Token::parse(id).is_ok() {
+        return Err(CliError::usage("that is no id: `ebb token show` prints a token's id"));
+    }
+    let meta = find::admin_meta_client(cli)?;
+    let mut known = fetch_tokens(&meta).await?;
+    known.retain(|token| token.id.as_deref() == Some(id));
+    if is_undo && !known.iter().any(|token| token.is_revoked) {
+        return Err(CliError::new(format!("{id} isn't revoked: see `ebb token list`")));
+    }
+    let change = if is_undo { UserTableChange::RestoreToken } else { UserTableChange::RevokeToken };
+    send_admin_call(&meta, AdminCall::Change(change(id.to_owned()))).await?;
+    let session_count = known.iter().map(|token| token.session_count).sum();
+    match (cli.json, is_undo) {
+        (true, _) => output::print_json(
+            &serde_json::json!({ "id": id, "is_revoked": !is_undo, "session_count": session_count }),
+        ),
+        (false, true) => output::print_line(&format!("{id} is valid again")),
+        (false, false) => {
+            let clients = output::format_count(session_count, "client");
+            output::print_line(&format!("{id} is revoked; it had {clients}"))
+        }
     }
 }
 
@@ -99,10 +161,15 @@ async fn fetch_token_for_user(
     }
     let user = user.or(requested.first().and_then(|volume| volume.owner.as_deref()));
     let user = user.ok_or_else(|| CliError::usage("a token is for a user: give --user"))?;
-    let token = match send_admin_call(&meta, AdminCall::Token(user.to_owned())).await? {
+    let mut token = match send_admin_call(&meta, AdminCall::Token(user.to_owned())).await? {
         AdminReply::Token(text) => Token::parse(&text).map_err(|e| unexpected_reply_error(&e))?,
         _ => return Err(CliError::new("no token in the reply")),
     };
+    if meta.cluster_version() >= ProtocolVersion(2) {
+        let id = getrandom::u64().map_err(|e| CliError::new(format!("no random id: {e}")))?;
+        let with_id = token.with_caveat(Caveat::Id(format!("{id:016x}")));
+        token = with_id.map_err(|e| unexpected_reply_error(&e))?;
+    }
     let addresses = meta.configured_addresses().to_vec();
     let identity = ebb_rpc::CallerIdentity::new(
         token.clone(),
@@ -131,17 +198,19 @@ fn print_token_claims(cli: &GlobalOptions, token: &Token) -> Result<(), CliError
     if cli.json {
         return output::print_json(&serde_json::json!({
             "user": claims.user, "volumes": volumes, "read_only": is_read_only, "until": until,
+            "id": claims.id(),
         }));
     }
     let end = match until.map(|until| until.saturating_sub(now_s())) {
-        None => "until the user is revoked".to_owned(),
+        None => "until it is revoked".to_owned(),
         Some(0) => "has ended".to_owned(),
         Some(remaining_s) => {
             format!("for {} more", output::format_duration_ms(remaining_s.saturating_mul(1_000)))
         }
     };
+    let id = claims.id().map(|id| format!("; id {id}")).unwrap_or_default();
     output::print_line(&format!(
-        "{}: {} {}; {end}",
+        "{}: {} {}; {end}{id}",
         claims.user,
         if is_read_only { "reads" } else { "reads and writes" },
         volumes.map_or("all volumes and jobs of this user".into(), |paths| paths.join(", ")),

@@ -147,13 +147,14 @@ impl StateReader<'_> {
         id: SessionId,
     ) -> FsResult<Option<EndedSession>> {
         let own = self.session_token_info(sender)?.map(|h| h.token_identity_hash);
-        let is_own =
-            |token_info: Option<SessionTokenInfo>| token_info.map(|h| h.token_identity_hash) == own;
-        if self.session(id)?.is_some_and(|s| is_own(s.token_info)) {
+        let is_own = |token_info: &Option<SessionTokenInfo>| {
+            token_info.as_ref().map(|h| h.token_identity_hash) == own
+        };
+        if self.session(id)?.is_some_and(|s| is_own(&s.token_info)) {
             return Err(crate::deferred(RetryReason::SessionEnding));
         }
         Ok(self.ended_session(id)?.filter(|ended| {
-            is_own(ended.batch_state.auth_token_info) && !ended.batch_state.has_dropped_a_change
+            is_own(&ended.batch_state.auth_token_info) && !ended.batch_state.has_dropped_a_change
         }))
     }
 
@@ -222,12 +223,13 @@ impl StateReader<'_> {
         //   since.
         let may_write = match batch_state
             .auth_token_info
+            .as_ref()
             .filter(|_| !n.is_delegated_to(ended_session_id, delegation_state))
         {
             Some(token_info) => {
                 let volume = self.volume_of(&n)?;
                 let is_same = volume != VolumeId::NONE && volumes.contains(&volume);
-                is_same && !self.user_table()?.has_session_user_lost_rights(&token_info)
+                is_same && !self.user_table()?.has_session_user_lost_rights(token_info)
             }
             None => true,
         };
@@ -298,8 +300,7 @@ impl CommandContext<'_> {
         if s.delegation_state.last_applied_batch_number == 0 {
             return Ok(());
         }
-        let user =
-            be_bytes(s.token_info.map_or(UserId::OPERATOR, |token_info| token_info.user).0.into());
+        let user = be_bytes(s.token_info.as_ref().map_or(UserId::OPERATOR, |t| t.user).0.into());
         let counter = key(ENDED_SESSIONS_BY_USER_TABLE, &[&user]);
         let count = self.kv.get(&counter).map_or(Ok(0), |bytes| u64_at(&bytes, 0))?;
         self.kv.put(&counter, &be_bytes(count + 1));

@@ -165,7 +165,7 @@ impl StateReader<'_> {
         // These sessions have the highest ids, so the others needn't be read.
         let all =
             self.sessions_from(SessionId::new_token_authenticated(0), usize::MAX)?.into_iter();
-        Ok(all.filter_map(|(id, s)| Some((id, s.token_info?, s.record_counts()))).collect())
+        Ok(all.filter_map(|(id, s)| Some((id, s.token_info.clone()?, s.record_counts()))).collect())
     }
 
     /// Whether any file that a session has open is in the middle of a move to another metadata
@@ -226,9 +226,9 @@ impl CommandContext<'_> {
         if let Some(v) = self.kv.get(&client_key) {
             let id = SessionId(u64_at(&v, 0)?);
             let token_identity_hash_of =
-                |holder: Option<SessionTokenInfo>| holder.map(|h| h.token_identity_hash);
-            if token_identity_hash_of(self.reader().session_token_info(id)?)
-                != token_identity_hash_of(holder)
+                |holder: Option<&SessionTokenInfo>| holder.map(|h| h.token_identity_hash);
+            if token_identity_hash_of(self.reader().session_token_info(id)?.as_ref())
+                != token_identity_hash_of(holder.as_ref())
             {
                 return Err(FsError::Denied("this client has a session of another token".into()));
             }

@@ -78,7 +78,7 @@ impl StateReader<'_> {
             .sessions_from(SessionId::new_token_authenticated(first_number), usize::MAX)?
             .into_iter()
             .filter(|(_, s)| {
-                s.token_info.is_some_and(|t| !user_table.has_session_user_lost_rights(&t))
+                s.token_info.as_ref().is_some_and(|t| !user_table.has_session_user_lost_rights(t))
             })
             .map(|(id, _)| id)
             .collect();

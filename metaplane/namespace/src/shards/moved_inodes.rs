@@ -180,7 +180,7 @@ impl CommandContext<'_> {
                 let known = sessions.iter().find(|(session, ..)| *session == h.session);
                 match known.filter(|_| !own.is_first_shard()) {
                     Some((session, client, label, holder)) => {
-                        self.insert_new_session(*session, *client, label, *holder)?
+                        self.insert_new_session(*session, *client, label, holder.clone())?
                     }
                     None => {
                         writers_ended |= h.was_granted_write_access;

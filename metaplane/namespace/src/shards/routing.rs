@@ -173,7 +173,7 @@ impl CommandContext<'_> {
                 self.copy_map_and_node_counts(map.as_ref(), *desired, *wake)
             }
             ShardCommand::AdmitSession { session, client, label, holder } => {
-                self.copy_session_from_first_shard(*session, *client, label, *holder)
+                self.copy_session_from_first_shard(*session, *client, label, holder.clone())
             }
             ShardCommand::OpenPool(pool) => self.cluster_map_editor().create_pgs_of_pool(*pool),
             ShardCommand::RegisterShard(shard, group) => {
