@@ -24,6 +24,8 @@ pub struct ClusterKey {
     /// The HMAC state with the key already processed. Reusing it saves a third of the work for a
     /// short message.
     keyed_hmac: Hmac<Sha256>,
+    /// The cluster's first key, if this one has replaced it.
+    origin: Option<[u8; 32]>,
 }
 
 impl std::fmt::Debug for ClusterKey {
@@ -32,31 +34,45 @@ impl std::fmt::Debug for ClusterKey {
     }
 }
 
-/// A key file that is not 64 hexadecimal digits.
+/// A key file that has another form than [`ClusterKey::from_hex`] takes.
 #[derive(Debug, thiserror::Error)]
-#[error("a cluster key is 64 hexadecimal digits")]
+#[error("a cluster key is 64 hexadecimal digits; only a line `origin` with 64 more may follow")]
 pub struct InvalidClusterKeyHex;
 
 impl ClusterKey {
     /// Builds a cluster key from its 32 bytes.
     pub fn new(bytes: [u8; 32]) -> Self {
         let keyed_hmac = Hmac::new_from_slice(&bytes).expect("HMAC takes any key length");
-        Self { bytes, keyed_hmac }
+        Self { bytes, keyed_hmac, origin: None }
     }
-    /// Parses the content of a key file (64 hexadecimal digits, surrounding white space ignored).
+    /// Parses the content of a key file: 64 hexadecimal digits, and after a change of the key a
+    /// line with `origin` and the first key's digits. White space around them is ignored.
     pub fn from_hex(text: &str) -> Result<Self, InvalidClusterKeyHex> {
-        let mut key = [0u8; 32];
-        hex::decode_to_slice(text.trim(), &mut key).map_err(|_| InvalidClusterKeyHex)?;
-        Ok(Self::new(key))
+        let decode = |digits| hex::FromHex::from_hex(digits).map_err(|_| InvalidClusterKeyHex);
+        match Vec::from_iter(text.split_whitespace())[..] {
+            [key] => Ok(Self::new(decode(key)?)),
+            [key, "origin", first] => {
+                Ok(Self { origin: Some(decode(first)?), ..Self::new(decode(key)?) })
+            }
+            _ => Err(InvalidClusterKeyHex),
+        }
     }
-    /// Formats the key as 64 hexadecimal digits: the content of a key file.
+    /// Formats the key as 64 hexadecimal digits, without its origin. A client needs no more.
     pub fn to_hex(&self) -> String {
         hex::encode(self.bytes)
     }
 
-    /// Derives the cluster id from the key. Used when no id is configured.
+    /// Returns the cluster's first key, which signs what must outlast a change of the key: the
+    /// cluster id, policies and the marks of hard links (R244). It may have leaked, so it must
+    /// never authenticate a caller, a token or the user table.
+    #[must_use]
+    pub fn origin(&self) -> Self {
+        self.origin.map_or_else(|| self.clone(), Self::new)
+    }
+
+    /// Derives the cluster id from the first key. Used when no id is configured.
     pub fn derive_cluster_id(&self) -> ClusterId {
-        let mac = self.sign(&[b"ebb-cluster"]);
+        let mac = self.origin().sign(&[b"ebb-cluster"]);
         ClusterId(mac.into_iter().take(16).fold(0, |id, byte| id << 8 | u128::from(byte)))
     }
 
@@ -418,5 +434,18 @@ mod tests {
         let back = ClusterKey::from_hex(&format!(" {}\n", key.to_hex())).expect("valid");
         assert_eq!(back.to_hex(), key.to_hex());
         assert!(ClusterKey::from_hex("abc").is_err());
+    }
+
+    #[test]
+    fn an_origin_gives_the_cluster_id_and_signs_nothing_else() {
+        let [old, new] = [1, 2].map(|byte| ClusterKey::new([byte; 32]));
+        let text = format!("{}\norigin {}\n", new.to_hex(), old.to_hex());
+        let key = ClusterKey::from_hex(&text).expect("valid");
+        assert_eq!(key.derive_cluster_id(), old.derive_cluster_id());
+        assert_eq!(key.sign(&[b"a"]), new.sign(&[b"a"]));
+        assert!(!key.verify(&[b"a"], &old.sign(&[b"a"])));
+        for wrong in [text.replace("origin", "accept"), text.replace("origin", ""), text + "x"] {
+            assert!(ClusterKey::from_hex(&wrong).is_err(), "{wrong}");
+        }
     }
 }

@@ -32,7 +32,7 @@ pub(super) fn make_hard_link_signature(
 ) -> String {
     let numbers =
         [version.inode_id, version.content_id, version.attr_version].map(u64::to_be_bytes);
-    let seed = secret.sign(&[b"ebb-link", &numbers.concat()]);
+    let seed = secret.origin().sign(&[b"ebb-link", &numbers.concat()]);
     let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("a MAC is as long as a seed");
     let bytes =
         [pair.public_key().as_ref(), pair.sign(object_key(key).as_bytes()).as_ref()].concat();

@@ -29,8 +29,8 @@ fn policies_and_other_xattrs(key: &str, metadata: &Metadata) -> Option<(String, 
 /// Adds the signature to the metadata of a new object, if it needs one.
 pub(super) fn sign_policies(secret: &ClusterKey, key: &str, metadata: &mut Metadata) {
     if let Some((policies, _)) = policies_and_other_xattrs(key, metadata) {
-        let mac =
-            secret.sign(&[SIGNATURE_CONTEXT, object_key(key).as_bytes(), policies.as_bytes()]);
+        let signed = [SIGNATURE_CONTEXT, object_key(key).as_bytes(), policies.as_bytes()];
+        let mac = secret.origin().sign(&signed);
         metadata.insert(SIGNATURE_METADATA_KEY.to_owned(), hex::encode(mac));
     }
 }
@@ -47,7 +47,7 @@ pub fn drop_unsigned_policies(
     let digits = metadata.get(SIGNATURE_METADATA_KEY);
     let mac = digits.and_then(|digits| hex::decode(digits).ok()?.try_into().ok());
     let signed = [SIGNATURE_CONTEXT, key.as_bytes(), policies.as_bytes()];
-    let is_signed = secret.zip(mac).is_some_and(|(secret, mac)| secret.verify(&signed, &mac));
+    let is_signed = secret.zip(mac).is_some_and(|(secret, mac)| secret.origin().verify(&signed, &mac));
     if !is_signed {
         metadata.insert(XATTRS_METADATA_KEY.to_owned(), xattr::encode_xattrs(&others));
     }
