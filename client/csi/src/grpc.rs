@@ -98,8 +98,11 @@ async fn route(
             handle_unary_call(request, |r| c.validate_volume_capabilities(r)).await
         }
         ("Node/NodeGetCapabilities", Node(_)) => {
-            send_fixed_reply(request, capabilities_of(&[messages::CAPABILITY_GET_VOLUME_STATS]))
-                .await
+            let all = capabilities_of(&[
+                messages::CAPABILITY_GET_VOLUME_STATS,
+                messages::CAPABILITY_VOLUME_MOUNT_GROUP,
+            ]);
+            send_fixed_reply(request, all).await
         }
         ("Node/NodeGetInfo", Node(n)) => {
             send_fixed_reply(request, NodeInfo { node_id: n.kubernetes_node_name.clone() }).await

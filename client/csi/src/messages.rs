@@ -42,6 +42,7 @@ messages! {
     MountVolume {
         fs_type: String = (string, tag = "1"),
         mount_flags: Vec<String> = (string, repeated, tag = "2"),
+        volume_mount_group: String = (string, tag = "3"),
     }
     CapacityRange {
         required_bytes: i64 = (int64, tag = "1"),
@@ -117,8 +118,10 @@ pub(crate) const CAPABILITY_ONLINE_EXPANSION: i32 = 1;
 /// `ControllerGetCapabilities` reports.
 pub(crate) const CAPABILITY_CREATE_DELETE_VOLUME: i32 = 1;
 pub(crate) const CAPABILITY_EXPAND_VOLUME: i32 = 9;
-/// The number in `csi.proto` of the capability that `NodeGetCapabilities` reports.
+/// This constant and the next are the enum values in `csi.proto` of the capabilities that
+/// `NodeGetCapabilities` reports. With the second, the kubelet passes on a pod's `fsGroup`.
 pub(crate) const CAPABILITY_GET_VOLUME_STATS: i32 = 2;
+pub(crate) const CAPABILITY_VOLUME_MOUNT_GROUP: i32 = 6;
 /// The numbers in `csi.proto` of the read-only access modes: SINGLE_NODE_READER_ONLY and
 /// MULTI_NODE_READER_ONLY.
 pub(crate) const READ_ONLY_ACCESS_MODES: [i32; 2] = [2, 3];

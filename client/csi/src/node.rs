@@ -251,6 +251,9 @@ impl CsiNodeService {
     ) -> Result<Arc<PathBuf>> {
         // Without generic options the id is that of the previous release, whose mounts stay shared.
         let mut settings = format!("{token} {options:?}");
+        if generic.noperm {
+            settings += " noperm";
+        }
         if generic != GenericMountOptions::default() {
             settings += &format!(" {} {:?}", generic.flags.bits(), generic.security_options);
         }
@@ -275,10 +278,10 @@ impl CsiNodeService {
                     MountConfig::new(&point),
                 );
                 std::fs::create_dir(&point).map_err(internal_error)?;
-                let GenericMountOptions { flags, security_options, warnings } = generic;
+                let GenericMountOptions { flags, security_options, noperm, warnings } = generic;
                 warnings.iter().for_each(|warning| tracing::warn!(%id, "{warning}"));
-                let config =
-                    MountConfig { read_only: options.read_only, flags, security_options, ..config };
+                let read_only = options.read_only;
+                let config = MountConfig { read_only, flags, security_options, noperm, ..config };
                 let device = mount_dev_fuse(&config, &point).map_err(internal_error)?;
                 let name = format!("/{}/{}", self.kubernetes_node_name, access.volume_path);
                 let (cluster, options) =

@@ -109,7 +109,10 @@ impl MountOptions {
         };
         let mut options =
             Self { read_only: READ_ONLY_ACCESS_MODES.contains(&mode.number), ..Self::default() };
-        let mut generic = GenericMountOptions::default();
+        // `fsGroup` asks that each process of the pod may change each file. A recursive chown
+        // would rewrite each object, and take the files from other pods.
+        let noperm = !mount.volume_mount_group.is_empty();
+        let mut generic = GenericMountOptions { noperm, ..GenericMountOptions::default() };
         let pieces = mount.mount_flags.iter().flat_map(|flags| flags.split(','));
         for flag in join_quoted_values(&Vec::from_iter(pieces.map(str::to_owned))) {
             match flag.as_str() {
@@ -121,7 +124,8 @@ impl MountOptions {
                     if !generic.try_apply(other) {
                         return Err(Status::invalid_argument(format!(
                             "unknown mount option {other:?}; the known ones are ro, rw, \
-                             local_locks, wsync, and the generic ones of mount(8), such as noexec"
+                             local_locks, wsync, noperm, default_permissions, and the generic \
+                             ones of mount(8), such as noexec"
                         )));
                     }
                 }
@@ -194,13 +198,23 @@ mod tests {
         }
     }
 
+    fn parse_with_group(flags: &str, group: &str) -> Result<(MountOptions, GenericMountOptions)> {
+        let (mount_flags, volume_mount_group) = (vec![flags.to_owned()], group.to_owned());
+        let mount = MountVolume { fs_type: String::new(), mount_flags, volume_mount_group };
+        let access_mode = Some(EnumMessage::default());
+        MountOptions::from_capability(&VolumeCapability { mount: Some(mount), access_mode })
+    }
+
+    #[test]
+    fn a_group_turns_the_checks_of_modes_off_unless_an_option_keeps_them() {
+        let cases = [("rw", ""), ("rw", "0"), ("noperm", ""), ("default_permissions", "7")];
+        let noperm = cases.map(|(flag, group)| parse_with_group(flag, group).expect(flag).1.noperm);
+        assert_eq!(noperm, [false, true, true, false]);
+    }
+
     #[test]
     fn generic_mount_options_are_taken_and_unknown_ones_refused() {
-        let parse = |flags: &str| {
-            let mount = MountVolume { fs_type: String::new(), mount_flags: vec![flags.to_owned()] };
-            let access_mode = Some(EnumMessage::default());
-            MountOptions::from_capability(&VolumeCapability { mount: Some(mount), access_mode })
-        };
+        let parse = |flags: &str| parse_with_group(flags, "");
         let (options, generic) = parse(r#"noexec,sync,context="s0:c1,c2""#).expect("generic");
         assert_eq!(options.to_option_string(), "rw,wsync");
         assert!(generic.flags.contains(MsFlags::MS_NOEXEC | MsFlags::MS_SYNCHRONOUS));

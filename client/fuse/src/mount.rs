@@ -51,7 +51,10 @@ pub struct MountConfig {
     pub flags: MsFlags,
     /// Options that the kernel passes to SELinux, such as `context=…`.
     pub security_options: Vec<String>,
-    /// Let other users use the mount; the kernel checks permissions. Default: only if root mounts.
+    /// The kernel checks no owner and no mode: each process that may use the mount may do all that
+    /// the mount's credential allows.
+    pub noperm: bool,
+    /// Let other users use the mount. Default: only if root mounts.
     pub allow_other: bool,
     /// File locks hold on this machine only: programs on other mounts don't see them.
     pub local_locks: bool,
@@ -75,6 +78,7 @@ impl MountConfig {
             read_only: false,
             flags: DEFAULT_MOUNT_FLAGS,
             security_options: Vec::new(),
+            noperm: false,
             allow_other: nix::unistd::geteuid().is_root(),
             local_locks: false,
             passthrough: false,
@@ -83,12 +87,12 @@ impl MountConfig {
         }
     }
 
-    /// The options that mount(2) and fusermount3 both take as text.
+    /// The options that mount(2) and fusermount3 both take as text, each after a comma.
     fn text_options(&self) -> String {
-        let mut options = vec!["default_permissions"];
+        let mut options = Vec::from_iter((!self.noperm).then_some("default_permissions"));
         options.extend(self.allow_other.then_some("allow_other"));
         options.extend(self.security_options.iter().map(String::as_str));
-        options.join(",")
+        options.iter().flat_map(|option| [",", option]).collect()
     }
 }
 
@@ -394,7 +398,7 @@ pub fn mount_dev_fuse(config: &MountConfig, path: &Path) -> Result<OwnedFd, Moun
 fn mount_as_user(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
     let (own, other) = std::os::unix::net::UnixStream::pair()?;
     let source = config.source.replace('\\', "\\\\").replace(',', "\\,");
-    let mut options = format!("fsname={source},subtype=ebb,{}", config.text_options());
+    let mut options = format!("fsname={source},subtype=ebb{}", config.text_options());
     for (flag, name) in FUSERMOUNT_FLAG_NAMES {
         if mount_flags(config.read_only, config.flags).contains(flag) {
             options += &format!(",{name}");
@@ -418,7 +422,7 @@ fn mount_as_root(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
     let device = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse")?;
     let (uid, gid) = (nix::unistd::getuid(), nix::unistd::getgid());
     let (fd, more) = (device.as_raw_fd(), config.text_options());
-    let options = format!("fd={fd},rootmode=40000,user_id={uid},group_id={gid},{more}");
+    let options = format!("fd={fd},rootmode=40000,user_id={uid},group_id={gid}{more}");
     nix::mount::mount(
         Some(config.source.as_str()),
         path,

@@ -45,7 +45,7 @@ const OPTIONS_WITH_WARNINGS: [(&str, &str); 4] = [
 /// The generic options that are meant for mount(8), systemd or the kernel's log, or that ask for
 /// what each mount does anyway.
 const IGNORED_OPTIONS: &str = "defaults auto noauto _netdev nofail nouser nousers owner noowner \
-    group nogroup silent loud iversion noiversion nomand nosuid nodev default_permissions seclabel";
+    group nogroup silent loud iversion noiversion nomand nosuid nodev seclabel";
 /// Likewise for options with a value. `user=NAME` records who has mounted.
 const IGNORED_PREFIXES: [&str; 6] = ["x-", "X-", "comment=", "user=", "helper=", "uhelper="];
 const SECURITY_PREFIXES: [&str; 4] = ["context=", "fscontext=", "defcontext=", "rootcontext="];
@@ -70,13 +70,17 @@ pub struct GenericMountOptions {
     pub flags: MsFlags,
     /// The options for SELinux.
     pub security_options: Vec<String>,
+    /// Whether the kernel ignores owners and modes, as with `noperm` of CIFS. The option
+    /// `default_permissions` undoes that.
+    pub noperm: bool,
     /// Says which options have no effect, and why.
     pub warnings: Vec<String>,
 }
 
 impl Default for GenericMountOptions {
     fn default() -> Self {
-        Self { flags: DEFAULT_MOUNT_FLAGS, security_options: Vec::new(), warnings: Vec::new() }
+        let (security_options, warnings) = Default::default();
+        Self { flags: DEFAULT_MOUNT_FLAGS, security_options, noperm: false, warnings }
     }
 }
 
@@ -89,6 +93,10 @@ impl GenericMountOptions {
         if let Some((_, cleared, set)) = FLAG_OPTIONS.iter().find(|(name, ..)| *name == option) {
             self.flags.remove(*cleared);
             self.flags.insert(*set);
+            return true;
+        }
+        if matches!(option, "noperm" | "default_permissions") {
+            self.noperm = option == "noperm";
             return true;
         }
         if has_prefix(&SECURITY_PREFIXES) {

@@ -151,6 +151,7 @@ pub(crate) async fn run_fuse_server(
     config.source = source.map_or_else(|| addresses.join(","), str::to_owned);
     (config.read_only, config.local_locks) = (read_only, local_locks);
     (config.flags, config.security_options) = (generic.flags, generic.security_options);
+    config.noperm = generic.noperm;
     config.allow_other |= allow_other;
     config.passthrough = passthrough;
     let metrics_server = match MetricsServer::start("mount", metrics_address).await {
