@@ -2,7 +2,8 @@
 
 use crate::grpc::Result;
 use ebb_client::{ClientConfig, ClientError, Credential, FileSystem};
-use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+use ebb_dataplane_protocol::ProtocolVersion;
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_metaplane_protocol::user_table::{User, UserTableChange, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
@@ -17,11 +18,10 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// never removed, and the cluster's user table holds only some thousands.
 const USERS_PER_K8S_NAMESPACE_MAX: usize = 64;
 
-/// A client of the cluster with the operator's key.
-pub(crate) struct ClusterAdminClient {
-    /// The addresses of the metadata servers, separated by commas.
-    pub(crate) meta_addresses_csv: String,
-    cluster_key: ClusterKey,
+/// A client of the cluster: with the operator's key in the provisioner, and with a mount's token in
+/// the node plugin.
+pub(crate) struct ClusterClient {
+    credential: Credential,
     meta_client: MetaClient,
 }
 
@@ -47,12 +47,14 @@ fn unexpected_reply_error<T>() -> Result<T> {
     Err(Status::internal("the metadata leader has sent an unexpected reply"))
 }
 
-impl ClusterAdminClient {
-    pub(crate) fn new(addresses: &str, cluster_key: ClusterKey) -> Self {
-        let list = addresses.split(',').map(str::to_owned).collect();
-        let meta_client =
-            MetaClient::new(list, CallerIdentity::new(cluster_key.clone(), CallerRole::Controller));
-        Self { meta_addresses_csv: addresses.to_owned(), cluster_key, meta_client }
+impl ClusterClient {
+    /// `addresses` are those of the metadata servers, separated by commas.
+    pub(crate) fn new(addresses: &str, credential: impl Into<Credential>) -> Self {
+        let (list, credential) =
+            (addresses.split(',').map(str::to_owned).collect(), credential.into());
+        let role = credential.token().map_or(CallerRole::Controller, |_| CallerRole::Client);
+        let meta_client = MetaClient::new(list, CallerIdentity::new(credential.clone(), role));
+        Self { credential, meta_client }
     }
 
     async fn send_admin_call(&self, call: AdminCall) -> Result<AdminReply> {
@@ -116,32 +118,31 @@ impl ClusterAdminClient {
         }
     }
 
-    /// Gets a token of `user` from the metadata leader, and restricts the token to `volume` and,
-    /// with `read_only`, to reading.
-    pub(crate) async fn token_for_volume(
+    /// Gets a token of `user` from the metadata leader, with these `caveats` after the `id`.
+    ///
+    /// Until the cluster has version 2, the token gets no id and no end. After a rollback no mount
+    /// could read the id, and nothing would renew the token.
+    pub(crate) async fn make_token(
         &self,
         user: &str,
-        volume: &str,
-        read_only: bool,
+        id: String,
+        mut caveats: Vec<Caveat>,
     ) -> Result<Token> {
         let AdminReply::Token(text) =
             self.send_admin_call(AdminCall::Token(user.to_owned())).await?
         else {
             return unexpected_reply_error();
         };
-        let caveats =
-            [Some(Caveat::Volumes(vec![volume.to_owned()])), read_only.then_some(Caveat::ReadOnly)];
-        let narrow = |token| caveats.into_iter().flatten().try_fold(token, Token::with_caveat);
+        match self.meta_client.cluster_version() >= ProtocolVersion(2) {
+            true => caveats.insert(0, Caveat::Id(id)),
+            false => caveats.retain(|caveat| !matches!(caveat, Caveat::Until(_))),
+        }
+        let narrow = |token| caveats.into_iter().try_fold(token, Token::with_caveat);
         Token::parse(&text).and_then(narrow).map_err(|e| Status::internal(e.to_string()))
     }
 
-    /// Opens a session with the cluster: with the rights of `token`, or as the operator if `token`
-    /// is `None`.
-    pub(crate) async fn open_session(
-        &self,
-        token: Option<Token>,
-    ) -> Result<FileSystemSessionGuard> {
-        let credential = token.map_or_else(|| self.cluster_key.clone().into(), Credential::from);
+    pub(crate) async fn open_session(&self) -> Result<FileSystemSessionGuard> {
+        let credential = self.credential.clone();
         let (addresses, config) = (
             self.meta_client.configured_addresses().to_vec(),
             ClientConfig { call_timeout: CALL_TIMEOUT, ..ClientConfig::default() },

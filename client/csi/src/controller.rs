@@ -7,7 +7,7 @@
 //! are in one top-level folder, and so in one shard. A repeated request makes a second volume.
 //! *Checked by*: `claims_spread_over_all_shards_with_one_folder_in_each`.
 
-use crate::cluster::{ClusterAdminClient, to_grpc_status};
+use crate::cluster::{ClusterClient, to_grpc_status};
 use crate::grpc::{Result, VolumePathLocks, require_field};
 use crate::messages::{
     CapacityRange, ConfirmedCapabilities, CreateVolume, CreateVolumeResponse, DeleteVolume,
@@ -29,7 +29,7 @@ use tonic::Status;
 const VOLUME_NAME_BYTES_MAX: usize = 48;
 
 pub(crate) struct CsiControllerService {
-    cluster: ClusterAdminClient,
+    cluster: ClusterClient,
     path_locks: VolumePathLocks,
 }
 
@@ -65,7 +65,7 @@ fn default_folder(volume_name: &str, shard_count: u8) -> String {
 }
 
 impl CsiControllerService {
-    pub(crate) fn new(cluster: ClusterAdminClient) -> Self {
+    pub(crate) fn new(cluster: ClusterClient) -> Self {
         Self { cluster, path_locks: VolumePathLocks::default() }
     }
 
@@ -129,7 +129,7 @@ impl CsiControllerService {
                 UserTableChange::CreateVolume { path: path.clone(), owner: Some(owner), limits };
             self.cluster.change_user_table(change).await?;
         }
-        let session = self.cluster.open_session(None).await?;
+        let session = self.cluster.open_session().await?;
         let mut made = create_volume_directory(
             &session.0,
             &path,
@@ -159,7 +159,7 @@ impl CsiControllerService {
         let _guard = self.path_locks.try_lock(id)?;
         match self.find_provisioned_volume(id).await? {
             Some(_) => {
-                self.remove_volume_and_files(&self.cluster.open_session(None).await?.0, id).await
+                self.remove_volume_and_files(&self.cluster.open_session().await?.0, id).await
             }
             None => Ok(()),
         }

@@ -1,7 +1,8 @@
 //! `ebb-csi`: the CSI driver that gives Kubernetes pods their volumes
 //! (docs/adr/0020-kubernetes.md). It runs in three roles:
 //!
-//! - The *controller* creates, expands and deletes volumes.
+//! - The *controller*, in the provisioner's pod, creates, expands and deletes volumes, and issues
+//!   the pods' tokens. Only it has the cluster key.
 //! - The privileged *node plugin* on each machine makes the mounts.
 //! - The unprivileged *mounter* on each machine runs the mounts' FUSE servers.
 //!
@@ -10,18 +11,19 @@
 //! 1. [`grpc`] decodes each call ([`messages`]) and routes it. [`settings`] validates the call's
 //!    options.
 //! 2. The provisioner sidecar calls [`controller`], which creates the volume through [`cluster`].
-//! 3. The kubelet calls [`node`], the node plugin. [`rights`] checks that the pod may use the
-//!    volume.
+//! 3. The kubelet calls [`node`], the node plugin, which asks for a token ([`tokens`]).
+//!    [`issuer`] checks that the pod is on that machine, and [`rights`] that it may use the volume.
 //! 4. [`node`] makes a FUSE mount, or reuses one, and bind-mounts the volume into the pod.
-//! 5. [`supervisor`] keeps the mount's file descriptors open, and sends them to [`mounter`] with an
-//!    access token.
+//! 5. [`supervisor`] keeps the mount's file descriptors open, and sends them to [`mounter`] with the
+//!    token.
 //! 6. [`mounter`] starts an `ebb mount` process that serves the mount ([`servers`]), with the
-//!    options of [`server_options`]. The mounter doesn't have the cluster key.
+//!    options of [`server_options`].
 //! 7. For passthrough, that process has [`supervisor`] register the files of its local cache.
 
 mod cluster;
 mod controller;
 mod grpc;
+mod issuer;
 mod messages;
 mod mounter;
 mod node;
@@ -30,20 +32,33 @@ mod server_options;
 mod servers;
 mod settings;
 mod supervisor;
+mod tokens;
 
 use clap::{Args, Parser};
+use ebb_dataplane_protocol::auth::ClusterKey;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use tokio::net::TcpListener;
+
+/// Where the provisioner listens for the node plugins.
+const TOKEN_ADDRESS: &str = "0.0.0.0:7420";
 
 /// Ebbtide's driver for the Container Storage Interface. The Helm chart starts it.
 #[derive(Parser)]
 #[command(version)]
 enum Command {
     /// Make, grow and delete volumes
-    Controller(CommonArgs),
+    Controller {
+        #[command(flatten)]
+        common: CommonArgs,
+        /// NAMESPACE/NAME of the node plugins' service account and ConfigMap. With it, the
+        /// plugins get their tokens on port 7420
+        #[arg(long)]
+        plugin: Option<String>,
+    },
     /// Mount volumes on this machine; needs root
     Node {
         #[command(flatten)]
@@ -58,6 +73,12 @@ enum Command {
         /// File with the shared secret that authenticates the mounter to this node plugin
         #[arg(long)]
         secret_file: PathBuf,
+        /// HOST:PORT of the provisioner, which issues the tokens; without it, --key-file is needed
+        #[arg(long)]
+        provisioner: Option<String>,
+        /// Directory with the files `jwt` and `server-key`, for the provisioner
+        #[arg(long, default_value = "/identity")]
+        identity_dir: PathBuf,
         /// Seccomp profile to copy into the kubelet's seccomp directory, keeping its file name
         #[arg(long)]
         seccomp: Option<PathBuf>,
@@ -88,15 +109,37 @@ struct CommonArgs {
     cluster: String,
     /// File with the cluster key
     #[arg(long, env = "EBB_KEY_FILE")]
-    key_file: PathBuf,
+    key_file: Option<PathBuf>,
+    /// How long a pod's token is valid, in seconds
+    #[arg(long, default_value_t = 7 * 24 * 3_600)]
+    token_seconds: u64,
 }
 
 impl CommonArgs {
-    fn admin_client(&self) -> Result<cluster::ClusterAdminClient, Box<dyn Error>> {
-        let key =
-            ebb_dataplane_protocol::auth::ClusterKey::from_hex(&read_secret_file(&self.key_file)?)?;
-        Ok(cluster::ClusterAdminClient::new(&self.cluster, key))
+    fn cluster_key(&self) -> Result<ClusterKey, Box<dyn Error>> {
+        let file = self.key_file.as_ref().ok_or("the cluster key is needed: give --key-file")?;
+        Ok(ClusterKey::from_hex(&read_secret_file(file)?)?)
     }
+
+    fn token_issuer(&self) -> Result<rights::TokenIssuer, Box<dyn Error>> {
+        let cluster = cluster::ClusterClient::new(&self.cluster, self.cluster_key()?);
+        Ok(rights::TokenIssuer { cluster, token_lifetime_s: self.token_seconds })
+    }
+}
+
+/// Serves the node plugins' requests for tokens, in background tasks.
+async fn start_token_service(common: &CommonArgs, plugin: &str) -> Result<(), Box<dyn Error>> {
+    let (namespace, name) = plugin.split_once('/').ok_or("--plugin must be NAMESPACE/NAME")?;
+    let service = Arc::new(issuer::TokenService {
+        api: kube::Client::try_default().await?,
+        issuer: common.token_issuer()?,
+        driver: common.name.clone(),
+        plugin: (namespace.to_owned(), name.to_owned()),
+    });
+    let (key, listener) = (common.cluster_key()?, TcpListener::bind(TOKEN_ADDRESS).await?);
+    tokio::spawn(Arc::clone(&service).serve(listener, ebb_rpc::tls::server_config(&key).into()));
+    tokio::spawn(async move { service.publish_server_key(ebb_rpc::tls::public_key(&key)).await });
+    Ok(())
 }
 
 fn read_secret_file(file: &Path) -> Result<String, String> {
@@ -128,15 +171,27 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
             let secret = read_secret_file(&secret_file)?;
             Ok(mounter::run_mounter(&directory, &secret, server_options, &is_stopping)?)
         }
-        Command::Controller(common) => runtime()?.block_on(async {
+        Command::Controller { common, plugin } => runtime()?.block_on(async {
+            if let Some(plugin) = plugin {
+                start_token_service(&common, &plugin).await?;
+            }
+            let cluster = cluster::ClusterClient::new(&common.cluster, common.cluster_key()?);
             let service = grpc::CsiService::Controller(Box::new(
-                controller::CsiControllerService::new(common.admin_client()?),
+                controller::CsiControllerService::new(cluster),
             ));
             grpc::spawn_grpc_server(&common.socket, common.name.clone(), service)?;
             ebb_fuse::stop_signal().await;
             Ok(())
         }),
-        Command::Node { common, machine, kubelet, secret_file, seccomp } => {
+        Command::Node {
+            common,
+            machine,
+            kubelet,
+            secret_file,
+            provisioner,
+            identity_dir,
+            seccomp,
+        } => {
             let kubelet =
                 kubelet.canonicalize().map_err(|e| format!("{}: {e}", kubelet.display()))?;
             seccomp
@@ -146,8 +201,13 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
                 (runtime()?, Arc::new(supervisor::FuseMountSupervisor::default()));
             let _inside = runtime.enter();
             let mounts = kubelet.join("plugins").join(&common.name).join("mounts");
+            let token_source = match provisioner {
+                Some(address) => tokens::TokenSource::Provisioner { address, identity_dir },
+                None => tokens::TokenSource::Key(Box::new(common.token_issuer()?)),
+            };
             let node = node::CsiNodeService::start(
-                common.admin_client()?,
+                common.cluster.clone(),
+                token_source,
                 Arc::clone(&supervisor),
                 machine,
                 mounts,

@@ -2,32 +2,36 @@
 //!
 //! Pods of one user with the same mount options share a volume's FUSE mount, and so its page cache.
 //! The service keeps no lasting state of its own. The kernel's mount table shows which pods use a
-//! FUSE mount, and which temporary directory (job) backs each pod's ephemeral volume.
+//! FUSE mount, and which temporary directory (job) backs each pod's ephemeral volume. Each call to
+//! the cluster uses the token of such a mount.
 
-use crate::cluster::{ClusterAdminClient, to_grpc_status};
+use crate::cluster::{ClusterClient, to_grpc_status};
 use crate::grpc::{Result, VolumePathLocks, require_field};
 use crate::messages::{
     self, PublishVolumeRequest, PublishedVolumeRequest, VolumeStatsResponse, VolumeUsage,
 };
-use crate::rights::{self, PodVolumeAccess};
+use crate::rights::{PodVolumeAccess, unix_time_s};
 use crate::servers::FuseMountSpec;
 use crate::settings::{self, MountOptions, kubernetes_injected_parameter, short_sha256_hex};
 use crate::supervisor::FuseMountSupervisor;
+use crate::tokens::TokenSource;
 use ebb_client::{JobInfo, Journal, SetAttr};
+use ebb_dataplane_protocol::token::Token;
 use ebb_fuse::driver::{MountTableEntry, mount_dev_fuse, mount_table, set_page_cache_limits};
 use ebb_fuse::{GenericMountOptions, MountConfig};
 use ebb_metaplane_protocol::job::POD_LABEL_PREFIX;
 use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::user_table::{AccessRight, is_path_within};
+use ebb_metaplane_protocol::user_table::is_path_within;
 use nix::mount::{MntFlags, MsFlags, umount2};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
+use std::collections::HashMap;
 use std::fs::DirBuilder;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tonic::Status;
 
 /// Time for which each renewal keeps a job alive, where the job is the temporary directory behind a
@@ -40,12 +44,19 @@ const SCRATCH_JOB_MOUNT_GRACE_PERIOD: Duration = Duration::from_secs(300);
 /// Interval at which the node plugin extends the lifetime of its pods' temporary directories
 /// (jobs), and removes FUSE mounts that no pod uses.
 const SCRATCH_JOB_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+/// A token is renewed when this fraction of its remaining time has passed since the last attempt:
+/// each hour, for a token of a week.
+const RENEWALS_PER_TOKEN_LIFE: u64 = 7 * 24;
 /// The size in bytes that is reported to Kubernetes for a volume without a quota.
 const UNLIMITED_CAPACITY_BYTES: u64 = 1 << 50;
 
 pub(crate) struct CsiNodeService {
     pub(crate) kubernetes_node_name: String,
-    cluster: ClusterAdminClient,
+    /// The addresses of the metadata servers, separated by commas.
+    meta_addresses: String,
+    token_source: TokenSource,
+    /// When the plugin last tried to renew the token of each mount, by the mount's id.
+    renewal_times: Mutex<HashMap<String, Instant>>,
     supervisor: Arc<FuseMountSupervisor>,
     /// The directory that contains the mount points of this machine's FUSE mounts.
     mount_points_dir: PathBuf,
@@ -108,18 +119,49 @@ fn bind_mount_folder(source: &Path, folder: &str, target: &Path) -> io::Result<(
     Ok(nix::mount::mount(Some(&*directory), target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
+/// Begins the job (a scratch directory) that backs a pod's ephemeral inline volume, or finds the
+/// job if an earlier call began it. Returns the path of its directory.
+async fn ensure_scratch_job(
+    cluster: &ClusterClient,
+    request: &PublishVolumeRequest,
+) -> Result<String> {
+    let hints = settings::parse_job_hints(&request.context)?;
+    let session = cluster.open_session().await?;
+    // The temporary directory (job) is looked up by its label, which is a part of its name. The
+    // label includes a hash of the volume id, and that id is unique to the pod and survives a
+    // reboot. So a repeated call finds the same directory.
+    let (pod, id) = (
+        kubernetes_injected_parameter(&request.context, "pod.name").unwrap_or_default(),
+        short_sha256_hex(&request.volume_id),
+    );
+    let label = format!("{POD_LABEL_PREFIX}{}.{}", pod.get(..40).unwrap_or(pod), &id[..12]);
+    let (cluster, is_it) =
+        (session.0.cluster(), |job: &JobInfo| job.label == label && !job.has_ended);
+    let job = match cluster.jobs().await.map_err(to_grpc_status)?.into_iter().find(is_it) {
+        Some(job) => cluster.take_over_job_hold(job.id, SCRATCH_JOB_EXPIRY_TIMEOUT).await,
+        None => cluster.begin_job(&label, hints, SCRATCH_JOB_MOUNT_GRACE_PERIOD).await,
+    };
+    let job = job.map_err(to_grpc_status)?;
+    let open = SetAttr { mode: Some(0o777), ..SetAttr::default() };
+    session.0.setattr(job.dir, open).await.map_err(to_grpc_status)?;
+    Ok(job.dir_path().trim_start_matches('/').to_owned())
+}
+
 impl CsiNodeService {
     pub(crate) fn start(
-        cluster: ClusterAdminClient,
+        meta_addresses: String,
+        token_source: TokenSource,
         supervisor: Arc<FuseMountSupervisor>,
         kubernetes_node_name: String,
         mount_points_dir: PathBuf,
     ) -> io::Result<Arc<Self>> {
         DirBuilder::new().recursive(true).mode(0o700).create(&mount_points_dir)?;
-        let (path_locks, mount_points_being_published) = Default::default();
+        let (path_locks, mount_points_being_published, renewal_times) = Default::default();
         let node = Arc::new(Self {
             kubernetes_node_name,
-            cluster,
+            meta_addresses,
+            token_source,
+            renewal_times,
             supervisor,
             mount_points_dir,
             path_locks,
@@ -140,22 +182,66 @@ impl CsiNodeService {
         self.mount_points_being_published.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the id of the FUSE mount that is the source of a bind mount.
+    fn fuse_mount_id(&self, bound: &MountTableEntry) -> Option<String> {
+        let (at, _) = mount_table().into_iter().find(|(at, mounted)| {
+            mounted.device_number == bound.device_number
+                && at.parent() == Some(&self.mount_points_dir)
+        })?;
+        Some(at.file_name()?.to_str()?.to_owned())
+    }
+
+    /// Returns a client with the token of a bind mount's source.
+    fn client_of(&self, bound: &MountTableEntry) -> Result<ClusterClient> {
+        let token = self.fuse_mount_id(bound).and_then(|id| self.supervisor.token_of(&id));
+        let token = token.ok_or_else(|| Status::unavailable("the volume's mount has no server"))?;
+        Ok(ClusterClient::new(&self.meta_addresses, token))
+    }
+
+    /// Renews a mount's token if that is due. A failure only goes into the log: the kubelet would
+    /// remove the pod's mount point after a failed call (kubernetes#121271).
+    async fn renew_token_if_due(
+        &self,
+        id: &str,
+        request: &PublishVolumeRequest,
+        is_read_only: bool,
+    ) {
+        let Some(token) = self.supervisor.token_of(id) else { return };
+        let remaining_s = token.claims().expires_at_unix_s().saturating_sub(unix_time_s());
+        let pause = Duration::from_secs(remaining_s / RENEWALS_PER_TOKEN_LIFE);
+        {
+            let mut times = self.renewal_times.lock().unwrap_or_else(PoisonError::into_inner);
+            times.retain(|id, _| self.supervisor.token_of(id).is_some());
+            if times.get(id).is_some_and(|at| at.elapsed() < pause) {
+                return;
+            }
+            times.insert(id.to_owned(), Instant::now());
+        }
+        let machine = &self.kubernetes_node_name;
+        match self.token_source.fetch_token(machine, request, is_read_only).await {
+            Ok(access) => self.supervisor.renew_token(id, &access.token),
+            Err(e) => tracing::warn!(id, remaining_s, "cannot renew a token: {}", e.message()),
+        }
+    }
+
     /// Handles `NodePublishVolume`: mounts a volume at a pod's target path. It is idempotent,
     /// because the kubelet repeats the call as long as the pod runs.
-    pub(crate) async fn publish_volume(&self, request: PublishVolumeRequest) -> Result<()> {
+    pub(crate) async fn publish_volume(
+        self: &Arc<Self>,
+        request: PublishVolumeRequest,
+    ) -> Result<()> {
         let target = canonical_target_path(&request.volume_id, &request.target_path)?;
         let (mut options, generic) =
             MountOptions::from_capability(&request.capability.clone().unwrap_or_default())?;
         options.read_only |= request.readonly;
         let _guard = self.path_locks.try_lock(&request.target_path)?;
         let (existing, ids) = (find_mount_at(&target), self.supervisor.connected_mount_ids());
-        let device =
-            |id: &String| Some(find_mount_at(&self.mount_points_dir.join(id))?.device_number);
-        if let Some(existing) = &existing
-            && ids.iter().all(|ids| {
-                ids.iter().any(|id| device(id).as_ref() == Some(&existing.device_number))
-            })
-        {
+        let id = existing.as_ref().and_then(|existing| self.fuse_mount_id(existing));
+        if let Some(id) = id.filter(|id| ids.as_ref().is_none_or(|ids| ids.contains(id))) {
+            let (node, request) = (Arc::clone(self), request.clone());
+            tokio::spawn(
+                async move { node.renew_token_if_due(&id, &request, options.read_only).await },
+            );
             return Ok(());
         }
         if ids.is_none() {
@@ -165,19 +251,19 @@ impl CsiNodeService {
             );
             return Err(Status::unavailable(why));
         }
-        let access = match kubernetes_injected_parameter(&request.context, "ephemeral") {
-            Some("true") => self.ensure_scratch_job(&request).await?,
-            _ => {
-                let needed = if options.read_only { AccessRight::Read } else { AccessRight::Write };
-                rights::authorize_pod(&self.cluster, &request.volume_id, &request.context, needed)
-                    .await?
+        let machine = &self.kubernetes_node_name;
+        let mut access =
+            self.token_source.fetch_token(machine, &request, options.read_only).await?;
+        let token = Token::parse(&access.token).map_err(internal_error)?;
+        let cluster = ClusterClient::new(&self.meta_addresses, token.clone());
+        match kubernetes_injected_parameter(&request.context, "ephemeral") {
+            Some("true") => {
+                access.mounted_dir_path = ensure_scratch_job(&cluster, &request).await?
             }
-        };
-        let token = self
-            .cluster
-            .token_for_volume(&access.user, &access.volume_path, options.read_only)
-            .await?;
-        let source = self.find_or_create_fuse_mount(&access, token.to_text(), options, generic)?;
+            // If this machine's id is revoked, the pod's event says so.
+            _ => drop(cluster.fetch_volumes().await?),
+        }
+        let source = self.find_or_create_fuse_mount(&access, &token, options, generic)?;
         // A mount that is still at the target is dead: no process has its `/dev/fuse` descriptor
         // any more. Detach the dead mount to make room for the new one. A running container sees
         // the new mount only after the container restarts.
@@ -205,52 +291,22 @@ impl CsiNodeService {
         })
     }
 
-    /// Begins the job (a scratch directory) that backs a pod's ephemeral inline volume, or finds
-    /// the job if an earlier call began it.
-    async fn ensure_scratch_job(&self, request: &PublishVolumeRequest) -> Result<PodVolumeAccess> {
-        let hints = settings::parse_job_hints(&request.context)?;
-        let user = rights::user_name_of_pod(&request.context);
-        let user = user.ok_or_else(|| Status::invalid_argument("the request names no pod"))?;
-        self.cluster.add_user_if_missing(&user).await?;
-        let token = self.cluster.token_for_volume(&user, JOBS_PATH, false).await?;
-        let session = self.cluster.open_session(Some(token)).await?;
-        // The temporary directory (job) is looked up by its label, which is a part of its name. The
-        // label includes a hash of the volume id, and that id is unique to the pod and survives a
-        // reboot. So a repeated call finds the same directory.
-        let (pod, id) = (
-            kubernetes_injected_parameter(&request.context, "pod.name").unwrap_or_default(),
-            short_sha256_hex(&request.volume_id),
-        );
-        let label = format!("{POD_LABEL_PREFIX}{}.{}", pod.get(..40).unwrap_or(pod), &id[..12]);
-        let (cluster, is_it) =
-            (session.0.cluster(), |job: &JobInfo| job.label == label && !job.has_ended);
-        let job = match cluster.jobs().await.map_err(to_grpc_status)?.into_iter().find(is_it) {
-            Some(job) => cluster.take_over_job_hold(job.id, SCRATCH_JOB_EXPIRY_TIMEOUT).await,
-            None => cluster.begin_job(&label, hints, SCRATCH_JOB_MOUNT_GRACE_PERIOD).await,
-        };
-        let job = job.map_err(to_grpc_status)?;
-        let open = SetAttr { mode: Some(0o777), ..SetAttr::default() };
-        session.0.setattr(job.dir, open).await.map_err(to_grpc_status)?;
-        let mounted_dir_path = job.dir_path().trim_start_matches('/').to_owned();
-        Ok(PodVolumeAccess {
-            user,
-            volume_path: JOBS_PATH.to_owned(),
-            mounted_dir_path,
-            warm_paths: Vec::new(),
-        })
-    }
-
     /// Finds or makes a FUSE mount with this token and these options, and returns its mount point.
     /// The mount is not removed while the returned value lives.
     fn find_or_create_fuse_mount(
         &self,
         access: &PodVolumeAccess,
-        token: String,
+        token: &Token,
         options: MountOptions,
         generic: GenericMountOptions,
     ) -> Result<Arc<PathBuf>> {
-        // Without generic options the id is that of the previous release, whose mounts stay shared.
-        let mut settings = format!("{token} {options:?}");
+        // With an endless token and no generic options, the id is that of the previous release,
+        // whose mounts stay shared.
+        let identity = match token.claims().id() {
+            Some(_) => token.claims().token_identity_hash().to_string(),
+            None => access.token.clone(),
+        };
+        let mut settings = format!("{identity} {options:?}");
         if generic.noperm {
             settings += " noperm";
         }
@@ -265,11 +321,14 @@ impl CsiNodeService {
         let (mut reserved_mount_points, mount_id_prefix) =
             (self.lock_mount_points_being_published(), short_sha256_hex(&settings));
         let ids = self.supervisor.connected_mount_ids().unwrap_or_default().into_iter();
-        let mut points = ids
-            .filter(|id| id.starts_with(&mount_id_prefix))
-            .map(|id| self.mount_points_dir.join(id));
-        let point = match points.find(|point| find_mount_at(point).is_some()) {
-            Some(point) => point,
+        let mut fitting = ids.filter(|id| id.starts_with(&mount_id_prefix));
+        let point = match fitting
+            .find(|id| find_mount_at(&self.mount_points_dir.join(id)).is_some())
+        {
+            Some(id) => {
+                self.supervisor.renew_token(&id, &access.token);
+                self.mount_points_dir.join(id)
+            }
             None => {
                 let id = format!("{mount_id_prefix}-{}", ebb_client::first_unused_id_since_boot());
                 let point = self.mount_points_dir.join(&id);
@@ -284,8 +343,8 @@ impl CsiNodeService {
                 let config = MountConfig { read_only, flags, security_options, noperm, ..config };
                 let device = mount_dev_fuse(&config, &point).map_err(internal_error)?;
                 let name = format!("/{}/{}", self.kubernetes_node_name, access.volume_path);
-                let (cluster, options) =
-                    (self.cluster.meta_addresses_csv.clone(), options.to_option_string());
+                let (cluster, token, options) =
+                    (self.meta_addresses.clone(), access.token.clone(), options.to_option_string());
                 self.supervisor.add_mount(
                     FuseMountSpec { id, name, cluster, token, options, warm_paths },
                     device,
@@ -330,8 +389,7 @@ impl CsiNodeService {
     pub(crate) async fn unpublish_volume(&self, request: PublishedVolumeRequest) -> Result<()> {
         let target = canonical_target_path(&request.volume_id, &request.target_path)?;
         let _guard = self.path_locks.try_lock(&request.target_path)?;
-        let job =
-            find_mount_at(&target).and_then(|existing| job_id_of_mount_source(&existing.root));
+        let job = find_mount_at(&target).and_then(|existing| self.job_and_client_of(&existing));
         unmount_lazily(&target)?;
         match std::fs::remove_dir(&target) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(internal_error(e)),
@@ -339,8 +397,8 @@ impl CsiNodeService {
         }
         // End the pod's job, but don't fail if the cluster is unreachable: the pod must be removed
         // anyway, and the job then expires by itself.
-        if let Some(job) = job
-            && let Ok(session) = self.cluster.open_session(None).await
+        if let Some((job, cluster)) = job
+            && let Ok(session) = cluster.open_session().await
             && let Err(error) = session.0.cluster().end_job(job).await
         {
             tracing::warn!(job, %error, "cannot end a pod's job");
@@ -348,21 +406,20 @@ impl CsiNodeService {
         Ok(())
     }
 
+    fn job_and_client_of(&self, bound: &MountTableEntry) -> Option<(u64, ClusterClient)> {
+        Some((job_id_of_mount_source(&bound.root)?, self.client_of(bound).ok()?))
+    }
+
     /// Extends the lifetime of the temporary directories (jobs) that back the ephemeral volumes of
-    /// this machine's pods. The directories belong to different users, so the calls are
-    /// authenticated with the cluster key.
+    /// this machine's pods.
     async fn renew_scratch_jobs(&self) {
-        let table = mount_table();
-        let own = table.iter().filter(|(at, _)| at.starts_with(&self.mount_points_dir));
-        let own = Vec::from_iter(own.map(|(_, mounted)| &mounted.device_number));
-        let jobs = table
-            .iter()
-            .filter(|(_, m)| own.contains(&&m.device_number))
-            .filter_map(|(_, m)| job_id_of_mount_source(&m.root));
-        let jobs = Vec::from_iter(jobs);
-        if !jobs.is_empty()
-            && let Ok(session) = self.cluster.open_session(None).await
-        {
+        let mut jobs_by_mount = HashMap::<_, (Vec<_>, _)>::new();
+        for (_, bound) in mount_table() {
+            let Some((job, cluster)) = self.job_and_client_of(&bound) else { continue };
+            jobs_by_mount.entry(bound.device_number).or_insert((Vec::new(), cluster)).0.push(job);
+        }
+        for (jobs, cluster) in jobs_by_mount.into_values() {
+            let Ok(session) = cluster.open_session().await else { continue };
             for job in jobs {
                 if let Err(error) =
                     session.0.cluster().take_over_job_hold(job, SCRATCH_JOB_EXPIRY_TIMEOUT).await
@@ -380,20 +437,14 @@ impl CsiNodeService {
         let target = canonical_target_path(&request.volume_id, &request.target_path)?;
         let missing = || Status::not_found(format!("no volume is at {}", request.target_path));
         let existing = find_mount_at(&target).ok_or_else(missing)?;
+        let cluster = self.client_of(&existing)?;
         let usage = |unit, used: u64, most: u64| {
             let [used, total] = [used, most].map(|n| n.min(UNLIMITED_CAPACITY_BYTES) as i64);
             VolumeUsage { available: (total - used).max(0), total, used, unit }
         };
         if let Some(number) = job_id_of_mount_source(&existing.root) {
-            let jobs = self
-                .cluster
-                .open_session(None)
-                .await?
-                .0
-                .cluster()
-                .jobs()
-                .await
-                .map_err(to_grpc_status)?;
+            let session = cluster.open_session().await?;
+            let jobs = session.0.cluster().jobs().await.map_err(to_grpc_status)?;
             let job = jobs.iter().find(|job| job.id == number).ok_or_else(missing)?;
             return Ok(VolumeStatsResponse {
                 usage: vec![usage(
@@ -403,8 +454,7 @@ impl CsiNodeService {
                 )],
             });
         }
-        let (all, folder) =
-            (self.cluster.fetch_volumes().await?, existing.root.trim_start_matches('/'));
+        let (all, folder) = (cluster.fetch_volumes().await?, existing.root.trim_start_matches('/'));
         let volume =
             all.iter().find(|volume| is_path_within(folder, &volume.path)).ok_or_else(missing)?;
         let bytes = usage(messages::USAGE_UNIT_CODE_BYTES, volume.bytes, volume.limits.bytes);

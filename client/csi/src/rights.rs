@@ -1,4 +1,4 @@
-//! Maps a pod to an Ebbtide user, and checks which volumes the pod may use
+//! Maps a pod to an Ebbtide user, checks which volumes the pod may use, and makes its tokens
 //! (docs/change/PROTOCOL.md, R140).
 //!
 //! A pod is the user `SERVICE-ACCOUNT@NAMESPACE`. The user `@NAMESPACE` owns the volumes that were
@@ -7,15 +7,18 @@
 //! pod's user owns it, or it is shared with that user. Only administrators can change the list, and
 //! only they and the volume's owner can change the shares.
 
-use crate::cluster::{ClusterAdminClient, to_grpc_status};
+use crate::cluster::{ClusterClient, to_grpc_status};
 use crate::grpc::Result;
 use crate::messages::StringMap;
-use crate::settings::{self, kubernetes_injected_parameter, short_sha256_hex};
+use crate::settings::{self, short_sha256_hex};
 use ebb_client::FileKind;
-use ebb_dataplane_protocol::token::USER_NAME_BYTES_MAX;
+use ebb_dataplane_protocol::token::{Caveat, USER_NAME_BYTES_MAX};
+use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::user_table::{
     AccessRight, QuotaLimits, UserTableChange, is_path_within,
 };
+use serde::{Deserialize, Serialize};
+use std::time::SystemTime;
 use tonic::Status;
 
 /// The name of the PersistentVolume attribute that lists the Kubernetes namespaces whose pods may
@@ -27,26 +30,30 @@ pub(crate) fn owner_user_of_namespace(namespace: &str) -> String {
     format!("@{namespace}")
 }
 
-/// The user name for the pod in the kubelet's request. An overlong namespace or account name is
-/// shortened, and ends in its digest.
-pub(crate) fn user_name_of_pod(context: &StringMap) -> Option<String> {
+/// A pod's namespace and service account.
+type PodAccount<'a> = (&'a str, &'a str);
+
+/// The user name for a pod. An overlong namespace or account name is shortened, and ends in its
+/// digest.
+fn user_name_of_pod((namespace, account): PodAccount<'_>) -> String {
     let short = |name: &str, most: usize| match name.len() <= most {
-        true => Some(name.to_owned()),
-        false => Some(format!("{}_{}", name.get(..most - 21)?, &short_sha256_hex(name)[..20])),
+        true => name.to_owned(),
+        false => format!("{name:.0$}_{1:.20}", most - 21, short_sha256_hex(name)),
     };
-    let namespace = short(kubernetes_injected_parameter(context, "pod.namespace")?, 40)?;
-    let account = short(
-        kubernetes_injected_parameter(context, "serviceAccount.name")?,
-        USER_NAME_BYTES_MAX - 1 - namespace.len(),
-    )?;
-    Some(format!("{account}@{namespace}"))
+    let namespace = short(namespace, 40);
+    format!("{}@{namespace}", short(account, USER_NAME_BYTES_MAX - 1 - namespace.len()))
 }
 
-/// The result of a pod's successful access check: the Ebbtide user that the pod acts as, and the
-/// volume and directory to mount.
+/// The time in seconds since 1970.
+pub(crate) fn unix_time_s() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// What a pod's mount needs: a token, and the volume and directory to mount.
+#[derive(Serialize, Deserialize)]
 pub(crate) struct PodVolumeAccess {
-    pub(crate) user: String,
-    /// The path of the Ebbtide volume to which the mount's token is restricted.
+    pub(crate) token: String,
+    /// The path of the Ebbtide volume to which the token is restricted.
     pub(crate) volume_path: String,
     /// The directory that the pod sees: the volume's top directory, or a directory below it.
     pub(crate) mounted_dir_path: String,
@@ -54,41 +61,90 @@ pub(crate) struct PodVolumeAccess {
     pub(crate) warm_paths: Vec<String>,
 }
 
-/// Checks that a pod may use a Kubernetes PersistentVolume (PV), which names a directory in the
-/// file system.
+/// Makes the tokens of pods. All tokens of one machine have the id `machine:NAME`.
+pub(crate) struct TokenIssuer {
+    /// A client with the cluster key.
+    pub(crate) cluster: ClusterClient,
+    pub(crate) token_lifetime_s: u64,
+}
+
+impl TokenIssuer {
+    /// Gives a pod access to the jobs of its user, for its inline volumes.
+    pub(crate) async fn grant_scratch(
+        &self,
+        machine: &str,
+        pod: PodAccount<'_>,
+    ) -> Result<PodVolumeAccess> {
+        let user = user_name_of_pod(pod);
+        self.cluster.add_user_if_missing(&user).await?;
+        self.grant(machine, &user, JOBS_PATH.to_owned(), false).await
+    }
+
+    /// Gives a pod access to the PersistentVolume with this handle and these attributes. Without a
+    /// pod, as in csi-sanity, the token is that of the volume's owner.
+    pub(crate) async fn grant_volume(
+        &self,
+        machine: &str,
+        pod: Option<PodAccount<'_>>,
+        handle: &str,
+        attributes: &StringMap,
+        is_read_only: bool,
+    ) -> Result<PodVolumeAccess> {
+        let [path, namespaces, warm, keep] = settings::extract_known_settings(
+            "attribute of a volume",
+            attributes,
+            ["path", PV_ATTRIBUTE_ALLOWED_NAMESPACES, "warm", "keep"],
+        )?;
+        // The controller applies this attribute, and ignores a malformed one.
+        settings::parse_keep(keep)?;
+        let folder = settings::validate_folder_path(path.unwrap_or(handle))?.to_owned();
+        let warm_paths = settings::parse_warm_paths(&folder, warm.unwrap_or_default())?;
+        let needed = if is_read_only { AccessRight::Read } else { AccessRight::Write };
+        let (user, volume) = authorize_pod(&self.cluster, pod, &folder, namespaces, needed).await?;
+        let access = self.grant(machine, &user, volume, is_read_only).await?;
+        Ok(PodVolumeAccess { mounted_dir_path: folder, warm_paths, ..access })
+    }
+
+    async fn grant(
+        &self,
+        machine: &str,
+        user: &str,
+        volume_path: String,
+        is_read_only: bool,
+    ) -> Result<PodVolumeAccess> {
+        let mut caveats = vec![Caveat::Volumes(vec![volume_path.clone()])];
+        caveats.extend(is_read_only.then_some(Caveat::ReadOnly));
+        caveats.push(Caveat::Until(unix_time_s().saturating_add(self.token_lifetime_s)));
+        let token = self.cluster.make_token(user, format!("machine:{machine}"), caveats).await?;
+        let (token, mounted_dir_path) = (token.to_text(), volume_path.clone());
+        Ok(PodVolumeAccess { token, volume_path, mounted_dir_path, warm_paths: Vec::new() })
+    }
+}
+
+/// Checks that a pod may use a Kubernetes PersistentVolume (PV), which names `folder` and may list
+/// `namespaces`. Returns the pod's user, and the path of the Ebbtide volume with that folder.
 ///
 /// If the PV allows the pod's namespace, the pod's Ebbtide user gets the `needed` right if it lacks
 /// that right. Ebbtide keeps rights only for directories that are registered as Ebbtide volumes. So
 /// the PV's directory is first registered, unless it is inside an Ebbtide volume already.
-pub(crate) async fn authorize_pod(
-    cluster: &ClusterAdminClient,
-    id: &str,
-    context: &StringMap,
+async fn authorize_pod(
+    cluster: &ClusterClient,
+    pod: Option<PodAccount<'_>>,
+    folder: &str,
+    namespaces: Option<&str>,
     needed: AccessRight,
-) -> Result<PodVolumeAccess> {
-    let [path, namespaces, warm, keep] = settings::extract_known_settings(
-        "attribute of a volume",
-        context,
-        ["path", PV_ATTRIBUTE_ALLOWED_NAMESPACES, "warm", "keep"],
-    )?;
-    // The controller applies this attribute, and ignores a malformed one.
-    settings::parse_keep(keep)?;
-    let folder = settings::validate_folder_path(path.unwrap_or(id))?.to_owned();
-    let warm_paths = settings::parse_warm_paths(&folder, warm.unwrap_or_default())?;
+) -> Result<(String, String)> {
     let found =
-        cluster.fetch_volumes().await?.into_iter().find(|v| is_path_within(&folder, &v.path));
+        cluster.fetch_volumes().await?.into_iter().find(|v| is_path_within(folder, &v.path));
     let owner = found.as_ref().and_then(|volume| volume.owner.clone());
-    // Without a pod in the request, act as the volume's owner. The kubelet always names a pod, so
-    // this concerns only other callers, such as the test suite csi-sanity.
-    let user = user_name_of_pod(context).or(owner.clone());
+    let user = pod.map(user_name_of_pod).or(owner.clone());
     let user =
         user.ok_or_else(|| Status::not_found(format!("/{folder} is no volume with an owner")))?;
     let shared = found.iter().flat_map(|v| &v.shares).find(|(name, _)| *name == user);
     let has =
         if owner.as_ref() == Some(&user) { Some(AccessRight::Write) } else { shared.map(|s| s.1) };
-    let volume = found.as_ref().map_or(&folder, |volume| &volume.path).clone();
-    let namespace = kubernetes_injected_parameter(context, "pod.namespace");
-    match (namespaces, namespace) {
+    let volume = found.as_ref().map_or(folder, |volume| &volume.path).to_owned();
+    match (namespaces, pod.map(|(namespace, _)| namespace)) {
         (Some(list), Some(own)) if list.split(',').all(|one| ![own, "*"].contains(&one.trim())) => {
             return Err(Status::permission_denied(format!(
                 "{user} may not use /{folder}: the PersistentVolume is for the namespaces {list}"
@@ -96,12 +152,7 @@ pub(crate) async fn authorize_pod(
         }
         _ if has >= Some(needed) => {
             cluster.add_user_if_missing(&user).await?;
-            return Ok(PodVolumeAccess {
-                user,
-                volume_path: volume,
-                mounted_dir_path: folder,
-                warm_paths,
-            });
+            return Ok((user, volume));
         }
         (Some(_), Some(_)) => {}
         _ => {
@@ -113,7 +164,7 @@ pub(crate) async fn authorize_pod(
             )));
         }
     }
-    let session = cluster.open_session(None).await?;
+    let session = cluster.open_session().await?;
     match session.0.resolve(folder.as_bytes()).await.map_err(to_grpc_status) {
         Ok(attr) if attr.kind == FileKind::Directory => {}
         Err(e) if e.code() != tonic::Code::NotFound => return Err(e),
@@ -137,7 +188,7 @@ pub(crate) async fn authorize_pod(
     cluster
         .change_user_table(UserTableChange::Share { path, user: user.clone(), right: Some(needed) })
         .await?;
-    Ok(PodVolumeAccess { user, volume_path: volume, mounted_dir_path: folder, warm_paths })
+    Ok((user, volume))
 }
 
 #[cfg(test)]
@@ -147,12 +198,7 @@ mod tests {
 
     #[test]
     fn long_names_of_accounts_are_different_users() {
-        let of = |account: &str, namespace: &str| {
-            let entries = [("serviceAccount.name", account), ("pod.namespace", namespace)];
-            let entry =
-                |(name, value): (&str, &str)| (format!("csi.storage.k8s.io/{name}"), value.into());
-            user_name_of_pod(&entries.map(entry).into()).expect("a pod")
-        };
+        let of = |account: &str, namespace: &str| user_name_of_pod((namespace, account));
         assert_eq!(of("default", "team"), "default@team");
         let long = "a".repeat(253);
         assert!(is_user_name(&of(&long, "one")) && of(&long, "one") != of(&long[1..], "one"));

@@ -7,6 +7,7 @@
 //! (docs/change/PROTOCOL.md, R139).
 
 use crate::server_options::ServerOptions;
+use ebb_dataplane_protocol::token::Token;
 use ebb_fuse::driver::{
     REGISTRAR_ENV_VAR, RegistrarRequest, SeqpacketSocket, UNSEEN_SERVER_IS_DEAD_ENV_VAR,
     is_fuse_device_mounted,
@@ -14,10 +15,13 @@ use ebb_fuse::driver::{
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
+use rustix::fs::MemfdFlags;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -70,7 +74,8 @@ pub(crate) enum MounterIpcMessage {
     /// Passes a FUSE mount to the other process, along with the descriptors of the mount's
     /// `/dev/fuse` and journal file. The CSI node plugin sends this message to have the mounter
     /// process run a FUSE server for the mount. The mounter sends it after `Hello`, to report the
-    /// mounts that it already has.
+    /// mounts that it already has. The plugin repeats it with each renewed token, which release
+    /// 0.1.0 ignores.
     Mount(FuseMountSpec),
     /// Tells the CSI node plugin that the list of existing mounts is complete. The mounter process,
     /// which runs the FUSE servers, begins each connection with `Hello`, one `Mount` for each of
@@ -96,6 +101,8 @@ struct ServedMount {
     spec: FuseMountSpec,
     fuse_device_fd: OwnedFd,
     takeover_journal_fd: OwnedFd,
+    /// The server's token file, which is only in memory.
+    token_file: Option<File>,
     /// The pid of the `ebb mount` process that serves this mount, if one runs. The process leads
     /// its own process group, so the pid is also the group id for `killpg`.
     server_pid: Option<Pid>,
@@ -110,22 +117,43 @@ struct ServedMount {
 pub(crate) struct MountServerTable(BTreeMap<String, ServedMount>);
 
 impl MountServerTable {
-    /// Adds a mount, unless the table has it already.
+    /// Adds a mount. If the table has it already, only its token is renewed.
     pub(crate) fn add_mount(&mut self, spec: FuseMountSpec, descriptors: Vec<OwnedFd>) {
         let Ok([fuse_device_fd, takeover_journal_fd]) = <[OwnedFd; 2]>::try_from(descriptors)
         else {
             return;
         };
+        self.renew_token(&spec.id, &spec.token);
         let (id, server_started_at) = (spec.id.clone(), Instant::now());
         self.0.entry(id).or_insert(ServedMount {
             spec,
             fuse_device_fd,
             takeover_journal_fd,
+            token_file: None,
             server_pid: None,
             server_started_at,
             consecutive_failure_count: 0,
             backing_ids: BTreeSet::new(),
         });
+    }
+
+    pub(crate) fn token_of(&self, id: &str) -> Option<Token> {
+        Token::parse(&self.0.get(id)?.spec.token).ok()
+    }
+
+    /// Gives a mount this token, if it differs from the present one only by a later end. Any other
+    /// token would cost the mount its session (R117).
+    pub(crate) fn renew_token(&mut self, id: &str, text: &str) {
+        let Some((old, new)) = self.token_of(id).zip(Token::parse(text).ok()) else { return };
+        let (old, new) = (old.claims(), new.claims());
+        if old.token_identity_hash() == new.token_identity_hash()
+            && old.expires_at_unix_s() < new.expires_at_unix_s()
+            && let Some(served) = self.0.get_mut(id)
+        {
+            text.clone_into(&mut served.spec.token);
+            // The new token is as long as the old one, so it needs no more memory.
+            let _ = served.token_file.as_ref().map(|file| file.write_all_at(text.as_bytes(), 0));
+        }
     }
 
     /// Removes a mount from the table, which closes this process's descriptors of the mount. The
@@ -240,7 +268,7 @@ impl MountServerTable {
 
 impl ServedMount {
     fn spawn_fuse_server(
-        &self,
+        &mut self,
         own_options: &ServerOptions,
         mount_count: usize,
     ) -> io::Result<Pid> {
@@ -249,11 +277,15 @@ impl ServedMount {
         let (device, journal) =
             (rustix::io::dup(&self.fuse_device_fd)?, rustix::io::dup(&self.takeover_journal_fd)?);
         let FuseMountSpec { id, name, cluster, token, options, warm_paths } = &self.spec;
+        let token_file = File::from(rustix::fs::memfd_create("token", MemfdFlags::CLOEXEC)?);
+        token_file.write_all_at(token.as_bytes(), 0)?;
+        let inherited_token = rustix::io::dup(&*self.token_file.insert(token_file))?;
+        let token_path = format!("/proc/self/fd/{}", inherited_token.as_raw_fd());
         let options = own_options.added_to(options, warm_paths, mount_count);
         let mut command = Command::new(std::env::current_exe()?.with_file_name("ebb"));
         let descriptors = format!("--fd={},{}", device.as_raw_fd(), journal.as_raw_fd());
         command.args(["mount", "--foreground", &descriptors, "-o", &options, "--", name]);
-        command.env_clear().envs([("EBB_CLUSTER", cluster), ("EBB_TOKEN", token)]);
+        command.env_clear().envs([("EBB_CLUSTER", cluster), ("EBB_TOKEN_FILE", &token_path)]);
         let log = std::env::var("EBB_LOG").unwrap_or("warn".into());
         command.envs([("HOME", "/"), ("EBB_LOG", &log), (UNSEEN_SERVER_IS_DEAD_ENV_VAR, "1")]);
         if let Some(socket) = &own_options.registrar_socket {

@@ -17,6 +17,7 @@ use crate::servers::{
     MountServerTable, MounterIpcMessage,
 };
 use crate::settings::short_sha256_hex;
+use ebb_dataplane_protocol::token::Token;
 use ebb_fuse::driver::{RegistrarRequest, SeqpacketSocket};
 use rustix::fs::{Mode, OFlags};
 use rustix::net::SocketAddrUnix;
@@ -74,6 +75,20 @@ impl FuseMountSupervisor {
             .socket_to_csi_mounter_process
             .iter()
             .for_each(|link| state.servers.send_mounts_to_peer(&ids, link));
+    }
+
+    /// Returns a mount's present token.
+    pub(crate) fn token_of(&self, id: &str) -> Option<Token> {
+        self.state().servers.token_of(id)
+    }
+
+    /// Gives a mount a renewed token, here and in the mounter.
+    pub(crate) fn renew_token(&self, id: &str, token: &str) {
+        let mut state = self.state();
+        state.servers.renew_token(id, token);
+        if let Some(link) = &state.socket_to_csi_mounter_process {
+            state.servers.send_mounts_to_peer(&[id.to_owned()], link);
+        }
     }
 
     /// Runs the node plugin's loop that supervises the FUSE mounts. Never returns.

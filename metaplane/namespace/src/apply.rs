@@ -84,9 +84,9 @@ impl CommandContext<'_> {
                     |ctx| ctx.apply_client_op(*session, op, *absent_names),
                 ))
             }
-            Command::OpenSession { client, label, holder, sessions_max } => {
-                CommandReply::Session(self.open_session(*client, label, holder.clone(), *sessions_max))
-            }
+            Command::OpenSession { client, label, holder, sessions_max } => CommandReply::Session(
+                self.open_session(*client, label, holder.clone(), *sessions_max),
+            ),
             Command::EndSessions(ids) => command_reply_from_result(self.end_sessions(ids)),
             Command::RegisterNode(call) => {
                 CommandReply::Node(self.cluster_map_editor().register_node(call))

@@ -21,7 +21,7 @@ fn world_with_user() -> (World, SessionTokenInfo) {
         user: table.users[0].id,
         token_identity_hash: 1,
         expires_at_unix_s: u64::MAX,
-id: None,
+        id: None,
         user_table_version: table.version,
     };
     (w, token)

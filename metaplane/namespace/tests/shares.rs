@@ -47,7 +47,7 @@ impl World {
             user,
             token_identity_hash: user.0.into(),
             expires_at_unix_s: u64::MAX,
-id: None,
+            id: None,
             user_table_version: version,
         });
         match self.apply(Command::OpenSession {
@@ -247,7 +247,7 @@ fn a_search_for_labels_finds_a_users_mount_behind_a_thousand_sessions() {
         user: ADA,
         token_identity_hash: ADA.0.into(),
         expires_at_unix_s: u64::MAX,
-id: None,
+        id: None,
         user_table_version: w.read().user_table_version().expect("read"),
     });
     for (client, label, holder) in [(1, "mount on /ada", holder), (2, "mount on /key", None)] {

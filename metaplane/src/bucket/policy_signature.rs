@@ -47,7 +47,8 @@ pub fn drop_unsigned_policies(
     let digits = metadata.get(SIGNATURE_METADATA_KEY);
     let mac = digits.and_then(|digits| hex::decode(digits).ok()?.try_into().ok());
     let signed = [SIGNATURE_CONTEXT, key.as_bytes(), policies.as_bytes()];
-    let is_signed = secret.zip(mac).is_some_and(|(secret, mac)| secret.origin().verify(&signed, &mac));
+    let is_signed =
+        secret.zip(mac).is_some_and(|(secret, mac)| secret.origin().verify(&signed, &mac));
     if !is_signed {
         metadata.insert(XATTRS_METADATA_KEY.to_owned(), xattr::encode_xattrs(&others));
     }

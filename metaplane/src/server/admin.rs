@@ -245,7 +245,9 @@ impl MetadataShardService {
             AdminCall::Token(user) => {
                 self.users.table.issue_token(&user).await.map(AdminReply::Token)
             }
-            AdminCall::Tokens(()) => self.users.table.token_statuses().await.map(AdminReply::Tokens),
+            AdminCall::Tokens(()) => {
+                self.users.table.token_statuses().await.map(AdminReply::Tokens)
+            }
             AdminCall::StrayData => {
                 Ok(AdminReply::StrayData(self.admin.fsck.find_dirty_data_of_clean_inodes().await?))
             }

@@ -94,7 +94,9 @@ async fn print_tokens(cli: &GlobalOptions) -> Result<(), CliError> {
     }
     tokens.iter().try_for_each(|token| {
         let state = match &token.user {
-            Some(user) => format!("{user}, {}", output::format_count(token.session_count, "client")),
+            Some(user) => {
+                format!("{user}, {}", output::format_count(token.session_count, "client"))
+            }
             None => "revoked".to_owned(),
         };
         output::print_line(&format!("{:<24} {state}", token.id.as_deref().unwrap_or("(no id)")))
