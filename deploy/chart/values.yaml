@@ -35,10 +35,13 @@ credentials:
 # The image that `scripts/image` or the Dockerfile has made.
 image: ebbtide:0.2.0
 imagePullSecrets: []
-# A Secret with the entries `key` and `mounter`, 64 hexadecimal digits each, in the release's
-# namespace and in the plugin's. Without it the chart makes one. Set it if Helm can't read the
-# cluster, as under Argo CD: else each sync would make another key.
+# A Secret with the cluster's key as its entry `key`, 64 hexadecimal digits. Without it the chart
+# makes one. Set it, and driver.secret, if Helm can't read the cluster, as under Argo CD: else each
+# sync would make another key.
 secret: ""
+# The labels of the machines that may run the pods with the key: all but the driver's two. Use a
+# label below node-restriction.kubernetes.io/, which a machine can't give itself.
+serverNodeSelector: {}
 clusterDomain: cluster.local
 
 meta:
@@ -86,7 +89,7 @@ data:
     resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 1Gi}}
 
 controller:
-  # One replica is active. The others wait to take over.
+  # One replica is active. The others wait to take over. The provisioner has as many.
   replicas: 2
   pod:
     resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {memory: 256Mi}}
@@ -100,6 +103,12 @@ driver:
   # The plugin is privileged, so it needs a namespace that allows that.
   pluginNamespace: kube-system
   kubelet: /var/lib/kubelet
+  # A Secret in the release's namespace and in the plugin's. Each machine can read it, so it must
+  # have only the entry `mounter`, 64 hexadecimal digits. It is needed if `secret` is set.
+  secret: ""
+  # How long a pod's token is valid. It is renewed while the pod runs. So pods keep their volumes
+  # for nearly this long while the API server or the provisioner is away.
+  tokenSeconds: 604800
   # Other images for the standard sidecars, which `image` contains, too.
   sidecars: {provisioner: "", resizer: "", registrar: ""}
   # A cache of clean file data on each machine (docs/use/CACHE.md). A size in Gi or Ti, such as

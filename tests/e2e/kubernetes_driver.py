@@ -41,6 +41,23 @@ def protobuf(*fields):
     return b"".join(encode(*field) for field in fields)
 
 
+def call_publish(directory, handle, target, context, is_read_only):
+    """Calls NodePublishVolume at `node.sock` in `directory`. Returns the error, or ""."""
+    many_readers, many_writers = 3, 5
+    mode = protobuf((1, many_readers if is_read_only else many_writers))
+    entries = [(8, protobuf((1, name), (2, value))) for name, value in context.items()]
+    message = protobuf((1, handle), (4, target), (5, protobuf((2, b""), (3, mode))), *entries)
+    curl = ["curl", "-sS", "--http2-prior-knowledge", "--unix-socket", "node.sock", "-D-"]
+    curl += ["-Hcontent-type: application/grpc", "--data-binary", "@-", "-o/dev/null"]
+    said = subprocess.run(
+        [*curl, "http://plugin/csi.v1.Node/NodePublishVolume"],
+        input=struct.pack(">BI", 0, len(message)) + message,
+        cwd=directory,
+        stdout=subprocess.PIPE,
+    ).stdout.decode()
+    return "" if "grpc-status: 0" in said else urllib.parse.unquote(said) or "no reply"
+
+
 class Machine:
     """The kubelet's directory, with a plugin, and with a mounter that has the chart's user."""
 
@@ -109,18 +126,7 @@ class Machine:
         pod = {"pod.namespace": "default", "serviceAccount.name": account}
         context = {f"csi.storage.k8s.io/{name}": value for name, value in pod.items()}
         context |= {"namespaces": "*"} | attributes
-        many_readers = protobuf((2, b""), (3, protobuf((1, 3))))
-        entries = [(8, protobuf((1, name), (2, value))) for name, value in context.items()]
-        message = protobuf((1, "models"), (4, target), (5, many_readers), *entries)
-        curl = ["curl", "-sS", "--http2-prior-knowledge", "--unix-socket", "node.sock", "-D-"]
-        curl += ["-Hcontent-type: application/grpc", "--data-binary", "@-", "-o/dev/null"]
-        said = subprocess.run(
-            [*curl, "http://plugin/csi.v1.Node/NodePublishVolume"],
-            input=struct.pack(">BI", 0, len(message)) + message,
-            cwd=self.base,
-            stdout=subprocess.PIPE,
-        ).stdout.decode()
-        return target, "" if "grpc-status: 0" in said else urllib.parse.unquote(said) or "no reply"
+        return target, call_publish(self.base, "models", target, context, is_read_only=True)
 
     def pod(self, account, **attributes):
         target, error = self.publish(account, **attributes)

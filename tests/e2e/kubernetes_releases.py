@@ -191,7 +191,12 @@ def test_helm_upgrades_the_previous_release_under_load_with_a_rollback():
             ebb("upgrade", "finish")
             expected = "a, b, c; any one of them may be lost"
             wait_for(expected, lambda: expected in ebb("zone"), pause=1)
+        copy = get("secret", "-n", "kube-system", "ebb-ebb-key")["data"]
+        check(not copy.get("key"), "the plugin's namespace still has the key")
+        check("(no id)" in ebb("token", "list"), "the old mount keeps its token")
         status = json.loads(ebb("--json", "upgrade"))
         check(status["older_client_count"] == 2, f"the old mount and the old wheel: {status}")
         a_multipart_upload_outlives_its_gateway_pod()
-        return "; ".join(writer.finish() for writer in everyone)
+        finished = "; ".join(writer.finish() for writer in everyone)
+        check("machine:node2" in ebb("token", "list"), "the reader's new mount has no id")
+        return finished

@@ -94,3 +94,25 @@ def test_a_user_mounts_a_line_of_fstab_that_has_the_option_user():
                 mount {home}/m; findmnt -no OPTIONS {home}/m; ls {home}/m; umount {home}/m'"""
         options = suite(["unshare", "--mount", "sh", "-c", script], base).strip().split(",")
         check({"noexec", "sync", "user_id=65534"} <= set(options), options)
+
+
+@slow
+def test_with_noperm_each_user_changes_each_file():
+    if os.geteuid():
+        raise Skipped("only root can act as other users")
+    with cluster(nodes=1) as c:
+        open_to_all(c)
+        free, checked = c.mount("free", "-o", "noperm"), c.mount("checked")
+        viewed = c.mount("viewed", "-o", "noperm,ro")
+
+        def works(uid, directory, line):
+            ids = {"user": uid, "group": uid, "extra_groups": []}
+            return not subprocess.run(line, shell=True, cwd=directory, **ids).returncode
+
+        check(works(1000, free, "mkdir -m 1700 d && echo a > d/f && chmod 444 d/f"), "a new file")
+        check(not works(2000, checked, "cat d/f"), "modes don't count without the option")
+        check(works(2000, viewed, "cat d/f") and not works(2000, viewed, "rm -f d/f"), "read-only")
+        check(works(2000, free, "test -w d/f && echo b >> d/f && touch -d @9 d/f"), "a change")
+        found = (checked / "d/f").stat()
+        check((found.st_uid, found.st_mode & 0o777) == (1000, 0o444), found)
+        check(works(2000, free, "echo c > d/g && mv -f d/g d/f && rm -r d"), "a replacement")

@@ -74,6 +74,7 @@ MODULES = [
     "undo",
     "undo_checks",
     "users_in_bucket",
+    "leaks",
     "more_buckets",
     "more_buckets_input",
     "more_buckets_isolation",
@@ -143,6 +144,7 @@ MODULES = [
     "many_files",
     "core",
     "kubernetes_driver",
+    "kubernetes_workers",
     "kubernetes_releases",
     "kubernetes",
 ]

@@ -131,11 +131,11 @@ impl TokenService {
         let spec = spec.filter(|spec| spec.node_name.as_ref() == Some(&machine));
         let spec =
             spec.ok_or_else(|| Status::permission_denied("the pod isn't on this machine"))?;
+        let is_mirror = metadata.annotations.is_some_and(|a| a.contains_key(MIRROR_POD_ANNOTATION));
+        require(!is_mirror, "a static pod gets no volume: create it through the API server")?;
         let phase = status.and_then(|status| status.phase);
         let has_ended = matches!(phase.as_deref(), Some("Succeeded" | "Failed"));
         require(!has_ended && metadata.deletion_timestamp.is_none(), "the pod has ended")?;
-        let is_mirror = metadata.annotations.is_some_and(|a| a.contains_key(MIRROR_POD_ANNOTATION));
-        require(!is_mirror, "a static pod gets no volume: create it through the API server")?;
 
         let account = spec.service_account_name.as_deref().unwrap_or("default");
         let (pod, volumes) = ((namespace.as_str(), account), spec.volumes.unwrap_or_default());

@@ -28,6 +28,10 @@ labels: {{- include "ebbtide.labels" . | nindent 2 }}
 {{ .Values.secret | default (printf "%s-%s-key" .Release.Namespace .Release.Name) }}
 {{- end }}
 
+{{- define "ebbtide.mounterSecret" -}}
+{{ .Values.driver.secret | default (printf "%s-%s-mounter" .Release.Namespace .Release.Name) }}
+{{- end }}
+
 {{/* The bytes of a node's store. The rest of its volume is for the file system and the reserve. */}}
 {{- define "ebbtide.nodeBytes" -}}
 {{- $size := .Values.data.size }}
@@ -53,12 +57,15 @@ labels: {{- include "ebbtide.labels" . | nindent 2 }}
 {{- $copy := deepCopy . }}{{ include "ebbtide.integers" $copy }}{{ toToml $copy }}
 {{- end }}
 
-{{/* The fields that all pods have. Takes (list $ VALUES). */}}
+{{/* The fields that all pods have. Takes (list $ VALUES), and a third item if the pod has no key. */}}
 {{- define "ebbtide.placement" -}}
-{{- $ := first . -}}
+{{- $ := first . }}{{ $pod := omit (index . 1).pod "resources" }}
+{{- if and (eq (len .) 2) $.Values.serverNodeSelector }}
+{{- $_ := set $pod "nodeSelector" (merge (dict) $.Values.serverNodeSelector ($pod.nodeSelector | default dict)) }}
+{{- end -}}
 enableServiceLinks: false
 imagePullSecrets: {{ toJson $.Values.imagePullSecrets }}
-{{- range $name, $value := omit (last .).pod "resources" }}
+{{- range $name, $value := $pod }}
 {{ $name }}: {{ toJson $value }}
 {{- end }}
 {{- end }}

@@ -76,19 +76,47 @@
 {{- fail "each of data.copies needs a node: allow more nodes, or set data.copies=1" }}
 {{- end }}
 
+{{- if hasSuffix ":0.1.0" .Values.image }}
+{{- fail "this chart needs a newer image: upgrade with --reset-then-reuse-values, and set `image`" }}
+{{- end }}
+{{- if and .Values.secret (has (.Values.driver.secret | default "") (list "" .Values.secret)) }}
+{{- fail "each machine could read `secret`: move its entry `mounter` to a Secret of its own, and set driver.secret" }}
+{{- end }}
+
 {{- if not .Values.secret }}
-{{- $secret := lookup "v1" "Secret" .Release.Namespace (include "ebbtide.secret" .) }}
+{{- $name := include "ebbtide.secret" . }}{{ $plugins := .Values.driver.pluginNamespace }}
 {{- $new := dict "key" (randBytes 32 | sha256sum | b64enc) "mounter" (randBytes 32 | sha256sum | b64enc) }}
-{{- range uniq (list .Release.Namespace .Values.driver.pluginNamespace) }}
+{{- $data := merge (dict) ((lookup "v1" "Secret" .Release.Namespace $name).data | default dict) $new }}
 ---
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ include "ebbtide.secret" $ }}
-  namespace: {{ . }}
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace }}
   labels: {{- include "ebbtide.labels" (list $ "key") | nindent 4 }}
   # Users' tokens need this key, and so do volumes that an uninstall without its hook has left.
   annotations: {helm.sh/resource-policy: keep}
-data: {{ $secret.data | default $new | toJson }}
+data: {{ toJson $data }}
+{{- if and (ne $plugins .Release.Namespace) (lookup "v1" "Secret" $plugins $name) }}
+---
+# Release 0.1.0 had a copy of the key for the plugin. Helm never deletes that one.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}
+  namespace: {{ $plugins }}
+  labels: {{- include "ebbtide.labels" (list $ "key") | nindent 4 }}
+data: {key: "", mounter: {{ quote $data.mounter }}}
+{{- end }}
+{{- range ternary list (uniq (list .Release.Namespace $plugins)) (not (empty .Values.driver.secret)) }}
+---
+# A kubelet may read the whole of each Secret that one of its pods uses.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ include "ebbtide.mounterSecret" $ }}
+  namespace: {{ . }}
+  labels: {{- include "ebbtide.labels" (list $ "mounter") | nindent 4 }}
+data: {mounter: {{ quote $data.mounter }}}
 {{- end }}
 {{- end }}

@@ -13,9 +13,9 @@ spec:
   attachRequired: false
   # The driver needs the pod's service account, which is the user of the mount.
   podInfoOnMount: true
-  # A recursive chown would rewrite each object.
+  # A recursive chown would rewrite each object. The driver takes a pod's fsGroup by itself.
   fsGroupPolicy: None
-  # The kubelet repeats its call for each volume, so that a lost mount is made again.
+  # The kubelet repeats its call for each volume, so that tokens are renewed, and lost mounts made again.
   requiresRepublish: true
   volumeLifecycleModes: [Persistent, Ephemeral]
 {{- with $driver.storageClass }}
@@ -42,6 +42,8 @@ rules:
 - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update]}
 - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
 - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
+- {apiGroups: [""], resources: [pods], verbs: [get]}
+- {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
 - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
 - apiGroups: [storage.k8s.io]
   resources: [storageclasses, csinodes, volumeattributesclasses]
@@ -64,11 +66,42 @@ kind: RoleBinding
 metadata: {{- include "ebbtide.metadata" (list $ "provisioner") | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $account }}}
 subjects: [{kind: ServiceAccount, name: {{ $account }}}]
+{{- $plugin := printf "{name: %s-plugin, namespace: %s}" $unique $driver.pluginNamespace }}
+---
+# The plugin has no rights. Its JWT only tells the provisioner on which machine it runs.
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{ $plugin }}
+---
+# The provisioner writes the public key here by which the plugin recognises it.
+apiVersion: v1
+kind: ConfigMap
+metadata: {{ $plugin }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{ $plugin }}
+rules:
+- {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $unique }}-plugin], verbs: [patch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{ $plugin }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $unique }}-plugin}
+subjects: [{kind: ServiceAccount, name: {{ $account }}, namespace: {{ .Release.Namespace }}}]
+---
+apiVersion: v1
+kind: Service
+metadata: {{- include "ebbtide.metadata" (list $ "provisioner") | nindent 2 }}
+spec:
+  selector: {{- include "ebbtide.labels" (list $ "provisioner") | nindent 4 }}
+  ports: [{port: 7420, targetPort: tokens}]
 ---
 apiVersion: apps/v1
 kind: Deployment
 metadata: {{- include "ebbtide.metadata" (list $ "provisioner") | nindent 2 }}
 spec:
+  replicas: {{ .Values.controller.replicas }}
   selector:
     matchLabels: {{- include "ebbtide.labels" (list $ "provisioner") | nindent 6 }}
   template:
@@ -77,6 +110,7 @@ spec:
     spec:
       {{- include "ebbtide.placement" (list $ .Values.controller) | nindent 6 }}
       {{- include "ebbtide.restricted" nil | nindent 6 }}
+      {{- include "ebbtide.spread" (list $ "provisioner") | nindent 6 }}
       serviceAccountName: {{ $account }}
       volumes:
       {{- include "ebbtide.keyVolume" . | nindent 6 }}
@@ -84,7 +118,15 @@ spec:
       containers:
       - name: driver
         {{- include "ebbtide.container" .Values.image | nindent 8 }}
-        command: [ebb-csi, controller, --name={{ $driver.name }}, --socket=/csi/socket]
+        command:
+        - ebb-csi
+        - controller
+        - --name={{ $driver.name }}
+        - --socket=/csi/socket
+        - --plugin={{ $driver.pluginNamespace }}/{{ $unique }}-plugin
+        - --token-seconds={{ int ($driver.tokenSeconds | default 604800) }}
+        ports: [{name: tokens, containerPort: 7420}]
+        readinessProbe: {tcpSocket: {port: tokens}, periodSeconds: 2}
         env: {{- include "ebbtide.env" . | nindent 8 }}
         resources: {{ toJson .Values.controller.pod.resources }}
         volumeMounts: [{name: secret, mountPath: /secret}, {name: socket, mountPath: /csi}]
@@ -108,7 +150,7 @@ spec:
     metadata:
       labels: {{- include "ebbtide.labels" (list $ "mounter") | nindent 8 }}
     spec:
-      {{- include "ebbtide.placement" (list $ $driver) | nindent 6 }}
+      {{- include "ebbtide.placement" (list $ $driver "keyless") | nindent 6 }}
       {{- include "ebbtide.restricted" nil | nindent 6 }}
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 3600
@@ -122,8 +164,7 @@ spec:
         emptyDir: {}
         {{- end }}
       {{- end }}
-      - name: secret
-        secret: {secretName: {{ include "ebbtide.secret" . }}, defaultMode: 0440, items: [{key: mounter, path: mounter}]}
+      - {name: secret, secret: {secretName: {{ include "ebbtide.mounterSecret" . }}, defaultMode: 0440}}
       containers:
       - name: mounter
         {{- include "ebbtide.container" .Values.image | nindent 8 }}
@@ -172,16 +213,24 @@ spec:
       annotations:
         ebbtide.dev/config: {{ .Files.Get "seccomp.json" | sha256sum }}
     spec:
-      {{- include "ebbtide.placement" (list $ $driver) | nindent 6 }}
+      {{- include "ebbtide.placement" (list $ $driver "keyless") | nindent 6 }}
       {{- if and (eq $driver.pluginNamespace "kube-system") (not $driver.pod.priorityClassName) }}
       priorityClassName: system-node-critical
       {{- end }}
       securityContext: {runAsUser: 0, runAsGroup: 0, seccompProfile: {type: RuntimeDefault}}
+      serviceAccountName: {{ $unique }}-plugin
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 3600
       {{- $socket := printf "%s/plugins/%s/socket" $driver.kubelet $driver.name }}
       volumes:
-      {{- include "ebbtide.keyVolume" . | nindent 6 }}
+      - {name: secret, secret: {secretName: {{ include "ebbtide.mounterSecret" . }}, defaultMode: 0440}}
+      - name: identity
+        projected:
+          defaultMode: 0400
+          sources:
+          - serviceAccountToken: {path: jwt, audience: {{ $driver.name }}}
+          # The pod waits for this entry.
+          - configMap: {name: {{ $unique }}-plugin, items: [{key: server-key, path: server-key}]}
       - {name: seccomp, configMap: {name: {{ $unique }}-seccomp}}
       - {name: kubelet, hostPath: {path: {{ $driver.kubelet }}, type: Directory}}
       - {name: registry, hostPath: {path: {{ $driver.kubelet }}/plugins_registry, type: Directory}}
@@ -199,14 +248,16 @@ spec:
         - --machine=$(MACHINE)
         - --kubelet={{ $driver.kubelet }}
         - --secret-file=/secret/mounter
+        - --provisioner={{ $account }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:7420
         - --seccomp=/seccomp/{{ $driver.name }}.json
         env:
-        {{- include "ebbtide.env" . | nindent 8 }}
+        - {name: EBB_CLUSTER, value: {{ include "ebbtide.voters" . | quote }}}
         - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
         # No limit: the plugin serves the mounts while the mounter is away.
         resources: {requests: {cpu: 10m, memory: 32Mi}}
         volumeMounts:
         - {name: secret, mountPath: /secret}
+        - {name: identity, mountPath: /identity}
         - {name: seccomp, mountPath: /seccomp}
         - {name: socket, mountPath: /csi}
         - {name: kubelet, mountPath: {{ $driver.kubelet }}, mountPropagation: Bidirectional}

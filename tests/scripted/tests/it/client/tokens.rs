@@ -3,7 +3,7 @@
 use super::cluster::until;
 use super::team::{TIMEOUT, Team, WRITE};
 use bytes::Bytes;
-use ebb_client::{ClientError, FileOwner, FileSystem, JobHints};
+use ebb_client::{ClientError, FileOwner, FileSystem, JobHints, OpenFlags};
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_dataplane_protocol::{
@@ -542,6 +542,50 @@ fn grants_end_with_a_revoke_and_with_the_loss_of_a_right() {
             .await;
         assert_eq!(errno(team.connect(token).await), Some(libc::EACCES), "old tokens stay dead");
         team.fs("bob").await.read_file(b"/users/bob/f").await.expect("with a new token");
+    });
+}
+
+#[test]
+fn a_revoked_id_ends_its_tokens_and_their_grants_and_no_sibling() {
+    ebb_sim::test(|| async {
+        let team = Team::start(3).await;
+        let root = team.token("ada").await;
+        let with_id = |id: &str| root.clone().with_caveat(Caveat::Id(id.into())).expect("valid");
+        let narrowed = with_id("leaked").with_caveat(Caveat::ReadOnly).expect("valid");
+        let (thief, sibling) = (team.liar(with_id("leaked")).await, with_id("sibling"));
+        let core = team.core(&thief.identity(0)).await.expect("a connection");
+        let (fs, reader) = (team.connect(sibling).await, team.connect(narrowed.clone()).await);
+        let (fs, reader) = (fs.expect("a session"), reader.expect("a session"));
+        let flags = OpenFlags { write: true, ..OpenFlags::default() };
+        let file = fs.open(team.inode("users/ada/f").await, flags).await.expect("opened");
+        let session = fs.cluster().session_id();
+        let listed = async || {
+            let reply = team.operator.cluster().send_admin_call(AdminCall::Tokens(()), TIMEOUT);
+            let Ok(AdminReply::Tokens(all)) = reply.await else { panic!("no list") };
+            Vec::from_iter(all.iter().map(|t| (t.id.clone(), t.is_revoked, t.session_count)))
+        };
+        let row = |id: &str, is_revoked, count| (Some(id.to_owned()), is_revoked, count);
+        assert_eq!(listed().await, [row("leaked", false, 2), row("sibling", false, 1)]);
+        assert!(thief.admin(AdminCall::Tokens(())).await.is_err());
+        let revoke_sibling = AdminCall::Change(UserTableChange::RevokeToken("sibling".into()));
+        assert!(thief.admin(revoke_sibling).await.is_err());
+
+        team.change(UserTableChange::RevokeToken("leaked".into())).await;
+        let began = Instant::now();
+        until("the node closes the connection", || async { core.is_closed().then_some(()) }).await;
+        assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+        for path in ["/users/ada/f", "/shared/f"] {
+            assert!(reader.read_file(path.as_bytes()).await.is_err(), "{path}");
+        }
+        assert_eq!(errno(team.connect(narrowed.clone()).await), Some(libc::EACCES));
+        assert_eq!(listed().await, [row("leaked", true, 0), row("sibling", false, 1)]);
+        fs.write(file.handle, 0, b"new").await.expect("written");
+        fs.release(file.handle).await.expect("released");
+        assert_eq!(fs.cluster().session_id(), session);
+
+        team.change(UserTableChange::RestoreToken("leaked".into())).await;
+        let reader = team.connect(narrowed).await.expect("a session");
+        assert_eq!(reader.read_file(b"/users/ada/f").await.expect("read"), &b"new"[..]);
     });
 }
 
