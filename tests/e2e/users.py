@@ -126,6 +126,14 @@ def test_each_user_has_their_volumes_on_a_mount_and_in_commands():
             bob.ebb("rm", "/users/bob/dir/0", ok=False).returncode == DENIED,
             "a narrowed token only reads",
         )
+        c.ebb("volume", "quota", "/users/bob", "--bytes", "1MiB", "--names", 10)
+        one = User(c, "bob", "--volume", "/users/bob").mount()
+
+        def df():
+            space = os.statvfs(one / "users/bob")
+            return space.f_blocks, space.f_bavail, space.f_files, space.f_ffree
+
+        wait_for("the quota in `df`, and no free name above it", lambda: df() == (256, 255, 10, 0))
 
 
 def test_wrong_users_volumes_and_tokens_are_told_in_words():

@@ -271,10 +271,12 @@ impl MountState {
             }
             Operation::Statfs => {
                 self.start_request(RequestKind::Statfs, reply, async move |s, reply| {
-                    reply.send_result(
-                        "statfs",
-                        s.fs.statfs().await.map(|counts| ReplyBody::from_statfs(&counts)),
-                    );
+                    let body = async {
+                        let counts = s.fs.statfs().await?;
+                        let volume = s.fs.cluster().volume_for_statfs(inode).await;
+                        Ok::<_, ClientError>(ReplyBody::from_statfs(&counts, volume.as_ref()))
+                    };
+                    reply.send_result("statfs", body.await);
                 })
             }
             Operation::Setxattr { flags, name, value } => {

@@ -11,6 +11,7 @@ use crate::base::scale::BufferScale;
 use crate::base::stats::{ClientStatsCounters, LocalCacheStats};
 use crate::connection::map::ClusterMapCache;
 use crate::connection::pool::DataNodeConnectionPool;
+use crate::connection::quota::QuotaCache;
 use crate::connection::session::Session;
 use crate::connection::synthetic_dirs::SyntheticDirTable;
 use crate::connection::watch::run_lease_renewal_loop;
@@ -52,6 +53,7 @@ pub(crate) struct ClusterClientState {
     /// The directories above the token's volumes, which exist only in this client. `None` for a
     /// client that has the cluster key instead of a token.
     pub(crate) synthetic_dir_table: Option<SyntheticDirTable>,
+    pub(super) quota_cache: tokio::sync::Mutex<QuotaCache>,
     pub(crate) session_label: String,
     pub(crate) meta_client: MetaClient,
     pub(crate) session: Session,
@@ -193,6 +195,7 @@ impl Cluster {
             buffer_scale,
             credential,
             synthetic_dir_table,
+            quota_cache: tokio::sync::Mutex::default(),
             session_label: label.to_owned(),
             meta_client: meta,
             session,

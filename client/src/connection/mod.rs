@@ -16,7 +16,7 @@
 //!   node. `transfer.rs` reads or writes a range under a grant (`grant.rs`). `request.rs` sends
 //!   each attempt, and `status.rs` decides about retries.
 //! - `synthetic_dirs.rs` makes up the read-only ancestors of the directories that a user's token
-//!   may access.
+//!   may access. `quota.rs` finds the volume whose quota statfs(2) shows.
 //! - `job.rs` begins and ends jobs, which are directories of temporary files.
 
 pub(crate) mod change;
@@ -26,6 +26,7 @@ pub(crate) mod job;
 pub(crate) mod map;
 pub(crate) mod pool;
 mod queue_link;
+mod quota;
 pub(crate) mod request;
 pub(crate) mod session;
 pub(crate) mod status;

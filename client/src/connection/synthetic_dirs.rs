@@ -100,6 +100,11 @@ impl SyntheticDirTable {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The token's rights, as the leader last reported them.
+    pub(super) fn cached_token_rights(&self) -> Arc<TokenRights> {
+        Arc::clone(&self.lock_state().token_rights)
+    }
+
     /// Returns the path of `inode` if it is a synthetic directory, which exists only in this
     /// client. Returns `None` for a real inode.
     pub(crate) fn path_of_inode(&self, inode: InodeId) -> Option<String> {

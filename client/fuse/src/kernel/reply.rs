@@ -3,6 +3,7 @@
 use super::IO_BYTES_MAX;
 use super::request::{DIRECT_IO_HANDLE_BIT, FuseInitRequest, OFFSET_MAX};
 use ebb_client::{Attr, ConflictingLock, FileKind, StatFs};
+use ebb_metaplane_protocol::user_table::{QuotaLimits, VolumeStatus};
 use std::time::Duration;
 
 /// Flags of the reply to an open.
@@ -32,8 +33,8 @@ const CONGESTION_THRESHOLD: u16 = 48;
 const SECTOR_BYTES: u64 = 512;
 /// Shown in `st_blksize`, and the unit of statfs(2).
 const BLOCK_BYTES: u32 = 4096;
-/// The free space in bytes that `df` shows. This value and `STATFS_FAKE_FREE_INODES` are arbitrary
-/// large numbers, because S3 has no capacity limit.
+/// The free space in bytes that `df` shows without a quota. This value and
+/// `STATFS_FAKE_FREE_INODES` are arbitrary large numbers, because S3 has no capacity limit.
 const STATFS_FAKE_FREE_BYTES: u64 = 1 << 50;
 const STATFS_FAKE_FREE_INODES: u64 = 1 << 36;
 /// Size in bytes of the kernel's `struct fuse_entry_out`.
@@ -232,15 +233,19 @@ impl ReplyBody {
             .put_u32(pid)
     }
 
-    /// Builds the reply to STATFS (`fuse_statfs_out`).
-    pub(crate) fn from_statfs(s: &StatFs) -> Self {
-        let block = u64::from(BLOCK_BYTES);
-        let (used, free) = (s.used_bytes.div_ceil(block), STATFS_FAKE_FREE_BYTES / block);
+    /// Builds the reply to STATFS (`fuse_statfs_out`), for `volume` or else the whole file system.
+    pub(crate) fn from_statfs(s: &StatFs, volume: Option<&VolumeStatus>) -> Self {
+        let (limits, bytes, inodes) = match volume {
+            Some(volume) => (volume.limits, volume.bytes, volume.names),
+            None => (QuotaLimits::default(), s.used_bytes, s.used_inode_count),
+        };
+        let blocks = |bytes: u64| bytes.div_ceil(u64::from(BLOCK_BYTES));
+        let total = blocks(limits.bytes).min(blocks(bytes) + blocks(STATFS_FAKE_FREE_BYTES));
+        let free = total.saturating_sub(blocks(bytes));
+        let total_inodes = limits.names.min(inodes + STATFS_FAKE_FREE_INODES);
         let name_bytes = ebb_dataplane_protocol::NAME_BYTES_MAX as u32;
-        let body = Self::default().put_u64(used + free).put_u64(free).put_u64(free);
-        let body = body
-            .put_u64(s.used_inode_count + STATFS_FAKE_FREE_INODES)
-            .put_u64(STATFS_FAKE_FREE_INODES);
+        let body = Self::default().put_u64(total).put_u64(free).put_u64(free);
+        let body = body.put_u64(total_inodes).put_u64(total_inodes.saturating_sub(inodes));
         body.put_u32(BLOCK_BYTES).put_u32(name_bytes).put_u32(BLOCK_BYTES).put_bytes(&[0; 28])
     }
 }

@@ -29,6 +29,7 @@ mod pocket;
 mod proxy;
 mod queued;
 mod queued_appends;
+mod quota;
 mod refresh;
 mod relay;
 mod reopen;
