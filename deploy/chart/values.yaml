@@ -98,8 +98,9 @@ driver:
   # A second release in the cluster needs another name, and another class.
   name: csi.ebbtide.dev
   storageClass: ebbtide
-  # What becomes of a volume's files when its claim is deleted: Delete or Retain.
-  reclaimPolicy: Delete
+  # What becomes of a volume's files when its claim is deleted: Delete or Retain. Without a value, a
+  # new class gets Retain, and an existing class keeps its policy.
+  reclaimPolicy: ""
   # The plugin is privileged, so it needs a namespace that allows that.
   pluginNamespace: kube-system
   kubelet: /var/lib/kubelet

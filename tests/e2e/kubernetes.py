@@ -288,7 +288,7 @@ def test_claims_spread_over_metadata_shards():
         is_new = lambda v: v["id"] == 12 and v["role"] != "learner"  # noqa: E731
         wait_for("a new voter in each shard", lambda: sum(map(is_new, seats())) == 3, 180, 1)
         check(sh("all", "cat /c[0-9]*/name | wc -l").strip() == "16", "each claim has its file")
-        for values in {"meta.shards": 2}, {"data.groups": 64}:
+        for values in {"meta.shards": 2}, {"data.groups": 64}, {"driver.reclaimPolicy": "Delete"}:
             said = kube.helm("upgrade", values, "--reuse-values", ok=False)
             check("can't be changed" in said, said)
         # The hook runs again, and changes nothing.
@@ -362,7 +362,7 @@ def claims_grow_and_are_shared():
     wait_for("the kubelet's stats", lambda: any(map(is_right, volume_stats())), 200, 2)
 
 
-def a_deleted_claim_takes_its_files_and_no_lock():
+def a_deleted_claim_keeps_its_files_and_their_removal_takes_no_lock():
     start(claim("b"), pod("b", {"b": "b"}))
     sh("b", "mkdir -p /b/c/d && echo e > /b/c/d/e")
     path, holder = (
@@ -376,7 +376,11 @@ def a_deleted_claim_takes_its_files_and_no_lock():
     wait_for("the lock", lambda: "held" in sh("a3", "ls /a"))
     ebb("flush", "/", "--wait")
     check("c/d/e" in kube.s3("ls", f"s3://my-bucket/{path}/*"), "the bucket has the file")
+    bound = get("pvc", "b")["spec"]["volumeName"]
     kubectl("delete", "pod/b", "pvc/b")
+    wait_for("the release", lambda: get("pv", bound)["status"]["phase"] == "Released", pause=1)
+    check(ebb("cat", f"/{path}/c/d/e") == "e\n", "the file stays")
+    kubectl("patch", "pv", bound, "-p", '{"spec": {"persistentVolumeReclaimPolicy": "Delete"}}')
     wait_for(
         "the files to go",
         lambda: "no object found" in kube.s3("ls", f"s3://my-bucket/{path}*"),
@@ -570,7 +574,7 @@ def test_pods_get_their_volumes_and_no_others():
     with kube.cluster():
         kube.install({"data.nodes": 2})
         claims_grow_and_are_shared()
-        a_deleted_claim_takes_its_files_and_no_lock()
+        a_deleted_claim_keeps_its_files_and_their_removal_takes_no_lock()
         inline_volumes_are_jobs()
         classes_and_volumes_keep_their_folders()
         wrong_volumes_are_refused_in_words()

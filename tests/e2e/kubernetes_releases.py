@@ -187,6 +187,8 @@ def test_helm_upgrades_the_previous_release_under_load_with_a_rollback():
             with writers.all_write_during(everyone, f"helm {command[0]}"):
                 kube.helm(*command, "--wait")
                 wait_until_all_run(version)
+            policy = get("storageclass", "ebbtide")["reclaimPolicy"]
+            check(policy == "Delete", f"after helm {command[0]} the class has {policy}")
         with writers.all_write_during(everyone, "the finish, and the zones"):
             ebb("upgrade", "finish")
             expected = "a, b, c; any one of them may be lost"

@@ -19,6 +19,12 @@ spec:
   requiresRepublish: true
   volumeLifecycleModes: [Persistent, Ephemeral]
 {{- with $driver.storageClass }}
+{{- /* Kubernetes can't change a class's policy. A rollback needs it in each revision. */}}
+{{- $existing := get (lookup "storage.k8s.io/v1" "StorageClass" "" .) "reclaimPolicy" }}
+{{- $policy := $driver.reclaimPolicy | default $existing | default "Retain" }}
+{{- if and $existing (ne $existing $policy) }}
+{{- fail (printf "the storage class %s has the policy %s, which can't be changed: set driver.reclaimPolicy=%s, or first run `kubectl delete storageclass %s`, which keeps all volumes" . $existing $existing .) }}
+{{- end }}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -26,7 +32,7 @@ metadata:
   name: {{ . }}
   labels: {{- include "ebbtide.labels" (list $ "driver") | nindent 4 }}
 provisioner: {{ $driver.name }}
-reclaimPolicy: {{ $driver.reclaimPolicy }}
+reclaimPolicy: {{ $policy }}
 allowVolumeExpansion: true
 {{- end }}
 ---
