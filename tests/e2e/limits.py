@@ -111,12 +111,23 @@ def test_all_servers_come_back_when_a_full_disk_has_space_again():
         check(not list(c.dir.glob("run/*.tmp*")), "failed writes have left files")
 
 
+def test_only_a_new_cluster_with_nodes_elsewhere_gets_two_copies_by_default():
+    with cluster(start=False, nodes=2, nodes_elsewhere=True) as c:
+        c.up()
+        check(c.status()["replicas"] == 2, "the default")
+    with cluster(start=False, nodes=2, nodes_elsewhere=True) as c:
+        c.up(replicas=1)
+        c.down()
+        c.up(nodes=3)
+        check(c.status()["replicas"] == 1, "the cluster keeps its number of copies")
+
+
 class Operator:
     """Starts data nodes by hand."""
 
     def __init__(self, c):
         self.c, self.base = c, c.dir.parent
-        said = c.up(nodes_elsewhere=True).stdout
+        said = c.up(nodes_elsewhere=True, replicas=1).stdout
         self.keys = "\n".join(re.search(r'(cluster = ".*"), (meta = .*)', said).groups())
 
     def start(self, name, directory=None, before=None):

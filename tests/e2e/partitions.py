@@ -42,6 +42,7 @@ class Machines(Cluster):
             address=self.net.address("meta"),
             nodes_elsewhere=True,
             nodes=len(NODES),
+            replicas=self.up_options.get("replicas", 1),
         )
         for name in NODES:
             self.start_node(name)

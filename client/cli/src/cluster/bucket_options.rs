@@ -60,6 +60,11 @@ fn parse_mode(text: &str) -> Result<u32, String> {
 }
 
 impl BucketOptions {
+    /// Whether the options forbid writes to the bucket.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.read_only || self.at.is_some()
+    }
+
     /// Applies the options to a new cluster.
     pub(crate) fn apply_to_new_cluster(&self, config: &mut ClusterConfig) -> Result<(), CliError> {
         if self.read_only && config.embedded_s3 {
@@ -68,7 +73,7 @@ impl BucketOptions {
         if self.at.is_some() && config.embedded_s3 {
             return Err(CliError::usage("--at needs a bucket that keeps versions: give --bucket"));
         }
-        config.read_only = self.read_only || self.at.is_some();
+        config.read_only = self.is_read_only();
         config.at_unix_ms = self.at;
         config.foreign_objects.uid = nix::unistd::geteuid().as_raw();
         config.foreign_objects.gid = nix::unistd::getegid().as_raw();
@@ -79,7 +84,7 @@ impl BucketOptions {
     /// for none. The leader then chooses it.
     pub(crate) fn apply_to_added_bucket(&self, config: BucketConfig) -> BucketConfig {
         BucketConfig {
-            read_only: self.read_only || self.at.is_some(),
+            read_only: self.is_read_only(),
             at_unix_ms: self.at,
             sse: self.sse.clone().filter(|sse| sse != SSE_NONE),
             sse_kms_key_id: self.sse_kms_key_id.clone(),

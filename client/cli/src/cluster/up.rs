@@ -52,7 +52,7 @@ pub(crate) struct UpArgs {
     /// Metadata server count (3 survive one failure); default: 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64))]
     pub meta: Option<u8>,
-    /// Nodes that hold each unflushed write; default: 1
+    /// Copies of each unflushed write; default: 1, on several machines 2
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     pub replicas: Option<u8>,
     /// Space of each data node; default: a tenth of the disk, 2 to 64GiB
@@ -284,6 +284,15 @@ fn check_settings(args: &UpArgs, config: &ClusterConfig, servers: usize) -> Resu
     Err(CliError::usage(why))
 }
 
+/// The number of copies of a new cluster: two if it writes its bucket, and has several data nodes
+/// on other machines. Copies on this machine would share its disk.
+fn default_replicas(args: &UpArgs, tuning: &ClusterTuning) -> u8 {
+    // Without `--nodes`, a cluster grows by itself only if a program starts its nodes.
+    let has_several_nodes = args.nodes.map_or(tuning.exec != Path::new(""), |nodes| nodes > 1);
+    let is_writable = !args.bucket_options.is_read_only();
+    if tuning.nodes_elsewhere && has_several_nodes && is_writable { 2 } else { 1 }
+}
+
 /// Makes the directory of a new cluster.
 fn create_cluster_dir(
     args: &UpArgs,
@@ -291,7 +300,7 @@ fn create_cluster_dir(
     cluster_dir: &ClusterDir,
 ) -> Result<ClusterConfig, CliError> {
     let voters = usize::from(args.meta.unwrap_or(1));
-    let replicas = args.replicas.unwrap_or(1);
+    let replicas = args.replicas.unwrap_or_else(|| default_replicas(args, &tuning));
     let bucket = args.bucket.clone().unwrap_or_else(|| "s3://ebb".into());
     if ebb_bucket::BucketConfig::from_url(&bucket).is_none() {
         return Err(CliError::usage(format!("{bucket:?} is not {}", ebb_bucket::BUCKET_URL_FORMS)));
@@ -685,4 +694,31 @@ fn ensure_aws_env_not_for_gateway(args: &UpArgs, cluster_dir: &ClusterDir) -> Re
         ));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::FromArgMatches;
+
+    #[test]
+    fn only_several_writing_nodes_on_other_machines_get_two_copies() {
+        let here = ClusterTuning::default();
+        let by_hand = ClusterTuning { nodes_elsewhere: true, ..here.clone() };
+        let by_program = ClusterTuning { exec: "/bin/nodes".into(), ..by_hand.clone() };
+        for (line, tuning, copies) in [
+            ("up", &here, 1),
+            ("up --nodes 3", &here, 1),
+            ("up", &by_hand, 1),
+            ("up --nodes 2", &by_hand, 2),
+            ("up", &by_program, 2),
+            ("up --nodes 1", &by_program, 1),
+            ("up --read-only", &by_program, 1),
+        ] {
+            let command = UpArgs::augment_args(clap::Command::new("up"));
+            let matches = command.try_get_matches_from(line.split(' ')).expect(line);
+            let args = UpArgs::from_arg_matches(&matches).expect(line);
+            assert_eq!(default_replicas(&args, tuning), copies, "{line}, {:?}", tuning.exec);
+        }
+    }
 }
