@@ -75,6 +75,7 @@ def test_a_sound_cluster_has_no_error_and_its_bundle_no_secret():
         check(not any(f["level"] == "error" for f in found), str(found))
         wanted = {"kernel", "io_uring", "fuse", "limits", "disk", "clocks", "ports", "credentials"}
         check({f["check"] for f in found} >= wanted | {"bucket"}, str(found))
+        check(all(f["check"] != "production" for f in found), f"on a laptop: {found}")
         texts = bundled(c, inside=["env", "TOKENIZERS_PARALLELISM=false"])
         check(json.loads(texts["status.json"])["s3_failing"] is False, "a plain word is removed")
         check({"doctor.txt", "status.json", "cluster.toml", "meta.log"} <= set(texts), str(texts))
@@ -93,6 +94,22 @@ def test_a_sound_cluster_has_no_error_and_its_bundle_no_secret():
         check_hidden(secrets, bundled(c))
         (c.dir / "cluster.toml").write_text(settings)
         c.up()
+
+
+def test_a_cluster_for_other_machines_is_checked_against_the_production_list():
+    def check_missed(c, *wanted):
+        found = [f for f in findings(c) if f["check"] == "production" and f["level"] != "ok"]
+        check(len(found) == len(wanted) and all(w in str(found) for w in wanted), str(found))
+
+    exposed = {"address": "0.0.0.0", "nodes_elsewhere": True}
+    with cluster(start=False, nodes=1, **exposed) as c:
+        c.up()
+        check_missed(c, "isn't encrypted", "has one copy", "fewer than three machines")
+    # With two copies, the status itself warns of the only metadata server.
+    with cluster(start=False, nodes=2, replicas=2, **exposed) as c:
+        c.up()
+        names(c, "warning", "only one metadata server")
+        check_missed(c, "isn't encrypted")
 
 
 @slow

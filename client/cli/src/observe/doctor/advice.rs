@@ -4,6 +4,8 @@ use super::{Findings, Severity};
 use ebb_metaplane_protocol::warning::{Warning, WarningKind};
 
 pub(super) const CLOCK_SKEW_ADVICE: &str = "set the clock: `timedatectl set-ntp true`";
+pub(super) const MORE_VOTERS_ADVICE: &str =
+    "docs/run/OPERATIONS.md says how to add metadata servers on other machines";
 const TROUBLESHOOTING_ADVICE: &str =
     "docs/run/TROUBLESHOOTING.md has more, if this doesn't say what to do";
 
@@ -29,11 +31,7 @@ impl Findings {
                 Severity::Warning,
                 "docs/run/BUCKETS.md has the policy, and what each S3 server supports",
             ),
-            WarningKind::SingleVoter => (
-                "copies",
-                Severity::Warning,
-                "docs/run/OPERATIONS.md says how to add metadata servers on other machines",
-            ),
+            WarningKind::SingleVoter => ("copies", Severity::Warning, MORE_VOTERS_ADVICE),
             WarningKind::ClockSkew => ("clocks", Severity::Warning, CLOCK_SKEW_ADVICE),
             WarningKind::MetadataDiskFull => {
                 ("disk", Severity::Error, "`df` on the leader's machine shows it")

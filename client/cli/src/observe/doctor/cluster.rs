@@ -1,6 +1,7 @@
 //! The checks of `ebb doctor` for the S3 bucket and for the running cluster.
 
 use super::advice::CLOCK_SKEW_ADVICE;
+use super::production::check_production_list;
 use super::{DoctorCheckTargets, Findings};
 use crate::cluster::buckets::config_for_this_process;
 use crate::cluster::local::{cluster_dir_if_local, dead_controller_warning};
@@ -189,7 +190,8 @@ pub(super) async fn check_cluster(
         findings.add_error("cluster", dead, "run that command");
     }
     let local = cluster_dir_if_local(cli).filter(|_| targets.meta_addresses.is_empty());
-    check_cluster_status(meta, user.as_deref(), local.as_ref(), findings).await.unwrap_or_else(|e| {
+    let checked = check_cluster_status(meta, user.as_deref(), local.as_ref(), targets, findings);
+    checked.await.unwrap_or_else(|e| {
         let advice = match e.code() {
             EXIT_CODE_DENIED => "ask an admin for a new token (docs/run/USERS.md)",
             _ => "check the address, the key, and that more than half of the metadata servers run",
@@ -203,6 +205,7 @@ async fn check_cluster_status(
     meta: MetaClient,
     user: Option<&str>,
     local: Option<&ClusterDir>,
+    targets: &DoctorCheckTargets,
     findings: &mut Findings,
 ) -> Result<Option<ClusterStatus>, CliError> {
     let watcher = ClusterWatcher::new(meta, user).await?;
@@ -234,6 +237,7 @@ async fn check_cluster_status(
     for warning in safety.warnings.iter().chain(&safety.notes) {
         findings.add_status_warning(warning);
     }
+    check_production_list(&status, &voters, targets, findings);
     Ok(Some(status))
 }
 

@@ -6,6 +6,7 @@
 //! and each adds
 //! [`Findings`]: `machine.rs` checks the kernel, limits, FUSE and disks; `cluster.rs` checks the
 //! bucket, and the running cluster, whose warnings get their advice from `advice.rs`.
+//! `production.rs` adds warnings for a cluster that serves other machines.
 //! [`doctor_command`] prints the findings. With `--bundle`, `bundle.rs` also packs the findings,
 //! the status, the settings and the logs into an archive without secrets. With `--thorough`,
 //! `thorough.rs` then works on the bucket through a throw-away cluster, in a prefix of its own.
@@ -14,6 +15,7 @@ mod advice;
 mod bundle;
 mod cluster;
 mod machine;
+mod production;
 mod scratch;
 mod thorough;
 mod workload;
