@@ -4,7 +4,7 @@ pub use crate::core::{SCRUB_BYTES_PER_S, SCRUB_PAUSE_BETWEEN_PASSES_S};
 use crate::device_files::device_file_path;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_dataplane_protocol::disk::default_index_bytes;
+use ebb_dataplane_protocol::disk::{default_index_bytes, disk_bytes_to_keep_free};
 use ebb_dataplane_protocol::io::IoSetting;
 use ebb_metaplane_protocol::zones::{ZONE_NAME_RULE, is_valid_zone_name};
 use serde::{Deserialize, Serialize};
@@ -109,6 +109,10 @@ pub struct NodeConfig {
     /// created. It is ignored if the node uses whole block devices (the setting `devices`).
     #[serde(default = "default_device_capacity_bytes")]
     pub capacity_bytes: u64,
+    /// If set, new device files take at most this percentage of their disk, even if that is less
+    /// than `capacity_bytes`. The space that must stay free doesn't count as part of the disk.
+    #[serde(default)]
+    pub disk_percent_max: Option<u8>,
     /// Bytes of buffers for each core.
     #[serde(default = "default_arena_bytes")]
     pub arena_bytes: u64,
@@ -271,6 +275,17 @@ impl NodeConfig {
         }
         self.cluster_id()?;
         Ok(())
+    }
+
+    /// Returns the total size of new device files in `dir`, which must exist.
+    pub(crate) fn new_device_files_bytes(&self) -> u64 {
+        let disk = nix::sys::statvfs::statvfs(&self.dir).ok().filter(|disk| disk.blocks() > 0);
+        let Some((disk, percent)) = disk.zip(self.disk_percent_max) else {
+            return self.capacity_bytes;
+        };
+        let disk_bytes = disk.blocks() * disk.fragment_size();
+        let usable_bytes = disk_bytes - disk_bytes_to_keep_free(disk_bytes);
+        self.capacity_bytes.min(usable_bytes / 100 * u64::from(percent))
     }
 
     /// Sets `index_bytes` from the size of the devices, unless it is set. `memory_bytes` is the
@@ -460,6 +475,18 @@ mod tests {
         let with_file = NodeConfig { dir: dir.path().into(), ..usual.clone() };
         assert_eq!(index_bytes(with_file, 1 << 40), 1 << 30, "a device file that exists");
         assert_eq!(index_bytes(NodeConfig { devices: vec![path], ..usual }, 1 << 40), 1 << 30);
+    }
+
+    #[test]
+    fn new_device_files_shrink_to_their_disk_only_with_a_percentage() {
+        let usual: NodeConfig = toml::from_str(LEAST).expect("valid");
+        let bytes = |capacity_bytes, disk_percent_max| {
+            let dir = std::env::temp_dir();
+            NodeConfig { dir, capacity_bytes, disk_percent_max, ..usual.clone() }
+                .new_device_files_bytes()
+        };
+        assert_eq!((bytes(u64::MAX, None), bytes(1 << 20, Some(85))), (u64::MAX, 1 << 20));
+        assert_eq!(bytes(u64::MAX, Some(85)), 85 * bytes(u64::MAX, Some(1)));
     }
 
     #[test]

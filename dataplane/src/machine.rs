@@ -124,7 +124,7 @@ impl NodeEnvironment for RealMachine {
         core: u16,
         cluster: ClusterId,
     ) -> Result<PreparedDeviceFile<OpenDeviceFile>, DeviceFileError> {
-        let bytes = config.capacity_bytes / u64::from(config.cores);
+        let bytes = config.new_device_files_bytes() / u64::from(config.cores);
         match config.devices.get(usize::from(core)) {
             Some(device) => PreparedDeviceFile::prepare_block_device(device, core, cluster),
             None => PreparedDeviceFile::prepare_regular_file(

@@ -146,6 +146,7 @@ impl TestCluster {
                 devices: Vec::new(),
                 memory: false,
                 capacity_bytes: 512 << 20,
+                disk_percent_max: None,
                 arena_bytes: 64 << 20,
                 dram_bytes: 8 << 20,
                 index_bytes: 144 << 20,

@@ -235,6 +235,7 @@ impl World {
             io: Default::default(),
             connections_max: 0,
             capacity_bytes,
+            disk_percent_max: None,
             arena_bytes: 64 << 20,
             dram_bytes: 8 << 20,
             index_bytes: 144 << 20,

@@ -241,6 +241,7 @@ fn data_node_config_toml(
         } else {
             config.node_capacity_bytes
         },
+        disk_percent_max: None,
         arena_bytes: config.tuning.arena_bytes,
         index_bytes: config.tuning.index_bytes,
         dram_bytes: config.tuning.dram_bytes,

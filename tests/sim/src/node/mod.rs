@@ -60,6 +60,7 @@ pub fn node_config(
         cpus: Vec::new(),
         io: Default::default(),
         capacity_bytes,
+        disk_percent_max: None,
         arena_bytes: IO_BUFFER_ARENA_BYTES_MIN,
         dram_bytes: 1 << 20,
         index_bytes: STORE_INDEX_MEMORY_BYTES_MIN,
