@@ -8,7 +8,8 @@
 //!
 //! To keep dirty data safe (I8), the controller removes a pod only if its node has left the
 //! cluster, has never served, or is unreachable and has no data that is needed. A pod's volume is
-//! deleted only if no placement group needs the data on it.
+//! deleted only if no placement group needs the data on it. After `deploy/change-disks`, the
+//! outdated claims are replaced one at a time, each after its node has left.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -21,7 +22,7 @@ use ebb_metaplane_protocol::admin::VoterStatus;
 use ebb_metaplane_protocol::upgrade::ServerId;
 use ebb_metaplane_protocol::zones::ZoneAssignment;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// An extra pod is started to replace a data node that has been unreachable for this long.
 const POD_REPLACEMENT_DELAY_MS: u64 = 30_000;
@@ -77,6 +78,8 @@ pub struct StatefulSetState {
     pub pods_by_ordinal: BTreeMap<u32, PodState>,
     /// The state of each pod's PersistentVolumeClaim, by the pod's ordinal.
     pub pvcs_by_ordinal: BTreeMap<u32, PvcState>,
+    /// The ordinals whose PersistentVolumeClaim has the size or class of an earlier template.
+    pub outdated_pvc_ordinals: BTreeSet<u32>,
 }
 
 /// One change in Kubernetes or in the metadata plane that the planner asks for. If a step fails,
@@ -141,9 +144,17 @@ impl StatefulSetState {
         let nodes = Vec::from_iter(
             ids.filter_map(|n| Some((self.parse_pod_ordinal(status.node_name(n))?, n))),
         );
-        let mut steps = Vec::from_iter(
-            self.plan_node_state_changes(status).into_iter().map(ReconcileStep::Admin),
-        );
+        let replaced = self.ordinal_to_replace(status, &nodes);
+        // A node must get no placement groups if its volume is about to go.
+        let loses_volume = |node| {
+            self.parse_pod_ordinal(status.node_name(node))
+                .is_some_and(|ordinal| replaced == Some(ordinal) || self.is_pvc_deleted(ordinal))
+        };
+        let calls = self.plan_node_state_changes(status).into_iter().filter(|call| match call {
+            AdminCall::SetNodeState { node, state: NodeState::Active } => !loses_volume(*node),
+            _ => true,
+        });
+        let mut steps = Vec::from_iter(calls.map(ReconcileStep::Admin));
         let replicas = self.desired_replicas(status, &nodes);
         if self.replicas_last_set_by_controller != Some(replicas) {
             steps.push(ReconcileStep::Scale(replicas));
@@ -177,7 +188,36 @@ impl StatefulSetState {
                 _ => {}
             }
         }
+        if let Some(ordinal) = replaced {
+            steps.extend(plan_pvc_replacement(status, &nodes, ordinal));
+        }
         steps
+    }
+
+    fn is_pvc_deleted(&self, ordinal: u32) -> bool {
+        self.pvcs_by_ordinal.get(&ordinal) == Some(&PvcState::Deleted)
+    }
+
+    /// Returns the ordinal whose outdated claim is replaced now. There is none while a pod with a
+    /// new claim doesn't serve, so a class that provides no volumes costs only one node.
+    fn ordinal_to_replace(&self, status: &ClusterStatus, nodes: &[(u32, NodeId)]) -> Option<u32> {
+        let is_active = |node| {
+            is_node_alive(status, node) && node_state(status, node) == Some(NodeState::Active)
+        };
+        let serves = |ordinal: u32| {
+            self.pods_by_ordinal.get(&ordinal).is_some_and(|pod| !pod.is_terminating)
+                && nodes.iter().any(|&(of_node, node)| of_node == ordinal && is_active(node))
+        };
+        let is_outdated = |ordinal: u32| self.outdated_pvc_ordinals.contains(&ordinal);
+        let must_wait =
+            |ordinal| self.is_pvc_deleted(ordinal) || !is_outdated(ordinal) && !serves(ordinal);
+        if (0..self.replicas).any(must_wait) {
+            return None;
+        }
+        // A pod that doesn't serve goes first, so that a replacement continues once it has begun.
+        // Then comes the highest one, which a rolling update also restarts next.
+        let outdated = (0..self.replicas).filter(|ordinal| is_outdated(*ordinal));
+        outdated.max_by_key(|ordinal| (!serves(*ordinal), *ordinal))
     }
 
     /// Returns the admin calls that activate, drain and remove data nodes. A new node that isn't
@@ -189,9 +229,7 @@ impl StatefulSetState {
                 p.node.and_then(|node| self.parse_pod_ordinal(status.node_name(node))).unwrap_or(0);
         }
         let ranks = |state| {
-            let is = move |n| {
-                is_node_alive(status, n) && status.map.node(n).is_some_and(|n| n.state == state)
-            };
+            let is = move |n| is_node_alive(status, n) && node_state(status, n) == Some(state);
             processes.iter().filter(move |p| p.node.is_some_and(is)).map(|p| p.scale_up_order)
         };
         // A StatefulSet can only remove its highest pods. So if a joining node has a lower ordinal
@@ -223,7 +261,7 @@ impl StatefulSetState {
         // placement groups would have too few replicas (R48). Treat such a node like a lost node,
         // so that an extra pod is started to take its groups.
         let copies = status.map.pgs_in_use().map(|(_, g)| g.min_in_sync).max().unwrap_or(0);
-        let is = |node, state| status.map.node(node).is_some_and(|n| n.state == state);
+        let is = |node, state| node_state(status, node) == Some(state);
         let active = nodes.iter().filter(|n| is(n.1, NodeState::Active)).count();
         let is_held = |node| copies > 1 && active < copies.into() && is(node, NodeState::Leaving);
         let is_lost = |ordinal: &u32| {
@@ -259,6 +297,33 @@ impl StatefulSetState {
         };
         self.pods_by_ordinal.iter().filter_map(warn).collect()
     }
+}
+
+/// Makes the node of the pod `ordinal` leave, and deletes the pod's claim when the node is empty.
+fn plan_pvc_replacement(
+    status: &ClusterStatus,
+    nodes: &[(u32, NodeId)],
+    ordinal: u32,
+) -> Option<ReconcileStep> {
+    let mut own = nodes.iter().filter(|(of_node, _)| *of_node == ordinal).map(|(_, node)| *node);
+    let is_empty = |node| match find_unreachable_node(status, node) {
+        _ if node_state(status, node) == Some(NodeState::Active) => false,
+        Some(_) => !has_placement_groups(status, node),
+        None => status.has_node_handed_over(node),
+    };
+    if own.clone().all(is_empty) {
+        return Some(ReconcileStep::DeleteClaim(ordinal));
+    }
+    // Only a `Leaving` node gets a substitute if its groups would have too few replicas.
+    let node = own.find(|&node| {
+        is_node_alive(status, node)
+            && matches!(node_state(status, node), Some(NodeState::Active | NodeState::Draining))
+    })?;
+    Some(ReconcileStep::Admin(AdminCall::SetNodeState { node, state: NodeState::Leaving }))
+}
+
+fn node_state(status: &ClusterStatus, node: NodeId) -> Option<NodeState> {
+    status.map.node(node).map(|info| info.state)
 }
 
 fn has_placement_groups(status: &ClusterStatus, node: NodeId) -> bool {

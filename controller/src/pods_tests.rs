@@ -11,18 +11,26 @@ struct World {
     set: StatefulSetState,
     /// The node whose store is on each volume.
     stores: BTreeMap<u32, NodeId>,
+    /// Whether a new claim gets a volume.
+    can_provision: bool,
 }
 
 impl World {
     fn new(nodes: u32) -> Self {
         let set =
             StatefulSetState { name: "data".into(), replicas: 1, ..StatefulSetState::default() };
-        let mut world = Self { toy: Toy::new(nodes), set, stores: BTreeMap::new() };
+        let mut world =
+            Self { toy: Toy::new(nodes), set, stores: BTreeMap::new(), can_provision: true };
         world.settle();
         world
     }
 
     fn turn(&mut self) {
+        self.carry_out_plan();
+        self.toy.acknowledge();
+    }
+
+    fn carry_out_plan(&mut self) {
         for step in self.set.plan(&self.toy.status) {
             match step {
                 ReconcileStep::Admin(call) => self.toy.carry_out(call),
@@ -39,7 +47,11 @@ impl World {
                 ReconcileStep::DeletePod(at) => self.kill(at),
             }
         }
-        self.toy.acknowledge();
+    }
+
+    /// `deploy/change-disks` gives the template another size or class.
+    fn change_template(&mut self) {
+        self.set.outdated_pvc_ordinals = self.set.pvcs_by_ordinal.keys().copied().collect();
     }
 
     fn holds(&self, at: u32) -> bool {
@@ -78,13 +90,26 @@ impl World {
             && self.set.pvcs_by_ordinal.get(&at) == Some(&PvcState::Deleted)
         {
             self.set.pvcs_by_ordinal.remove(&at);
-            self.stores.remove(&at);
+            self.set.outdated_pvc_ordinals.remove(&at);
+            let lost = self.stores.remove(&at);
+            if let Some(report) = self.toy.status.nodes.iter_mut().find(|n| Some(n.node) == lost) {
+                report.heartbeat_age_ms = None;
+            }
+        }
+        // A node that has left asks for its removal. Its container then starts again.
+        if let Some(&node) = self.stores.get(&at)
+            && self.set.pods_by_ordinal.contains_key(&at)
+            && self.toy.status.map.may_node_return(node)
+            && self.toy.status.has_node_handed_over(node)
+        {
+            self.toy.carry_out(AdminCall::SetNodeState { node, state: NodeState::Gone });
         }
         if at < self.set.replicas {
             self.set.pods_by_ordinal.insert(at, PodState::default());
             self.set.pvcs_by_ordinal.entry(at).or_insert(PvcState::Old);
             match self.stores.get(&at).filter(|node| self.toy.status.map.node(**node).is_some()) {
                 Some(node) => self.toy.restart(*node),
+                None if !self.can_provision && !self.stores.contains_key(&at) => {}
                 None => {
                     self.stores.insert(at, self.toy.join(1));
                     self.toy.status.nodes.last_mut().expect("joined").name = format!("data-{at}");
@@ -97,12 +122,19 @@ impl World {
         self.toy.status.cut_off.iter_mut().for_each(|c| c.since_ms += ms);
     }
 
+    fn run_for_a_second(&mut self) {
+        self.turn();
+        (0..10).for_each(|at| self.tend(at));
+        self.wait(1_000);
+    }
+
+    fn active_node_count(&self) -> usize {
+        self.toy.status.map.nodes.iter().filter(|n| n.state == NodeState::Active).count()
+    }
+
     fn settle(&mut self) {
-        for _ in 0..60 {
-            self.turn();
-            (0..10).for_each(|at| self.tend(at));
-            self.wait(1_000);
-        }
+        (0..80).for_each(|_| self.run_for_a_second());
+        assert_eq!(self.set.outdated_pvc_ordinals, BTreeSet::new());
         let (status, desired) = (&self.toy.status, self.toy.status.desired_nodes);
         assert_eq!(self.set.plan(status), []);
         assert_eq!((self.set.replicas, self.set.pvcs_by_ordinal.len() as u32), (desired, desired));
@@ -113,7 +145,7 @@ impl World {
 proptest! {
     #[test]
     fn no_volume_goes_with_groups_and_the_lowest_ordinals_serve_in_the_end(
-        events in prop::collection::vec((0..13, 0..5_u32), 0..80),
+        events in prop::collection::vec((0..14, 0..5_u32), 0..80),
     ) {
         let mut world = World::new(2);
         for (what, n) in events {
@@ -124,6 +156,7 @@ proptest! {
                 3 => world.wait(u64::from(n) * 10_000),
                 4..8 => world.tend(n),
                 8 => world.stop(n),
+                9 => world.change_template(),
                 _ => world.turn(),
             }
         }
@@ -214,4 +247,64 @@ fn a_leaving_node_whose_copies_are_promised_gets_a_substitute() {
     assert_eq!(world.set.plan(&world.toy.status), []);
     world.toy.status.map.pgs[0].min_in_sync = 2;
     assert_eq!(world.set.plan(&world.toy.status), [ReconcileStep::Scale(3)]);
+}
+
+#[test]
+fn outdated_claims_are_replaced_one_at_a_time() {
+    let mut world = World::new(3);
+    let before = world.stores.clone();
+    world.change_template();
+    for _ in 0..60 {
+        world.run_for_a_second();
+        assert!(world.active_node_count() >= 2);
+    }
+    assert!(world.set.outdated_pvc_ordinals.is_empty());
+    assert!((0..3).all(|at| world.stores[&at] != before[&at]));
+    world.settle();
+}
+
+#[test]
+fn a_restarted_pod_with_an_outdated_claim_gets_no_groups_and_is_replaced_first() {
+    let mut world = World::new(2);
+    world.change_template();
+    world.stop(0);
+    world.tend(0);
+    assert_eq!(world.set.plan(&world.toy.status), [], "its report is from before the restart");
+    world.toy.acknowledge();
+    assert_eq!(world.set.plan(&world.toy.status), [ReconcileStep::DeleteClaim(0)]);
+    world.carry_out_plan();
+    assert_eq!(world.set.plan(&world.toy.status), [ReconcileStep::DeletePod(0)]);
+    world.settle();
+}
+
+#[test]
+fn an_outdated_claim_stays_while_s3_is_away() {
+    let mut world = World::new(1);
+    world.change_template();
+    // The only node can't give up its groups without a flush, whether it runs or not.
+    (0..5).for_each(|_| world.carry_out_plan());
+    assert_eq!(world.toy.status.map.nodes[0].state, NodeState::Leaving);
+    world.kill(0);
+    (0..5).for_each(|_| world.carry_out_plan());
+    world.tend(0);
+    // Its groups have gone, but a flush still needs its blocks.
+    world.toy.status.nodes[0].cores[0].pins = 1;
+    (0..20).for_each(|_| world.run_for_a_second());
+    assert!(!world.holds(0) && world.set.pvcs_by_ordinal[&0] == PvcState::Old);
+    assert!(world.set.outdated_pvc_ordinals.contains(&0));
+    world.toy.status.nodes[0].cores[0].pins = 0;
+    world.settle();
+}
+
+#[test]
+fn a_class_without_volumes_costs_one_node_until_the_template_changes_again() {
+    let mut world = World::new(3);
+    world.can_provision = false;
+    world.change_template();
+    (0..100).for_each(|_| world.run_for_a_second());
+    assert_eq!(world.set.outdated_pvc_ordinals, BTreeSet::from([0, 1]));
+    assert!(world.active_node_count() == 2 && world.holds(0) && world.holds(1));
+    world.can_provision = true;
+    world.change_template();
+    world.settle();
 }

@@ -50,7 +50,8 @@ meta:
   # Metadata shards, 1 to 64. Each has a leader of its own, and the claims are spread over them.
   # Each needs 256Mi of the pod's memory limit. The number can't be changed later.
   shards: 1
-  # Each server's volume. The metadata keeps 130,000 files for each Gi. It can't be changed later.
+  # Each server's volume. The metadata keeps 130,000 files for each Gi. To raise the size or change
+  # the class later, run deploy/change-disks first.
   size: 10Gi
   storageClass: ""
   # Further keys of meta.toml (docs/run/OPERATIONS.md), such as `timings: {flush_after_ms: 1000}`.
@@ -70,7 +71,7 @@ data:
   # 100 nodes of 16 cores. The number can't be changed later.
   groups: 2048
   # The size and class of each node's volume, which keeps the cache when the pod is replaced. A
-  # local NVMe disk is best. Neither can be changed later.
+  # local NVMe disk is best. To change either later, run deploy/change-disks first.
   size: 50Gi
   storageClass: ""
   # true: at most one node on a machine. false: nodes are spread over the machines, and may share

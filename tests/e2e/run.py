@@ -146,6 +146,7 @@ MODULES = [
     "kubernetes_driver",
     "kubernetes_workers",
     "kubernetes_releases",
+    "kubernetes_disks",
     "kubernetes",
 ]
 # The tests of flushes, outside changes and faults. Their clusters use a real S3 server, 25 ms away,

@@ -95,6 +95,14 @@ fn to_planner_pod(pod: &Pod) -> pods::PodState {
     }
 }
 
+/// Whether a claim has another size or class than the template. A template without a class accepts
+/// each class, because Kubernetes writes the default one into the claim.
+fn differs_from_template(claim: &PersistentVolumeClaim, template: &PersistentVolumeClaim) -> bool {
+    let (Some(own), Some(wanted)) = (&claim.spec, &template.spec) else { return false };
+    let class = &wanted.storage_class_name;
+    own.resources != wanted.resources || class.is_some() && own.storage_class_name != *class
+}
+
 impl KubernetesApi {
     pub(crate) async fn new(stateful_set_name: String) -> Result<Self> {
         let own_pod_name = std::fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned();
@@ -127,6 +135,7 @@ impl KubernetesApi {
             ListParams::default().labels(&format!("{of_release}{COMPONENT_LABEL} in ({parts})"))
         };
         let (servers, selected) = (select("data,meta"), select("data"));
+        let template = spec.volume_claim_templates.iter().flatten().next();
         let replicas = spec.replicas.unwrap_or(1).try_into()?;
         let state = StatefulSetState {
             name: self.stateful_set_name.clone(),
@@ -170,6 +179,13 @@ impl KubernetesApi {
             let made = |m: &ObjectMeta| Some(m.creation_timestamp.as_ref()?.0.as_second());
             let is_older = made(&object.metadata).map(|s| s + NEW_PVC_AGE_AT_POD_CREATION_MAX_S)
                 < snapshot.pods_by_ordinal.get(&ordinal).and_then(made);
+            // A claim that came from this template is never outdated. Otherwise a webhook that
+            // edits claims would have them replaced for ever.
+            if made(&object.metadata) <= made(&snapshot.stateful_set_metadata)
+                && template.is_some_and(|template| differs_from_template(&object, template))
+            {
+                snapshot.state.outdated_pvc_ordinals.insert(ordinal);
+            }
             let claim = match object.status.and_then(|status| status.phase).as_deref() {
                 _ if object.metadata.deletion_timestamp.is_some() => PvcState::Deleted,
                 Some("Bound" | "Lost") if is_older => PvcState::Old,
@@ -323,5 +339,24 @@ impl KubernetesApi {
         with_timeout(leases.patch(&self.stateful_set_name, &PatchParams::default(), &change))
             .await
             .map(|_| true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn claim(size: &str, class: Option<&str>) -> PersistentVolumeClaim {
+        let mut spec = json!({ "resources": { "requests": { "storage": size } } });
+        spec["storageClassName"] = json!(class);
+        serde_json::from_value(json!({ "metadata": {}, "spec": spec })).expect("a claim")
+    }
+
+    #[test]
+    fn a_claim_differs_from_a_larger_or_smaller_template_and_from_one_with_another_class() {
+        let own = claim("2Gi", Some("slow"));
+        let differs = |size, class| differs_from_template(&own, &claim(size, class));
+        assert!(differs("3Gi", None) && differs("1Gi", None) && differs("2Gi", Some("fast")));
+        assert!(!differs("2Gi", None) && !differs("2Gi", Some("slow")));
     }
 }

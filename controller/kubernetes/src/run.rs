@@ -291,10 +291,12 @@ impl Controller {
             if steps.is_empty() { IDLE_RECONCILE_INTERVAL } else { BUSY_RECONCILE_INTERVAL };
         for step in steps {
             // A new node gets its zone from a fresh snapshot. So it waits for one, if that is
-            // possible, and its groups don't move twice.
+            // possible, and its groups don't move twice. `Leaving` always waits, because an old
+            // snapshot may show an outdated claim that has been replaced since.
             let needs_snapshot = match step {
                 ReconcileStep::Admin(AdminCall::SetNodeState { state, .. }) => {
-                    state == NodeState::Active && !self.is_api_unreachable
+                    state == NodeState::Leaving
+                        || state == NodeState::Active && !self.is_api_unreachable
                 }
                 _ => true,
             };

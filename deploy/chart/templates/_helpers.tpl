@@ -33,13 +33,15 @@ labels: {{- include "ebbtide.labels" . | nindent 2 }}
 {{- end }}
 
 {{/* The bytes of a node's store. The rest of its volume is for the file system and the reserve. */}}
+{{/* The bytes of a node's store. The rest of its volume is for the file system and the reserve.
+deploy/change-disks has the same formula. */}}
 {{- define "ebbtide.nodeBytes" -}}
 {{- $size := .Values.data.size }}
 {{- $unit := get (dict "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776) (trunc -2 $size) }}
 {{- sub (mul (div (mul (regexFind "[0-9]+" $size) $unit) 100) 85) 268435456 }}
 {{- end }}
 
-{{/* The values of a StatefulSet that no upgrade may change. Takes the part's values. */}}
+{{/* The values of a StatefulSet that only deploy/change-disks may change. Takes a part's values. */}}
 {{- define "ebbtide.volume" -}}
 {{ .size }},{{ .storageClass }}
 {{- end }}

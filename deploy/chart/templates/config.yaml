@@ -26,7 +26,7 @@
   "dir" "/state/data" "key_file" "/secret/key" "listen" "0.0.0.0" "metrics" "0.0.0.0:7410"
   "name" "${POD_NAME}" "advertise" "${POD_IP}" "ports" (untilStep 7500 (int (add 7500 $cores)) 1)
   "meta" (splitList "," (include "ebbtide.voters" .)) "hand_over_s" (int .Values.data.handOverSeconds)
-  "capacity_bytes" (int64 (include "ebbtide.nodeBytes" .))) .Values.data.config) }}
+  "capacity_bytes" (int64 (include "ebbtide.nodeBytes" .)) "disk_percent_max" 85) .Values.data.config) }}
 {{- end }}
 
 {{- define "ebbtide.gateway.toml" -}}
@@ -58,7 +58,10 @@
 {{- $set := lookup "apps/v1" "StatefulSet" $.Release.Namespace (print $.Release.Name "-" $part) }}
 {{- $volume := dig "metadata" "annotations" "ebbtide.dev/volume" "" $set }}
 {{- if and $volume (ne $volume (include "ebbtide.volume" (get $.Values $part))) }}
-{{- fail (print $part ".size and .storageClass can't be changed: uninstall, which flushes, and install again") }}
+{{- fail (printf "%s.size or .storageClass has changed from %q: run deploy/change-disks first" $part $volume) }}
+{{- end }}
+{{- if and $.Release.IsUpgrade (lookup "v1" "ConfigMap" $.Release.Namespace (print $.Release.Name "-" $part "-next")) }}
+{{- fail (printf "deploy/change-disks was interrupted: run it again for %s" $part) }}
 {{- end }}
 {{- end }}
 {{- if or (hasKey .Values.meta.config "zone") (hasKey .Values.data.config "zone") }}
