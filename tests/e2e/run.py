@@ -55,6 +55,7 @@ MODULES = [
     "semantics",
     "mounts",
     "supervisor",
+    "without_resend",
     "upgrades",
     "syncs",
     "containers",

@@ -259,8 +259,13 @@ impl MountServerTable {
 
     /// Kills all FUSE servers of this process, so that another process can take over the mounts.
     /// The takeover looks like a crash on purpose, so that there is only one recovery path.
+    ///
+    /// Before Linux 6.9 the servers first answer their requests, all at the same time (R133). That
+    /// takes up to 10 s if a request hangs. The mounts must not be passed on meanwhile (R139).
     pub(crate) fn kill_all_servers(&mut self) {
-        for pid in self.0.values_mut().filter_map(|served| served.server_pid.take()) {
+        let pids = Vec::from_iter(self.0.values_mut().filter_map(|h| h.server_pid.take()));
+        ebb_fuse::driver::drain_servers(&pids);
+        for pid in pids {
             let _ = killpg(pid, Signal::SIGKILL);
         }
     }

@@ -136,6 +136,13 @@ impl Connection {
         self.lock_pending_requests().contains_key(&unique)
     }
 
+    /// Whether each request without a reply, if there is any, has waited this long for a file lock.
+    pub(crate) fn has_only_lock_waits_older_than(&self, age: Duration) -> bool {
+        self.lock_pending_requests()
+            .values()
+            .all(|p| p.syscall_kind == SyscallKind::Lock && p.began_at.elapsed() >= age)
+    }
+
     /// The unique id and the system call of each kernel request that has no reply yet.
     pub(crate) fn pending_syscalls_by_request_id(&self) -> Vec<(u64, Arc<Syscall>)> {
         self.lock_pending_requests()

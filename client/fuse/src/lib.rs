@@ -22,7 +22,7 @@
 //!
 //! [`mount`] serves a mount in this process. With a supervisor ([`run_mount_supervisor`],
 //! [`SupervisorLink`]) the mount outlives the process that serves it. The two processes exchange
-//! messages through `link.rs`, and `processes.rs` finds them.
+//! messages through `link.rs`, and `processes.rs` finds them. `drain.rs` ends a server on purpose.
 
 mod answer;
 mod backing;
@@ -30,6 +30,7 @@ mod coherence;
 mod connection;
 mod convert;
 mod directory;
+mod drain;
 mod file_nodes;
 #[cfg(test)]
 mod file_nodes_tests;
@@ -80,6 +81,7 @@ pub use xattr::warm_file;
 /// The parts of this crate that an external mounter, such as the CSI driver, needs. That program
 /// mounts /dev/fuse itself, keeps the descriptors, and passes them to `ebb mount --fd`.
 pub mod driver {
+    pub use crate::drain::drain_servers;
     pub use crate::link::SeqpacketSocket;
     pub use crate::mount::{mount_dev_fuse, mount_table, set_page_cache_limits};
     pub use crate::mountinfo::MountTableEntry;

@@ -7,12 +7,13 @@
 //! Whenever no thread is available, the device is *armed* there: the next request wakes one thread.
 //! So a thread that begins slow work wakes no other thread unless a request really comes.
 
+use crate::drain::ReadGate;
 use crate::kernel::Device;
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 /// How long a thread polls the device before it sleeps.
@@ -24,6 +25,7 @@ const POLL_PAUSE_AFTER_PREEMPTION: Duration = Duration::from_millis(100);
 
 /// What the threads that read one non-blocking device share.
 pub(crate) struct DeviceReaders {
+    pub(crate) gate: ReadGate,
     epoll: Epoll,
     available_threads: AtomicUsize,
     /// Whether the last wait for a request was short. A mount with few requests doesn't poll.
@@ -37,6 +39,7 @@ impl DeviceReaders {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         epoll.add(device, EpollEvent::new(EpollFlags::EPOLLONESHOT, 0))?;
         Ok(Self {
+            gate: ReadGate::default(),
             epoll,
             available_threads: threads.into(),
             is_polling_useful: false.into(),
@@ -44,19 +47,20 @@ impl DeviceReaders {
         })
     }
 
-    /// Waits for a request, and returns its length. `None`: the file system was unmounted.
-    /// `may_poll` is false if other threads or processes need the processor now.
+    /// Waits for a request, and returns its length and the gate's guard. `None`: the file system
+    /// was unmounted. `may_poll` is false if other threads or processes need the processor now.
     pub(crate) fn read_request(
         &self,
         device: &Device,
         buffer: &mut [u8],
         may_poll: bool,
-    ) -> io::Result<Option<usize>> {
+    ) -> io::Result<Option<(usize, RwLockReadGuard<'_, ()>)>> {
         let began = Instant::now();
         let mut polls = may_poll
             && self.is_polling_useful.load(Relaxed)
             && *self.polling_paused_until() <= began;
         loop {
+            let reading = self.gate.enter();
             let (result, waited) = (device.read_request(buffer), began.elapsed());
             if polls && waited >= PREEMPTED_POLL_TIME_MIN {
                 *self.polling_paused_until() = Instant::now() + POLL_PAUSE_AFTER_PREEMPTION;
@@ -66,8 +70,9 @@ impl DeviceReaders {
                     // The wait may include the time to wake this thread.
                     self.is_polling_useful.store(waited < 2 * DEVICE_POLL_TIME_MAX, Relaxed);
                 }
-                return result;
+                return Ok(result?.map(|length| (length, reading)));
             }
+            drop(reading);
             polls &= waited < DEVICE_POLL_TIME_MAX && self.available_threads.load(Relaxed) == 1;
             if polls {
                 // The program that has just got its reply may wait for this processor.

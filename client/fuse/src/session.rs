@@ -14,8 +14,9 @@ use crate::passthrough;
 use crate::readers::DeviceReaders;
 use crate::shim::MountState;
 use ebb_client::{FileSystem, InodeId, Syscall, TakeoverNote};
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -48,6 +49,7 @@ pub(crate) struct PreviousServerState {
 /// A mount's FUSE connection to the kernel, with the threads that read the kernel's requests.
 pub(crate) struct FuseSession {
     dispatcher: Arc<RequestDispatcher>,
+    readers: Arc<DeviceReaders>,
     inherited_takeover_notes: Vec<(MountJournalRecord, TakeoverNote)>,
     /// Receives the result of each request-reading thread when that thread exits.
     thread_results: mpsc::Receiver<io::Result<()>>,
@@ -127,7 +129,20 @@ impl FuseSession {
             };
             std::thread::Builder::new().name("ebb-fuse".to_owned()).spawn(serve)?;
         }
-        Ok(Self { dispatcher, inherited_takeover_notes: takeover_notes, thread_results })
+        Ok(Self { dispatcher, readers, inherited_takeover_notes: takeover_notes, thread_results })
+    }
+
+    /// Starts a thread that kills this process when `signals` has a byte. If the kernel can't
+    /// resend requests, the thread first waits for their replies.
+    pub(crate) fn drain_on_signal(&self, mut signals: UnixStream) -> io::Result<()> {
+        let (dispatcher, readers) = (Arc::clone(&self.dispatcher), Arc::clone(&self.readers));
+        let drain = move || {
+            let Ok(()) = signals.read_exact(&mut [0]) else { return };
+            let must_drain = !dispatcher.can_kernel_resend_requests.load(Relaxed);
+            let _no_thread_reads = must_drain.then(|| readers.gate.drain(&dispatcher.connection));
+            let _ = signal_hook::low_level::raise(libc::SIGKILL);
+        };
+        std::thread::Builder::new().name("ebb-drain".to_owned()).spawn(drain).map(drop)
     }
 
     /// Returns the pending system calls whose FUSE requests the kernel has resent. The mount's
@@ -202,7 +217,7 @@ impl RequestDispatcher {
     fn read_requests(self: &Arc<Self>, readers: &DeviceReaders) -> io::Result<()> {
         let (device, mut buffer) = (&self.connection.device, Device::alloc_request_buffer());
         let (mut last_caller, mut may_poll) = (0, false);
-        while let Some(length) = readers.read_request(device, &mut buffer, may_poll)? {
+        while let Some((length, _reading)) = readers.read_request(device, &mut buffer, may_poll)? {
             let bytes = &buffer[..length];
             let request = parse_request(bytes)?;
             let (unique, caller) = (request.unique, request.caller_thread_id);

@@ -25,6 +25,7 @@ mod server;
 
 pub use server::{MountHandover, SupervisorLink, UNSEEN_SERVER_IS_DEAD_ENV_VAR};
 
+use crate::drain::drain_servers;
 use crate::kernel::{Device, FUSE_DEVICE_NUMBER};
 use crate::link::{
     MountFdOrigin, NOTIFY_SOCKET_ENV_VAR, SeqpacketSocket, SupervisorMessage, notify_systemd,
@@ -44,6 +45,8 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// The environment variable that tells a process of `ebb mount` whether it is the supervisor or the
@@ -204,6 +207,11 @@ pub fn run_mount_supervisor() -> io::Result<u8> {
     for signal in [libc::SIGTERM, libc::SIGINT] {
         signal_hook::low_level::pipe::register(signal, signalled.try_clone()?)?;
     }
+    // With SIGUSR1, the caller of `--fd` ends both processes without a failed call.
+    let must_drain = Arc::new(AtomicBool::new(false));
+    if matches!(fd_origin, MountFdOrigin::Caller { .. }) {
+        signal_hook::flag::register(libc::SIGUSR1, Arc::clone(&must_drain))?;
+    }
     let server_executable = File::open("/proc/self/exe")?;
     let server = match role.as_str() {
         RESTARTED_SUPERVISOR_ROLE_NAME => {
@@ -225,7 +233,7 @@ pub fn run_mount_supervisor() -> io::Result<u8> {
         has_any_server_become_ready: false,
         is_stopping: false,
     };
-    let ended = supervisor.run(&mut signals);
+    let ended = supervisor.run(&mut signals, &must_drain);
     if ended.is_err()
         && (!supervisor.unreaped_servers.is_empty()
             || matches!(fd_origin, MountFdOrigin::Caller { .. }))
@@ -297,8 +305,13 @@ fn take_inherited_mount_fds(passed_fds: &[RawFd]) -> io::Result<(MountFdOrigin, 
 }
 
 impl Supervisor {
-    fn run(&mut self, signals: &mut UnixStream) -> io::Result<u8> {
+    fn run(&mut self, signals: &mut UnixStream, must_drain: &AtomicBool) -> io::Result<u8> {
         loop {
+            if must_drain.load(Relaxed) {
+                // A server that is still alive after this kills itself when its socket closes.
+                drain_servers(&[self.server.pid]);
+                return Ok(0);
+            }
             let sockets = [
                 Some(signals.as_fd()),
                 Some(self.server.control_socket.0.as_fd()),
@@ -503,9 +516,10 @@ impl Supervisor {
             self.unreaped_servers.extend(new.child.take());
             return Err(io::Error::other(why));
         }
-        // The old server is killed with SIGKILL, so that an upgrade uses the same recovery path as
-        // a crash.
+        // The old server dies of SIGKILL, also after a drain, so that an upgrade uses the same
+        // recovery path as a crash.
         let old = std::mem::replace(&mut self.server, new);
+        drain_servers(&[old.pid]);
         let _ = kill(old.pid, Signal::SIGKILL);
         while !has_process_died(old.pid) {
             std::thread::sleep(Duration::from_millis(1));

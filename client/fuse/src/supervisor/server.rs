@@ -22,6 +22,7 @@ use nix::unistd::{Pid, getppid};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -246,7 +247,7 @@ impl SupervisorLink {
             resent_syscalls: Vec::new(),
             kernel_cache_expires_at: Instant::now() + KERNEL_CACHE_AGE_MAX,
         };
-        let begin = |device: OwnedFd| {
+        let begin = |device: OwnedFd| -> io::Result<(FuseSession, MountIdentity)> {
             let place = place.unwrap_or_else(|| MountIdentity::from_mount_point(&path));
             let keep = SupervisorMessage::Keep { place: place.clone(), memo };
             self.send_fds_and_watch_supervisor(
@@ -263,8 +264,13 @@ impl SupervisorLink {
                     Err(e) => tracing::warn!(error = %e, "cannot start the mount's guard"),
                 }
             }
-            FuseSession::start_request_threads(device, &config, state)
-                .map(|session| (session, place))
+            // SIGUSR1 must be caught before the first read. Until then it may kill this process,
+            // which has no request to answer.
+            let (signals, signalled) = UnixStream::pair()?;
+            signal_hook::low_level::pipe::register(libc::SIGUSR1, signalled)?;
+            let session = FuseSession::start_request_threads(device, &config, state)?;
+            session.drain_on_signal(signals)?;
+            Ok((session, place))
         };
         let is_ours = !matches!(fd_origin, MountFdOrigin::Caller { .. });
         let ending = |result| {
