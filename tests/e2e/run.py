@@ -106,6 +106,7 @@ MODULES = [
     "whole_files",
     "passthrough",
     "xattrs",
+    "nfs",
     "suites",
     "disaster",
     "checkpoints",
