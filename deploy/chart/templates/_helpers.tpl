@@ -32,7 +32,6 @@ labels: {{- include "ebbtide.labels" . | nindent 2 }}
 {{ .Values.driver.secret | default (printf "%s-%s-mounter" .Release.Namespace .Release.Name) }}
 {{- end }}
 
-{{/* The bytes of a node's store. The rest of its volume is for the file system and the reserve. */}}
 {{/* The bytes of a node's store. The rest of its volume is for the file system and the reserve.
 deploy/change-disks has the same formula. */}}
 {{- define "ebbtide.nodeBytes" -}}
