@@ -10,6 +10,7 @@
 //! ends when that connection closes. The next stream starts with a *backfill*, which copies the
 //! group's unflushed data to the member ([`ReplicationOp::Begin`] to [`ReplicationOp::End`]).
 
+use crate::codec::Since;
 use crate::control::{DedupEntry, FlushCommitNotification};
 use crate::grant::PendingTruncate;
 use crate::ids::*;
@@ -201,6 +202,10 @@ pub struct BackfillExtentList {
     /// - It journals the chunk's write deduplication entries in the same record as this list. So it
     ///   never has the entries without the data (R46).
     pub is_last_list: bool,
+    /// The file's [`BackfillInodeState::written_end_offset_by_generation`]. A write is acknowledged
+    /// when the replica has its chunk, which may be long before that state arrives.
+    #[rkyv(with = Since<2>)]
+    pub written_end_offset_by_generation: Vec<(Generation, u64)>,
 }
 
 /// A run of consecutive blocks in a chunk, as described to a replica during a backfill. The blocks'

@@ -112,25 +112,7 @@ impl StoreIndex {
         });
         let end = w.chunk.start_offset() + u64::from(w.byte_offset_in_chunk) + u64::from(w.len);
         self.edit_unflushed_write_generations(self.file_scope_of_chunk(key), |x| {
-            match x
-                .written_end_offset_by_generation
-                .binary_search_by_key(&w.write_generation, |m| m.0)
-            {
-                Ok(i) => {
-                    x.written_end_offset_by_generation[i].1 =
-                        x.written_end_offset_by_generation[i].1.max(end)
-                }
-                Err(i) => x.written_end_offset_by_generation.insert(i, (w.write_generation, end)),
-            }
-            // `written_end_offset_by_generation` has one entry for each future or running flush to
-            // S3: the highest file offset written for that flush. Keep at most 16 entries, by
-            // merging the two oldest. That is safe: the merged entry keeps the higher offset, so it
-            // never hides written bytes.
-            while x.written_end_offset_by_generation.len() > 16 {
-                let (_, low) = x.written_end_offset_by_generation.remove(0);
-                x.written_end_offset_by_generation[0].1 =
-                    x.written_end_offset_by_generation[0].1.max(low);
-            }
+            raise_end_offset(&mut x.written_end_offset_by_generation, w.write_generation, end);
         });
         let applied = DedupWindowEntry {
             request_sequence: w.request_sequence.0,
@@ -546,6 +528,26 @@ impl StoreIndex {
         let dataless = self.entries_by_inode_and_pg.iter().filter(|(_, i)| i.has_no_data());
         let dataless: Vec<FileScopeInPg> = dataless.map(|(scope, _)| *scope).collect();
         dataless.into_iter().for_each(|scope| self.remove_inode_entry(scope));
+    }
+}
+
+/// Records that a write of `generation` has reached the file offset `end`.
+///
+/// `ends` has one entry for each future or running flush to S3: the highest file offset written for
+/// that flush. It keeps at most 16 entries, by merging the two oldest. That is safe: the merged
+/// entry keeps the higher offset, so it never hides written bytes.
+pub(crate) fn raise_end_offset(
+    ends: &mut Vec<(Generation, u64)>,
+    generation: Generation,
+    end: u64,
+) {
+    match ends.binary_search_by_key(&generation, |m| m.0) {
+        Ok(i) => ends[i].1 = ends[i].1.max(end),
+        Err(i) => ends.insert(i, (generation, end)),
+    }
+    while ends.len() > 16 {
+        let (_, low) = ends.remove(0);
+        ends[0].1 = ends[0].1.max(low);
     }
 }
 

@@ -131,7 +131,7 @@ impl Store {
     /// `record_flush_done` would then wrongly assume that the current data is what was uploaded.
     ///
     /// A repeated seal keeps the snapshot, unless it lacks a chunk (R46). A backfill from a primary
-    /// that never got the seal leaves such a snapshot. Then it is dropped, and taken again.
+    /// that never got the seal leaves such a snapshot. Then it is taken again.
     pub fn seal_write_generation(
         &mut self,
         scope: FileScopeInPg,
@@ -152,7 +152,10 @@ impl Store {
             if self.has_all_pins(scope, g) {
                 return Ok(None);
             }
-            self.record_flush_aborted(scope, g)?;
+            // `g` may be a fence, so the snapshot of an older flush may be in use (R18).
+            self.amend_inode_state(scope, |state| {
+                state.end_offset_by_sealed_generation.retain(|seal| seal.0 != g);
+            })?;
         } else if seals.len() >= SEALED_GENERATIONS_PER_INODE_MAX {
             return Err(ControlOperationError::TooManySeals { inode: scope.inode });
         }

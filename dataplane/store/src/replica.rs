@@ -9,6 +9,7 @@
 //! the chunk's extent lists with one journal record. So if a backfill stops at any point, each list
 //! is either completely old or completely new.
 
+use crate::apply::raise_end_offset;
 use crate::error::{ControlOperationError, MutationWaitReason, WriteError};
 use crate::extent::{BlockRun, ChunkExtent, ExtentDirtyState};
 use crate::record::{BACKFILL_DEDUP_ENTRIES_MAX, BackfillExtentsRecord, JournalRecord};
@@ -17,7 +18,9 @@ use crate::types::*;
 use crate::write::{JOURNAL_PAGES_PER_RECORD_MAX, device_writes_for};
 use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::replica::{BackfillExtent, BackfillExtentList, BackfillInodeState};
-use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgId, Sequence, SessionId};
+use ebb_dataplane_protocol::{
+    ChunkIndex, Generation, InodeId, LayoutVersion, PgId, Sequence, SessionId,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What must be sent to backfill one chunk to another data node: the device blocks to read, and
@@ -106,6 +109,8 @@ impl Store {
         let mut sent_index_by_device_block: BTreeMap<u32, u16> = BTreeMap::new();
         let mut blocks: Vec<(u64, u32)> = Vec::new();
         let mut lists = Vec::new();
+        let state = self.inode_state_for_backfill(self.file_scope_of_chunk(inode, chunk));
+        let ends = state.written_end_offset_by_generation;
         if let Some(c) = self.index.chunks.get(&(inode, chunk)) {
             let mut add_extent_list =
                 |sealed_generation: Option<Generation>, extents: &[ChunkExtent]| {
@@ -154,6 +159,7 @@ impl Store {
                         sealed_generation,
                         extents: out,
                         is_last_list: false,
+                        written_end_offset_by_generation: ends.clone(),
                     });
                 };
             // List the data of running flushes to S3 first, and the chunk's current dirty data
@@ -176,6 +182,7 @@ impl Store {
                     sealed_generation: None,
                     extents,
                     is_last_list: true,
+                    written_end_offset_by_generation: ends,
                 });
             }
         }
@@ -249,6 +256,45 @@ impl Store {
                 number += 1;
             }
         }
+    }
+
+    /// Makes a file's state fit a chunk that is about to be installed, in case this core takes over
+    /// before the primary's state of that file arrives (R46):
+    ///
+    /// - The chunk may lack a truncate that this store has. So the store forgets its layout
+    ///   version, and applies the next layout in full.
+    /// - The chunk may have writes beyond the known end offsets. So these rise to the primary's.
+    pub fn prepare_for_backfill_extents(
+        &mut self,
+        list: &BackfillExtentList,
+    ) -> Result<(), ControlOperationError> {
+        self.amend_inode_state(self.file_scope_of_chunk(list.inode, list.chunk), |state| {
+            state.layout_version = LayoutVersion(0);
+            for (generation, end) in &list.written_end_offset_by_generation {
+                raise_end_offset(&mut state.written_end_offset_by_generation, *generation, *end);
+            }
+        })
+    }
+
+    /// Journals a change of an inode's index entry, unless it has no effect. The record replaces
+    /// the whole entry, so it must wait until the inode's earlier records are durable.
+    pub(crate) fn amend_inode_state(
+        &mut self,
+        scope: FileScopeInPg,
+        amend: impl FnOnce(&mut BackfillInodeState),
+    ) -> Result<(), ControlOperationError> {
+        let before = self.inode_state_for_backfill(scope);
+        let mut state = before.clone();
+        amend(&mut state);
+        if self.pending_inode_changes.contains_key(&scope)
+            || state != before && self.pending_writes_by_file_scope.contains_key(&scope)
+        {
+            return Err(ControlOperationError::Wait(MutationWaitReason::Control));
+        }
+        if state != before {
+            self.install_backfill_inode_state(scope.pg, &state)?;
+        }
+        Ok(())
     }
 
     /// Journals data of one chunk that was received in a backfill. The data replaces either the
@@ -358,6 +404,7 @@ impl Store {
             sealed_generation: None,
             extents: Vec::new(),
             is_last_list: true,
+            written_end_offset_by_generation: Vec::new(),
         };
         self.install_backfill_extents(&list, &[], &[], Some(Vec::new()), entries)
     }

@@ -203,6 +203,46 @@ fn a_repeated_seal_restores_a_pin_that_a_backfill_has_removed() {
     }
 }
 
+/// The first chunk of a backfill from a primary that has the end offset 777, and no pin but `pins`.
+fn install_chunk(r: &mut Rig, pins: Vec<Generation>) {
+    let mut list = r.store.plan_chunk_backfill(INODE, ChunkIndex(1)).extent_lists.remove(0);
+    (list.chunk, list.written_end_offset_by_generation) = (CHUNK, vec![(Generation(2), 777)]);
+    r.store.prepare_for_backfill_extents(&list).expect("nothing is pending");
+    let t = r.store.install_backfill_extents(&list, &[], &[], Some(pins), Vec::new());
+    r.done(t.map(Some));
+}
+
+#[test]
+fn a_backfilled_chunk_brings_its_end_offset_and_its_generation() {
+    let mut r = rig();
+    install_chunk(&mut r, Vec::new());
+    r.reopen();
+    assert_eq!(r.store.min_writable_generation(SCOPE), Generation(2), "R7");
+    let t = r.store.seal_write_generation(SCOPE, Generation(2));
+    r.done(t);
+    let sealed = r.store.sealed_dirty_ranges(SCOPE, Generation(2)).expect("sealed");
+    assert_eq!(sealed.written_end_offset, 777);
+}
+
+#[test]
+fn a_fence_that_pins_again_after_a_backfill_keeps_the_pins_of_a_running_flush() {
+    let (mut r, flush, fence) = (rig(), Generation(1), Generation(2));
+    r.write(0, 4096, 1, b'a', NONE);
+    for g in [flush, fence] {
+        let t = r.store.seal_write_generation(SCOPE, g);
+        r.done(t);
+    }
+    install_chunk(&mut r, vec![flush]);
+    let (op, bytes) = (r.op(0, 4096, 2, NONE), [b'b'; 4096]);
+    let plan = r.store.begin_replicated_write(&op).expect("the primary decides");
+    r.store.commit_write(plan.id, &[crc32c(&bytes)], &bytes).expect("commits");
+    r.settle();
+    let t = r.store.seal_write_generation(SCOPE, fence);
+    r.done(t);
+    assert_eq!(r.read_pinned(2, 0..1, NONE), bytes);
+    assert_eq!(r.read_pinned(1, 0..1, NONE), [b'a'; 4096]);
+}
+
 #[test]
 fn flush_done_never_cleans_data_that_was_not_sealed_here() {
     let mut r = rig();

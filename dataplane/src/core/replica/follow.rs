@@ -525,6 +525,9 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                 Ok(None)
             }
             ReplicationOp::Chunk(list) => {
+                if self.incoming_backfill_mut(pg).is_some_and(|copy| copy.may_take_over) {
+                    self.store.prepare_for_backfill_extents(list).map_err(wait)?;
+                }
                 let Some(mut copy) =
                     self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.backfill.take())
                 else {

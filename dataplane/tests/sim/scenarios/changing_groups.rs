@@ -158,6 +158,42 @@ impl World {
         self.check_all("after a truncate");
     }
 
+    /// R46: the member has a truncate or a seal that its primary has lost in a crash. The primary
+    /// starts again, and is lost for good while it backfills the member.
+    pub fn a_member_is_ahead_of_its_primary(&mut self, is_truncate: bool) {
+        self.calm = true;
+        self.files.all[FILE].view.inode = self.files.next_inode(&self.setup, 0..1);
+        (0..self.setup.shape.cell_count()).for_each(|cell| self.new_write(FILE, cell));
+        self.retry_until_quiet();
+        match is_truncate {
+            true => assert!(self.try_truncate(FILE, 0)),
+            false => self.begin_flush(FILE),
+        }
+        self.advance_file(FILE, 0);
+        for _ in 0..100 {
+            self.end_turn(1);
+            // The primary's device never gets the record.
+            self.node(1).in_flight.clear();
+            self.one_thing();
+            self.end_turn(NODE);
+        }
+        self.crash(1, 0);
+        self.start(1);
+        self.registered(1);
+        self.heartbeats();
+        for _ in 0..self.rng.random_range(0..250) {
+            self.setup.nodes().for_each(|n| self.end_turn(n));
+            self.one_thing();
+        }
+        self.crash(1, 0);
+        self.node(1).back_at = u64::MAX;
+        self.late.clear();
+        self.wait_out_leases();
+        self.heartbeats();
+        self.take_over(0);
+        self.heal_and_check();
+    }
+
     /// A late order to drop a group reaches a member that was out of the group, is in-sync again,
     /// and has just restarted. Then the group's primary is lost.
     pub fn a_late_order_meets_a_restarted_member(&mut self) {
