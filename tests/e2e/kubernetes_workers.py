@@ -124,6 +124,7 @@ def plugin_of_an_intruder():
         own = read(base / "jwt")
         (base / "jwt").write_text(jwt or own)
         context = {"pod.namespace": namespace, "pod.name": name}
+        context["ephemeral"] = "true" if volume == "scratch" else "false"
         context = {f"csi.storage.k8s.io/{key}": value for key, value in context.items()}
         target = f"/intruder/pods/x/{volume}/mount"
         said = call_publish(base, "id", target, context, is_read_only)

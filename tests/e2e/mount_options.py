@@ -113,6 +113,7 @@ def test_with_noperm_each_user_changes_each_file():
         check(not works(2000, checked, "cat d/f"), "modes don't count without the option")
         check(works(2000, viewed, "cat d/f") and not works(2000, viewed, "rm -f d/f"), "read-only")
         check(works(2000, free, "test -w d/f && echo b >> d/f && touch -d @9 d/f"), "a change")
+        check(not works(2000, free, "env test -x d/f"), "each file counts as a program")
         found = (checked / "d/f").stat()
         check((found.st_uid, found.st_mode & 0o777) == (1000, 0o444), found)
         check(works(2000, free, "echo c > d/g && mv -f d/g d/f && rm -r d"), "a replacement")

@@ -138,7 +138,11 @@ impl ClusterClient {
             false => caveats.retain(|caveat| !matches!(caveat, Caveat::Until(_))),
         }
         let narrow = |token| caveats.into_iter().try_fold(token, Token::with_caveat);
-        Token::parse(&text).and_then(narrow).map_err(|e| Status::internal(e.to_string()))
+        let token = Token::parse(&text).and_then(narrow);
+        let token = token.map_err(|e| Status::internal(e.to_string()))?;
+        // A revoked machine gets no token, because `--undo` would make that one valid.
+        let addresses = self.meta_client.configured_addresses().join(",");
+        Self::new(&addresses, token.clone()).fetch_volumes().await.map(|_| token)
     }
 
     pub(crate) async fn open_session(&self) -> Result<FileSystemSessionGuard> {

@@ -32,6 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const NODE_NAME_CLAIM: &str = "authentication.kubernetes.io/node-name";
 /// A kubelet can make a pod with this annotation by itself, in any namespace.
 const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
+const NO_SUCH_VOLUME: &str = "the pod has no such volume";
 
 pub(crate) struct TokenService {
     pub(crate) api: kube::Client,
@@ -118,7 +119,7 @@ impl TokenService {
     }
 
     async fn issue_token(&self, request: &TokenRequest) -> Result<PodVolumeAccess> {
-        let TokenRequest { jwt, namespace, pod: name, volume, is_read_only } = request;
+        let TokenRequest { jwt, namespace, pod: name, volume, is_inline, is_read_only } = request;
         let machine = self.machine_of_plugin(jwt).await?;
         // These names become parts of a URL.
         let is_name = |name: &&String| {
@@ -139,8 +140,9 @@ impl TokenService {
 
         let account = spec.service_account_name.as_deref().unwrap_or("default");
         let (pod, volumes) = ((namespace.as_str(), account), spec.volumes.unwrap_or_default());
-        let is_inline = |v: &Volume| v.csi.as_ref().is_some_and(|csi| csi.driver == self.driver);
-        if volumes.iter().any(|v| v.name == *volume && is_inline(v)) {
+        if *is_inline {
+            let is_ours = |v: &Volume| v.csi.as_ref().is_some_and(|csi| csi.driver == self.driver);
+            require(volumes.iter().any(|v| v.name == *volume && is_ours(v)), NO_SUCH_VOLUME)?;
             return self.issuer.grant_scratch(&machine, pod).await;
         }
         let (handle, attributes) = self.find_claimed_volume(request, &volumes).await?;
@@ -160,7 +162,7 @@ impl TokenService {
         let bound = spec.claim_ref.unwrap_or_default();
         let claim_name = bound.name.unwrap_or_default();
         let uses = volumes.iter().filter_map(|v| use_of_claim(&request.pod, v, &claim_name));
-        let not_its = || Status::permission_denied("the pod has no such volume");
+        let not_its = || Status::permission_denied(NO_SUCH_VOLUME);
         let is_claim_read_only = uses.min().ok_or_else(not_its)?;
         // A released PersistentVolume still names its old claim, and a new one may have that name.
         let claims = Api::<PersistentVolumeClaim>::namespaced(self.api.clone(), &request.namespace);

@@ -255,13 +255,9 @@ impl CsiNodeService {
         let mut access =
             self.token_source.fetch_token(machine, &request, options.read_only).await?;
         let token = Token::parse(&access.token).map_err(internal_error)?;
-        let cluster = ClusterClient::new(&self.meta_addresses, token.clone());
-        match kubernetes_injected_parameter(&request.context, "ephemeral") {
-            Some("true") => {
-                access.mounted_dir_path = ensure_scratch_job(&cluster, &request).await?
-            }
-            // If this machine's id is revoked, the pod's event says so.
-            _ => drop(cluster.fetch_volumes().await?),
+        if kubernetes_injected_parameter(&request.context, "ephemeral") == Some("true") {
+            let cluster = ClusterClient::new(&self.meta_addresses, token.clone());
+            access.mounted_dir_path = ensure_scratch_job(&cluster, &request).await?;
         }
         let source = self.find_or_create_fuse_mount(&access, &token, options, generic)?;
         // A mount that is still at the target is dead: no process has its `/dev/fuse` descriptor

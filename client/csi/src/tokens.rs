@@ -34,6 +34,7 @@ pub(crate) struct TokenRequest {
     pub(crate) pod: String,
     /// The name of the PersistentVolume, or of the pod's inline volume.
     pub(crate) volume: String,
+    pub(crate) is_inline: bool,
     pub(crate) is_read_only: bool,
 }
 
@@ -89,6 +90,7 @@ impl TokenSource {
                 namespace: named("pod.namespace").unwrap_or_default().to_owned(),
                 pod: named("pod.name").unwrap_or_default().to_owned(),
                 volume: volume.unwrap_or_default().to_string_lossy().into_owned(),
+                is_inline: named("ephemeral") == Some("true"),
                 is_read_only,
             };
             let digits = std::fs::read(dir.join(SERVER_KEY_FILE_NAME))?;

@@ -21,7 +21,8 @@ const READING_PAUSE_MAX: Duration = Duration::from_secs(2);
 const READING_TIME_BETWEEN_PAUSES: Duration = Duration::from_millis(100);
 /// A drain doesn't wait for a request that has waited this long for a file lock. That call gets
 /// EIO. EINTR would be wrong: the kernel turns it into ERESTARTSYS, which needs a pending signal.
-const DRAINED_LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The time exceeds a pause, in which the holder's unlock may be unread.
+const DRAINED_LOCK_WAIT_MAX: Duration = Duration::from_secs(3);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Sends SIGUSR1 to all these servers or commands `ebb mount --fd`. Returns when all have died, or

@@ -269,6 +269,19 @@ impl MountState {
                     reply.send_empty_result("fsyncdir", s.fs.sync_dir(inode).await);
                 })
             }
+            // As for root, all is allowed, except to execute a file that has no such bit.
+            Operation::Access { mask } => {
+                self.start_request(RequestKind::Getattr, reply, async move |s, reply| {
+                    let is_no_program =
+                        |a: ebb_client::Attr| a.kind == FileKind::File && a.mode & 0o111 == 0;
+                    match mask & libc::X_OK as u32 != 0
+                        && s.fs.getattr(inode).await.is_ok_and(is_no_program)
+                    {
+                        true => reply.send_errno(libc::EACCES),
+                        false => reply.send_empty_result("access", Ok(())),
+                    }
+                })
+            }
             Operation::Statfs => {
                 self.start_request(RequestKind::Statfs, reply, async move |s, reply| {
                     let body = async {

@@ -241,7 +241,7 @@ pub fn auth(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes)
         && let Ok(key) = ClusterKey::from_hex(text)
     {
-        assert_eq!(key.to_hex(), text.trim().to_lowercase());
+        assert_eq!(Some(key.to_hex()), text.split_whitespace().next().map(str::to_lowercase));
     }
 }
 

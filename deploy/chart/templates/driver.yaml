@@ -225,6 +225,8 @@ spec:
       {{- end }}
       securityContext: {runAsUser: 0, runAsGroup: 0, seccompProfile: {type: RuntimeDefault}}
       serviceAccountName: {{ $unique }}-plugin
+      # Without this old alias, a rollback would leave the account's name in the pod.
+      serviceAccount: {{ $unique }}-plugin
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 3600
       {{- $socket := printf "%s/plugins/%s/socket" $driver.kubelet $driver.name }}

@@ -24,6 +24,9 @@ pub(crate) enum TokenCommand {
         /// owner of the first --volume
         #[arg(long, value_name = "USER")]
         user: Option<String>,
+        /// Give the token no id, so that clients of 0.1.0 accept it
+        #[arg(long)]
+        no_id: bool,
         #[command(flatten)]
         caveats: TokenRestrictionArgs,
     },
@@ -63,8 +66,8 @@ pub(crate) async fn token_command(
     subcommand: &TokenCommand,
 ) -> Result<(), CliError> {
     let token = match subcommand {
-        TokenCommand::Create { user, caveats } => restrict_token(
-            fetch_token_for_user(cli, user.as_deref(), &caveats.volume).await?,
+        TokenCommand::Create { user, no_id, caveats } => restrict_token(
+            fetch_token_for_user(cli, user.as_deref(), &caveats.volume, !no_id).await?,
             caveats,
         )?,
         TokenCommand::Narrow(caveats) => restrict_token(read_callers_token(cli)?, caveats)?,
@@ -148,6 +151,7 @@ async fn fetch_token_for_user(
     cli: &GlobalOptions,
     user: Option<&str>,
     paths: &[String],
+    needs_id: bool,
 ) -> Result<Token, CliError> {
     let meta = find::admin_meta_client(cli)?;
     let all = fetch_volumes(&meta).await?;
@@ -167,7 +171,7 @@ async fn fetch_token_for_user(
         AdminReply::Token(text) => Token::parse(&text).map_err(|e| unexpected_reply_error(&e))?,
         _ => return Err(CliError::new("no token in the reply")),
     };
-    if meta.cluster_version() >= ProtocolVersion(2) {
+    if needs_id && meta.cluster_version() >= ProtocolVersion(2) {
         let id = getrandom::u64().map_err(|e| CliError::new(format!("no random id: {e}")))?;
         let with_id = token.with_caveat(Caveat::Id(format!("{id:016x}")));
         token = with_id.map_err(|e| unexpected_reply_error(&e))?;

@@ -154,6 +154,10 @@ pub(crate) enum Operation<'a> {
     Releasedir(u64),
     Fsyncdir,
     Statfs,
+    /// Only a mount with `noperm` gets this request, for access(2) and chdir(2).
+    Access {
+        mask: u32,
+    },
     Setxattr {
         flags: i32,
         name: &'a [u8],
@@ -333,6 +337,7 @@ impl<'a> FieldReader<'a> {
                 clears_setid_bits: self.skip(4)?.read_u32()? & 1 != 0,
                 name: if opcode == 35 { Some(self.read_name()?) } else { None },
             },
+            34 => Access { mask: self.read_u32()? },
             36 => Interrupt(self.read_u64()?),
             38 => Destroy,
             // IOCTL: no ioctl is supported. Programs try one on every file (isatty), and ENOTTY is
