@@ -560,8 +560,9 @@ fn a_revoked_id_ends_its_tokens_and_their_grants_and_no_sibling() {
         let file = fs.open(team.inode("users/ada/f").await, flags).await.expect("opened");
         let session = fs.cluster().session_id();
         let listed = async || {
-            let reply = team.operator.cluster().send_admin_call(AdminCall::Tokens(()), TIMEOUT);
-            let Ok(AdminReply::Tokens(all)) = reply.await else { panic!("no list") };
+            let cluster = team.operator.cluster();
+            let reply = cluster.send_admin_call(AdminCall::Tokens(()), TIMEOUT).await;
+            let Ok(AdminReply::Tokens(all)) = reply else { panic!("no list") };
             Vec::from_iter(all.iter().map(|t| (t.id.clone(), t.is_revoked, t.session_count)))
         };
         let row = |id: &str, is_revoked, count| (Some(id.to_owned()), is_revoked, count);
