@@ -9,7 +9,8 @@ from pathlib import Path
 from bad_input import refused
 from gateway_users import client, code_of, key_of
 from harness import check, cluster, slow, wait_for
-from more_buckets import add, cluster_with_data, wait_for_state
+from more_buckets import add, wait_for_state
+from more_buckets_isolation import cluster_with_data
 from users import User, team
 
 PAGE = Path(__file__).parents[2] / "docs/run/SECURITY.md"

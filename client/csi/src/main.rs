@@ -14,8 +14,8 @@
 //! 3. The kubelet calls [`node`], the node plugin, which asks for a token ([`tokens`]).
 //!    [`issuer`] checks that the pod is on that machine, and [`rights`] that it may use the volume.
 //! 4. [`node`] makes a FUSE mount, or reuses one, and bind-mounts the volume into the pod.
-//! 5. [`supervisor`] keeps the mount's file descriptors open, and sends them to [`mounter`] with the
-//!    token.
+//! 5. [`supervisor`] keeps the mount's file descriptors open, and sends them to [`mounter`] with
+//!    the token.
 //! 6. [`mounter`] starts an `ebb mount` process that serves the mount ([`servers`]), with the
 //!    options of [`server_options`].
 //! 7. For passthrough, that process has [`supervisor`] register the files of its local cache.

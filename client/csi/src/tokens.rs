@@ -61,7 +61,8 @@ pub(crate) async fn write_message(
 pub(crate) enum TokenSource {
     /// The kubelet keeps the plugin's JWT and the servers' public key in `identity_dir`.
     Provisioner { address: String, identity_dir: PathBuf },
-    /// The plugin has the cluster key. This is for tests without Kubernetes, and gives no inline volumes.
+    /// The plugin has the cluster key. This is for tests without Kubernetes, and gives no inline
+    /// volumes.
     Key(Box<TokenIssuer>),
 }
 
