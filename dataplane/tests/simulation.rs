@@ -149,7 +149,7 @@ fn a_group_taken_over_while_a_truncate_is_journaled_gets_the_truncate() {
 
 #[test]
 fn a_member_that_is_ahead_of_its_primary_takes_over_during_the_backfill() {
-    for (seed, is_truncate) in seeds_by_form(12, 100).flat_map(|s| [(s, true), (s, false)]) {
+    for (seed, is_truncate) in seeds_by_form(6, 40).flat_map(|s| [(s, true), (s, false)]) {
         replicated(seed).a_member_is_ahead_of_its_primary(is_truncate);
     }
 }

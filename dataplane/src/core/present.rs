@@ -225,7 +225,7 @@ impl<B: Buffer> Core<B> {
         let led_since = self.map_view.entry_if_primary(scope.pg)?.since_map_version;
         let same =
             known.is_some_and(|(lineage, at)| lineage == layout.object_lineage && at >= led_since);
-        if same || self.store.sealed_dirty_ranges(scope, g).is_none() {
+        if same || !self.store.has_seal_or_pin(scope, g) {
             return None;
         }
         let done = FlushCommitNotification {

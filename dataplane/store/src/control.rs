@@ -174,6 +174,15 @@ impl Store {
         })
     }
 
+    /// Whether this store has the seal of the inode's flush number `g`, or a pin for it. A backfill
+    /// brings the pins first (R46).
+    pub fn has_seal_or_pin(&self, scope: FileScopeInPg, g: Generation) -> bool {
+        let Some(known) = self.index.entries_by_inode_and_pg.get(&scope) else { return false };
+        let has_pin = |key| self.index.chunks[key].extents_pinned_for_generation(g).is_some();
+        known.end_offset_by_sealed_generation().iter().any(|seal| seal.0 == g)
+            || self.index.chunk_keys_of_inode_in_pg(scope).iter().any(has_pin)
+    }
+
     /// Returns the dirty byte ranges that the inode's flush number `g` must upload from this store
     /// to S3. Also returns the highest file offset written for that flush or earlier ones. Returns
     /// `None` unless `seal_write_generation` has begun that flush here, and its journal record is
@@ -184,8 +193,10 @@ impl Store {
         g: Generation,
     ) -> Option<DirtyRangesSealedForFlush> {
         let known = self.index.entries_by_inode_and_pg.get(&scope)?;
-        let written_end_offset =
-            known.end_offset_by_sealed_generation().iter().find(|s| s.0 == g)?.1;
+        let sealed_end = known.end_offset_by_sealed_generation().iter().find(|s| s.0 == g)?.1;
+        // A backfill may have brought writes of the flush after its seal (R46).
+        let ends = known.written_end_offset_by_generation().iter().filter(|end| end.0 <= g);
+        let written_end_offset = ends.map(|end| end.1).fold(sealed_end, u64::max);
         let mut byte_ranges: Vec<ByteRange> = Vec::new();
         for key in self.index.chunk_keys_of_inode_in_pg(scope) {
             for e in

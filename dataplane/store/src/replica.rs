@@ -13,7 +13,7 @@ use crate::apply::raise_end_offset;
 use crate::error::{ControlOperationError, MutationWaitReason, WriteError};
 use crate::extent::{BlockRun, ChunkExtent, ExtentDirtyState};
 use crate::record::{BACKFILL_DEDUP_ENTRIES_MAX, BackfillExtentsRecord, JournalRecord};
-use crate::store::Store;
+use crate::store::{InFlightWrite, Store};
 use crate::types::*;
 use crate::write::{JOURNAL_PAGES_PER_RECORD_MAX, device_writes_for};
 use ebb_dataplane_protocol::control::DedupEntry;
@@ -277,7 +277,8 @@ impl Store {
     }
 
     /// Journals a change of an inode's index entry, unless it has no effect. The record replaces
-    /// the whole entry, so it must wait until the inode's earlier records are durable.
+    /// the whole entry, so it waits for the inode's earlier changes to be durable. It doesn't wait
+    /// for writes, which may never pause: it includes their end offsets.
     pub(crate) fn amend_inode_state(
         &mut self,
         scope: FileScopeInPg,
@@ -286,12 +287,21 @@ impl Store {
         let before = self.inode_state_for_backfill(scope);
         let mut state = before.clone();
         amend(&mut state);
-        if self.pending_inode_changes.contains_key(&scope)
-            || state != before && self.pending_writes_by_file_scope.contains_key(&scope)
-        {
+        if self.pending_inode_changes.contains_key(&scope) {
             return Err(ControlOperationError::Wait(MutationWaitReason::Control));
         }
         if state != before {
+            let writes = self.writes_in_flight.values();
+            for InFlightWrite { op, .. } in writes
+                .filter(|w| w.file_scope == scope && w.is_record_appended && !w.is_inode_dropped)
+            {
+                let end = op.chunk.start_offset() + u64::from(op.byte_offset_in_chunk + op.len);
+                raise_end_offset(
+                    &mut state.written_end_offset_by_generation,
+                    op.write_generation,
+                    end,
+                );
+            }
             self.install_backfill_inode_state(scope.pg, &state)?;
         }
         Ok(())

@@ -225,6 +225,32 @@ fn a_backfilled_chunk_brings_its_end_offset_and_its_generation() {
 }
 
 #[test]
+fn a_chunk_that_is_backfilled_after_the_seal_extends_the_flush() {
+    let (mut r, g) = (rig(), Generation(2));
+    let t = r.store.seal_write_generation(SCOPE, g);
+    r.done(t);
+    install_chunk(&mut r, Vec::new());
+    assert_eq!(r.store.seal_write_generation(SCOPE, g), Ok(None));
+    assert_eq!(r.store.sealed_dirty_ranges(SCOPE, g).expect("sealed").written_end_offset, 777);
+}
+
+#[test]
+fn a_backfill_keeps_the_end_offset_of_a_write_that_is_not_durable_yet() {
+    let (mut r, g) = (rig(), Generation(2));
+    let (op, bytes) = (r.op(8192, 4096, 2, NONE), [b'b'; 4096]);
+    let plan = r.store.begin_write(&op).expect("accepted");
+    r.store.commit_write(plan.id, &[crc32c(&bytes)], &bytes).expect("commits");
+    let mut list = r.store.plan_chunk_backfill(INODE, ChunkIndex(1)).extent_lists.remove(0);
+    (list.chunk, list.written_end_offset_by_generation) = (CHUNK, vec![(g, 777)]);
+    r.store.prepare_for_backfill_extents(&list).expect("a write delays nothing");
+    r.settle();
+    let t = r.store.seal_write_generation(SCOPE, g);
+    r.done(t);
+    let end = r.store.sealed_dirty_ranges(SCOPE, g).expect("sealed").written_end_offset;
+    assert_eq!(end, CHUNK.start_offset() + 12288);
+}
+
+#[test]
 fn a_fence_that_pins_again_after_a_backfill_keeps_the_pins_of_a_running_flush() {
     let (mut r, flush, fence) = (rig(), Generation(1), Generation(2));
     r.write(0, 4096, 1, b'a', NONE);
