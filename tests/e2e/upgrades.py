@@ -429,7 +429,10 @@ def test_old_servers_that_return_after_an_upgrade_end_and_change_nothing():
             c.ebb("upgrade", "finish")
             refused(serve_by_hand(c, old, "meta", name), 1, *advice)
             c.kill9("node-1")
-            refused(serve_by_hand(c, old, "data", "node-1"), 1, *advice)
+            # If the node has heard of the new version before its kill, its store says so first.
+            ended = serve_by_hand(c, old, "data", "node-1")
+            is_marked = "the store uses features" in ended.stderr
+            refused(ended, 1, *(["It is left as it is"] if is_marked else advice))
         wait_for("the servers", lambda: all(s["is_up"] for s in upgrade_status(c)["servers"]))
         wait_for("the purge of each log", lambda: log_versions(c) == [after] * 3)
         # Now the voter's directory has the version.
