@@ -187,8 +187,10 @@ impl<'a> OrderCheck<'a> {
             // A new log that didn't wait would push the rotated one to a temporary key.
             let occupant = r.inode_backed_by_s3_key(&change.s3_key)?.filter(|at| *at != inode);
             let is_key_free = occupant.is_none_or(|at| r.s3_key_of_inode_id(at) == Ok(None));
-            let is_exempt = r.has_left_its_scope(inode, change)?
-                || self.lasting_open(inode, change.first)?.is_some();
+            // A rename may overtake the release of the file's handle.
+            let since = change.first.max(change.renamed_at.unwrap_or(change.first));
+            let is_exempt =
+                r.has_left_its_scope(inode, change)? || self.lasting_open(inode, since)?.is_some();
             if r.is_write_through(inode)? || is_exempt && is_key_free {
                 return Ok(Turn::Unordered);
             }

@@ -105,6 +105,8 @@ pub struct UnstoredChange {
     pub first: UnixNanos,
     /// When the newest part was made. The change waits for earlier ones of lower ranks.
     pub last: UnixNanos,
+    /// When the file was last renamed, if it had an unstored change then.
+    pub renamed_at: Option<UnixNanos>,
     /// Whether the file has replaced an unstored one, and has that file's `first`.
     pub replaces_unstored_file: bool,
     /// The sequence number of the command that has set `last`.
@@ -195,6 +197,7 @@ impl CommandContext<'_> {
             rank,
             first: self.now,
             last: self.now,
+            renamed_at: None,
             replaces_unstored_file: false,
             last_sequence: self.command_sequence,
             written_at: self.now,
@@ -296,6 +299,7 @@ impl CommandContext<'_> {
         }
         change.rank = if r.is_marker(n)? { Rank::Marker } else { change.rank_if_large };
         change.parent = n.parent;
+        change.renamed_at = is_renamed.then_some(self.now).or(change.renamed_at);
         if old.is_some() && update.is_changed && !change.was_closed {
             change.was_closed = r.writers_of_file(n.id)?.is_empty();
         }

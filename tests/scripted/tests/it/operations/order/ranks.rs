@@ -152,6 +152,29 @@ fn a_marker_waits_for_the_rest_of_a_file_that_was_flushed_while_open() {
     });
 }
 
+/// The leader can't tell a handle that is still open from one whose release is late.
+#[test]
+fn a_marker_that_was_open_for_long_waits_if_its_rename_overtakes_its_release() {
+    run(async |rig| {
+        let mut plan = plan();
+        (plan.timings.flush_after_ms, plan.timings.flush_after_max_ms) = (60_000, 60_000);
+        let client = start(rig, plan).await;
+        let since = now();
+        disturb(rig, "shard", Hold);
+        client.write_synced("run/shard", SHARD).await;
+        let marker = client.create("run/.metadata.tmp").await;
+        client.write_at(marker, 0, &METADATA).await;
+        client.fsync(marker).await;
+        sleep(20 * SECOND).await;
+        client.rename("run/.metadata.tmp", "run/.metadata").await;
+        rig.begin_flush().await;
+        sleep(3 * SECOND).await;
+        client.close(marker).await;
+        finish(rig).await;
+        expect_order(rig, since, &["run/shard", "run/.metadata"]);
+    });
+}
+
 /// Begins a flush whose seals reach the node only after `change`.
 async fn change_during_seal(rig: &Rig, change: impl Future<Output = ()>) {
     let (cluster, began) = (rig.cluster(), now());
