@@ -108,6 +108,7 @@ def test_a_cluster_for_other_machines_is_checked_against_the_production_list():
     # With two copies, the status itself warns of the only metadata server.
     with cluster(start=False, nodes=2, replicas=2, **exposed) as c:
         c.up()
+        wait_for("the first leader to log the setting", lambda: c.status()["replicas"] == 2)
         names(c, "warning", "only one metadata server")
         check_missed(c, "isn't encrypted")
 

@@ -5,6 +5,7 @@ import contextlib
 import os
 import re
 import subprocess
+import tomllib
 from pathlib import Path
 
 import harness
@@ -114,12 +115,14 @@ def test_all_servers_come_back_when_a_full_disk_has_space_again():
 def test_only_a_new_cluster_with_nodes_elsewhere_gets_two_copies_by_default():
     with cluster(start=False, nodes=2, nodes_elsewhere=True) as c:
         c.up()
-        check(c.status()["replicas"] == 2, "the default")
+        # The status has the number once the first leader has logged it.
+        wait_for("two copies", lambda: c.status()["replicas"] == 2)
     with cluster(start=False, nodes=2, nodes_elsewhere=True) as c:
         c.up(replicas=1)
         c.down()
         c.up(nodes=3)
-        check(c.status()["replicas"] == 1, "the cluster keeps its number of copies")
+        settings = tomllib.loads((c.dir / "run/meta.toml").read_text())
+        check(settings["replicas"] == 1, "the cluster keeps its number of copies")
 
 
 class Operator:
