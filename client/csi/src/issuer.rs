@@ -11,16 +11,19 @@ use crate::tokens::{SERVER_KEY_FILE_NAME, TokenReply, TokenRequest, read_message
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec};
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use kube::api::{Api, Patch, PatchParams, PostParams};
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tonic::Status;
 
-/// Maximum number of connections. Further ones wait in the kernel's queue.
+/// Maximum number of connections.
 const TOKEN_CONNECTIONS_MAX: usize = 1_024;
+/// An address gets a further connection while more than this many are free for each that it has.
+const FREE_PER_OWN_CONNECTION: usize = 32;
 /// The time that a caller has for the handshake and its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one request to the API server.
@@ -41,6 +44,25 @@ pub(crate) struct TokenService {
     pub(crate) driver: String,
     /// The namespace and the name of the plugins' service account, and of their ConfigMap.
     pub(crate) plugin: (String, String),
+}
+
+/// The open connections of each address. Any pod can connect, so none may take them all.
+#[derive(Default)]
+struct Connections(HashMap<IpAddr, Weak<()>>);
+
+impl Connections {
+    /// Admits a connection within its address's share. It counts until the result is dropped.
+    fn admit(&mut self, address: IpAddr) -> Option<Arc<()>> {
+        self.0.retain(|_, open| open.strong_count() > 0);
+        let free = TOKEN_CONNECTIONS_MAX - self.0.values().map(Weak::strong_count).sum::<usize>();
+        let own = self.0.entry(address).or_default();
+        if own.strong_count() * FREE_PER_OWN_CONNECTION >= free {
+            return None;
+        }
+        let place = own.upgrade().unwrap_or_default();
+        *own = Arc::downgrade(&place);
+        Some(place)
+    }
 }
 
 async fn ask_api<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
@@ -65,14 +87,15 @@ fn use_of_claim(pod: &str, volume: &Volume, claim: &str) -> Option<bool> {
 impl TokenService {
     /// Answers the plugins' requests. Never returns.
     pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener, tls: TlsAcceptor) {
-        let permits = Arc::new(Semaphore::new(TOKEN_CONNECTIONS_MAX));
-        while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
-            let Ok((stream, _)) = listener.accept().await else {
+        let mut connections = Connections::default();
+        loop {
+            let Ok((stream, from)) = listener.accept().await else {
                 sleep(RETRY_DELAY).await;
                 continue;
             };
+            let Some(place) = connections.admit(from.ip()) else { continue };
             let (service, tls) = (Arc::clone(&self), tls.clone());
-            tokio::spawn(async move { (service.answer(stream, &tls).await, permit).0 });
+            tokio::spawn(async move { (service.answer(stream, &tls).await, place).0 });
         }
     }
 
@@ -95,12 +118,23 @@ impl TokenService {
             std::io::Result::Ok((read_message::<TokenRequest>(&mut stream).await?, stream))
         };
         let (request, mut stream) = timeout(REQUEST_TIMEOUT, receive).await??;
-        let reply: TokenReply = self.issue_token(&request).await.map_err(|e| {
+        let machine = self.machine_of_plugin(&request.jwt).await;
+        let is_plugin = machine.is_ok();
+        let issued = async { self.issue_token(machine?, &request).await };
+        let reply: TokenReply = issued.await.map_err(|e| {
             let TokenRequest { namespace, pod, volume, .. } = &request;
-            tracing::warn!(?namespace, ?pod, ?volume, why = ?e.message(), "no token");
+            // A stranger's names could be long.
+            let names = is_plugin.then_some((namespace, pod, volume));
+            tracing::warn!(?names, why = ?e.message(), "no token");
             (e.code().into(), e.message().to_owned())
         });
-        timeout(REQUEST_TIMEOUT, write_message(&mut stream, &reply)).await?
+        let sent = timeout(REQUEST_TIMEOUT, write_message(&mut stream, &reply)).await;
+        // A stranger keeps its place for a while. That limits the work of the API server.
+        if !is_plugin {
+            drop(stream);
+            sleep(REQUEST_TIMEOUT).await;
+        }
+        sent?
     }
 
     /// Returns the machine of the plugin that has this JWT.
@@ -118,9 +152,12 @@ impl TokenService {
         machine.ok_or_else(|| Status::unauthenticated("only a node plugin gets tokens"))
     }
 
-    async fn issue_token(&self, request: &TokenRequest) -> Result<PodVolumeAccess> {
-        let TokenRequest { jwt, namespace, pod: name, volume, is_inline, is_read_only } = request;
-        let machine = self.machine_of_plugin(jwt).await?;
+    async fn issue_token(
+        &self,
+        machine: String,
+        request: &TokenRequest,
+    ) -> Result<PodVolumeAccess> {
+        let TokenRequest { namespace, pod: name, volume, is_inline, is_read_only, .. } = request;
         // These names become parts of a URL.
         let is_name = |name: &&String| {
             name.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -176,5 +213,31 @@ impl TokenService {
             || spec.mount_options.iter().flatten().flat_map(|o| o.split(',')).any(|o| o == "ro");
         require(request.is_read_only || !is_read_only, "the pod may only read this volume")?;
         Ok((source.volume_handle, source.volume_attributes.into_iter().flatten().collect()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn take_all(connections: &mut Connections, host: u8) -> Vec<Arc<()>> {
+        Vec::from_iter(std::iter::from_fn(|| connections.admit([10, 0, 0, host].into())))
+    }
+
+    #[test]
+    fn a_hundred_greedy_pods_leave_connections_for_a_plugin() {
+        let mut connections = Connections::default();
+        let taken = Vec::from_iter((0..100).map(|host| take_all(&mut connections, host)));
+        assert_eq!(taken[0].len(), 32);
+        assert!(!take_all(&mut connections, 200).is_empty());
+        drop(taken);
+        assert_eq!(take_all(&mut connections, 0).len(), 32, "closed connections still count");
+    }
+
+    #[test]
+    fn all_addresses_together_keep_the_limit() {
+        let mut connections = Connections::default();
+        let taken = Vec::from_iter((0..=255).flat_map(|host| take_all(&mut connections, host)));
+        assert_eq!(taken.len(), TOKEN_CONNECTIONS_MAX);
     }
 }
