@@ -194,10 +194,10 @@ fn fail_unanswered_requests(device: &Device, requests: Option<MountJournalRecord
         ..recent + 2 * REQUEST_IDS_PER_JOURNAL_WRITE)
         .step_by(2);
     let failed = near.chain(unanswered).filter(|n| device.try_reply(*n, Err(libc::EIO))).count();
-    tracing::warn!(
-        failed,
-        "this kernel can't send requests again (Linux 6.9 can): calls that were under way get EIO"
-    );
+    if failed > 0 {
+        let why = "this kernel can't send requests again (Linux 6.9 can)";
+        tracing::warn!(failed, "{why}: calls that were under way get EIO");
+    }
 }
 
 fn parse_request(bytes: &[u8]) -> io::Result<Request<'_>> {
