@@ -224,6 +224,16 @@ fn a_backfilled_chunk_brings_its_end_offset_and_its_generation() {
     assert_eq!(sealed.written_end_offset, 777);
 }
 
+/// A primary drops the stale dirty data of a flush only if its store knows of that flush.
+#[test]
+fn a_backfilled_pin_without_its_seal_shows_the_flush() {
+    let (mut r, g) = (rig(), Generation(1));
+    assert!(!r.store.has_seal_or_pin(SCOPE, g));
+    install_chunk(&mut r, vec![g]);
+    assert!(r.store.sealed_dirty_ranges(SCOPE, g).is_none(), "the test has missed its case");
+    assert!(r.store.has_seal_or_pin(SCOPE, g));
+}
+
 #[test]
 fn a_chunk_that_is_backfilled_after_the_seal_extends_the_flush() {
     let (mut r, g) = (rig(), Generation(2));
