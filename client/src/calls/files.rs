@@ -205,9 +205,10 @@ impl FileSystem {
         };
         // SQLite and DuckDB open a file for writing even if they only read it (R248).
         let defers_write_grant = write && !truncate && self.state.cluster.local_cache.is_some();
+        let open = OpenMode { write, truncate, defers_write_grant, is_reclaim: false };
         let op = match append_mutex {
             Some(_) => Op::Append { inode, handle: None },
-            None => Op::Open { inode, open: OpenMode { write, truncate, defers_write_grant } },
+            None => Op::Open { inode, open },
         };
         if reads && let Some(file) = self.open_read_only_under_lease(inode).await? {
             return Ok(file);

@@ -543,10 +543,8 @@ impl FileSystem {
         if !self.is_unjournaled_handle(file) {
             return Ok(None);
         }
-        let op = Op::Open {
-            inode,
-            open: OpenMode { write: file.is_for_writing(), ..OpenMode::default() },
-        };
+        let reclaim = OpenMode { is_reclaim: true, ..OpenMode::default() };
+        let op = Op::Open { inode, open: OpenMode { write: file.is_for_writing(), ..reclaim } };
         let (reply, epoch) = self.state.cluster.mutate_metadata(op, None).await?;
         let opened = self.finish_open_with_file_handle(file, reply, epoch)?;
         if file.is_for_writing() {
@@ -742,6 +740,7 @@ async fn fetch_session_state_from_leader(
                 continue;
             }
             let send = |op| shared.mutate_metadata(op, Some(epoch));
+            let reclaim = OpenMode { is_reclaim: true, ..OpenMode::default() };
             // If the leader refuses that lock, it refuses the buffered writes, too.
             let locked = match records.buffered_write_segments.is_empty() {
                 true => None,
@@ -750,7 +749,7 @@ async fn fetch_session_state_from_leader(
             let has_had_write_grant = locked.is_some();
             let reply = match locked {
                 Some(reply) => Ok(reply),
-                None => send(Op::Open { inode, open: OpenMode::default() }).await,
+                None => send(Op::Open { inode, open: reclaim }).await,
             };
             match reply {
                 Ok((OpReply::Opened(opened), _)) => {

@@ -252,7 +252,7 @@ impl OpenInode {
             (state.is_unsent, state.end_unsent())
         };
         let is_open_for_write = is_open_for_write || takes_append_lock;
-        let open = OpenMode { write: is_open_for_write, ..OpenMode::default() };
+        let open = OpenMode { write: is_open_for_write, is_reclaim: true, ..OpenMode::default() };
         let op = match takes_append_lock {
             true => Op::Append { inode: self.id, handle: None },
             false => Op::Open { inode: self.id, open },

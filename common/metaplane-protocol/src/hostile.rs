@@ -32,7 +32,7 @@ fn create() -> Op {
         uid: 1,
         gid: 2,
         exclusive: true,
-        open: op::OpenMode { write: true, truncate: false, defers_write_grant: false },
+        open: op::OpenMode { write: true, ..Default::default() },
     }
 }
 
@@ -230,7 +230,11 @@ fn requests() -> Vec<Vec<u8>> {
         }),
         mutate(Op::Open {
             inode: InodeId(2),
-            open: op::OpenMode { write: true, truncate: false, defers_write_grant: true },
+            open: op::OpenMode { write: true, defers_write_grant: true, ..Default::default() },
+        }),
+        mutate(Op::Open {
+            inode: InodeId(2),
+            open: op::OpenMode { write: true, is_reclaim: true, ..Default::default() },
         }),
         Request::Admin(AdminCall::Tokens(())),
         Request::Admin(AdminCall::Change(user_table::UserTableChange::RevokeToken("a".into()))),

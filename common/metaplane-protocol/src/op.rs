@@ -37,6 +37,10 @@ pub struct OpenMode {
     /// [`Op::Regrant`]. A flush leaves each writer's handle in that state, too.
     #[rkyv(with = Since<2>)]
     pub defers_write_grant: bool,
+    /// Whether the program has had the file open since earlier, as in NFS: under a delegation, or
+    /// in a session that has ended. Its writes then continue the file, and don't replace it (R280).
+    #[rkyv(with = Since<2>)]
+    pub is_reclaim: bool,
 }
 
 /// A client's operation that changes the namespace or its open files.

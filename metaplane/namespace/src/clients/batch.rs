@@ -545,6 +545,9 @@ impl CommandContext<'_> {
                 let key = self.reader().s3_key_of_inode(&n)?;
                 self.unlink_inode(n.id, key.as_deref())?;
             }
+            if n.layout.backing_object.is_some() {
+                self.set_rank(staged, crate::Rank::New)?;
+            }
             n = self.reader().inode(staged)?;
         }
         if !n.is_staged() {

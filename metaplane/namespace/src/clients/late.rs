@@ -477,6 +477,9 @@ impl CommandContext<'_> {
             (dir.mtime, dir.ctime) = (before.mtime, before.ctime);
         })?;
         self.record_replacement(delegation_state, parent_dir, old.id, made.inode)?;
+        if old.layout.backing_object.is_some() {
+            self.set_rank(made.inode, crate::Rank::New)?;
+        }
         let mut new = self.reader().inode(made.inode)?;
         // A ctime can only advance. Reset it to 0, so that `apply_batched_setattr` can then set the
         // earlier ctime that programs on the client have already seen.

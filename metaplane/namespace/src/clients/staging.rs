@@ -229,7 +229,8 @@ impl CommandContext<'_> {
                     inode: n.id,
                     object_lineage_at_open: n.layout.object_lineage,
                     was_granted_write_access: true,
-                    opened_at: self.now,
+                    // The program has had the file open before, as at a reclaim.
+                    opened_at: n.revalidated_at,
                 })?;
                 (n, handle)
             }

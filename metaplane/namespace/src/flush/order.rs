@@ -180,7 +180,7 @@ impl StateReader<'_> {
         let is_placed = match &n.layout.backing_object {
             // A file that was flushed while it was being written is still that writer's new file.
             Some(object) if object.key == s3_key => {
-                !self.writers_of_file(n.id)?.iter().any(|(_, opened)| *opened < n.revalidated_at)
+                !self.writers_of_file(n.id)?.iter().any(|(_, opened)| *opened <= n.revalidated_at)
             }
             Some(_) => true,
             None => n.hard_link_target().is_some() || self.is_s3_key_in_use(s3_key)?,
@@ -294,9 +294,8 @@ impl CommandContext<'_> {
         // The rename of a directory may bring a new file to the key of an older one.
         let is_occupied = old.is_some_and(|old| old.s3_key != change.s3_key)
             && r.inode_backed_by_s3_key(&change.s3_key)?.is_some_and(|other| other != n.id);
-        if is_renamed || is_rewritten || is_occupied || update.is_linked {
-            change.rank_if_large = Rank::Placed;
-        }
+        let placed = (is_renamed || is_rewritten || is_occupied).then_some(Rank::Placed);
+        change.rank_if_large = update.rank.or(placed).unwrap_or(change.rank_if_large);
         change.rank = if r.is_marker(n)? { Rank::Marker } else { change.rank_if_large };
         change.parent = n.parent;
         change.renamed_at = is_renamed.then_some(self.now).or(change.renamed_at);
@@ -400,13 +399,13 @@ impl CommandContext<'_> {
         self.replace_change(id, old.as_ref(), new.as_ref())
     }
 
-    /// Ranks a tmpfile that was linked, or a file that a rename has brought from another metadata
-    /// shard. A file that `Publish` names is a new file, whether it was a tmpfile or not.
-    pub(crate) fn rank_as_placed(&mut self, inode: InodeId) -> FsResult<()> {
+    /// Gives a file a rank that its inode doesn't show. It is placed if it is a linked tmpfile, or
+    /// comes from another metadata shard. It is new if it replaces only its own empty start (R166).
+    pub(crate) fn set_rank(&mut self, inode: InodeId, rank: Rank) -> FsResult<()> {
         let n = self.reader().inode(inode)?;
         let was_dirty = n.dirty_queue_time_and_phase().is_some();
         let update = InodeUpdate { was_dirty, is_changed: true, ..InodeUpdate::default() };
-        self.update_order_of_inode(&n, InodeUpdate { is_linked: true, ..update })
+        self.update_order_of_inode(&n, InodeUpdate { rank: Some(rank), ..update })
     }
 
     /// Moves the changes below `path` to their new scope, because it has become a volume, or has

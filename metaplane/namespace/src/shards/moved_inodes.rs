@@ -150,7 +150,7 @@ impl CommandContext<'_> {
         self.command_sequence = sequence;
         saved?;
         if place.is_some() {
-            self.rank_as_placed(id)?;
+            self.set_rank(id, crate::Rank::Placed)?;
         }
 
         let mut history = t.shard_history;

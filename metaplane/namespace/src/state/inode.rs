@@ -93,7 +93,7 @@ pub(crate) struct Inode {
     /// when another writer's S3 object replaces the file's content.
     pub(crate) highest_fenced_generation: Generation,
     pub(crate) flush_phase: FlushPhase,
-    /// When the inode became dirty.
+    /// When the inode became dirty, or was flushed.
     pub(crate) dirtied_at: UnixNanos,
     pub(crate) layout: FileLayout,
     /// The end offset in bytes up to which clients have been permitted to write the file. 0: the
@@ -397,6 +397,7 @@ pub(crate) struct LoadedInode {
     etag_at_load: Etag,
     content_id_at_load: ContentId,
     write_generation_at_load: Generation,
+    fenced_generation_at_load: Generation,
     is_new: bool,
 }
 
@@ -408,8 +409,8 @@ pub(crate) struct InodeUpdate {
     pub(crate) is_changed: bool,
     /// A writer has reported new bytes, or the inode was truncated.
     pub(crate) is_written: bool,
-    /// A tmpfile was linked, or a rename has brought the inode from another metadata shard.
-    pub(crate) is_linked: bool,
+    /// The file's new rank, if the command knows it.
+    pub(crate) rank: Option<crate::Rank>,
     /// A directory above the inode may have been renamed.
     pub(crate) may_have_new_path: bool,
     /// The inode has got the first write grant since its running flush began.
@@ -426,6 +427,7 @@ impl LoadedInode {
             etag_at_load: inode.etag,
             content_id_at_load: inode.layout.content_id,
             write_generation_at_load: inode.write_generation,
+            fenced_generation_at_load: inode.highest_fenced_generation,
             inode,
             dirty_time_and_phase_at_load: None,
             object_bucket_at_load: BucketId::FIRST,
@@ -448,8 +450,9 @@ impl LoadedInode {
     fn update_since_load(&self, sequence: u64) -> InodeUpdate {
         let was_flushing = self.dirty_time_and_phase_at_load.is_some_and(|(_, stage)| stage != 0);
         let ends_flush = was_flushing && !self.is_being_flushed();
-        let is_written_during_flush =
-            self.is_being_flushed() && self.write_generation > self.write_generation_at_load;
+        let is_written_during_flush = self.is_being_flushed()
+            && self.write_generation > self.write_generation_at_load
+            && self.highest_fenced_generation == self.fenced_generation_at_load;
         let is_written = self.etag != self.etag_at_load;
         InodeUpdate {
             was_dirty: self.dirty_time_and_phase_at_load.is_some(),
@@ -458,7 +461,7 @@ impl LoadedInode {
                 || is_written
                 || is_written_during_flush,
             is_written,
-            is_linked: false,
+            rank: None,
             may_have_new_path: ends_flush,
             is_written_during_flush,
             ends_flush,
@@ -526,6 +529,7 @@ impl StateReader<'_> {
             etag_at_load: inode.etag,
             content_id_at_load: inode.layout.content_id,
             write_generation_at_load: inode.write_generation,
+            fenced_generation_at_load: inode.highest_fenced_generation,
             is_new: false,
             inode,
         }))

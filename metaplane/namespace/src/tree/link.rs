@@ -178,7 +178,7 @@ impl CommandContext<'_> {
             }
             self.reader().check_quota_for_tmpfile_link(&n, &dir)?;
             let attr = self.link_tmpfile(n, parent, name.to_vec(), self.now, false)?;
-            return self.rank_as_placed(inode).map(|()| OpOutcome::Attr(attr));
+            return self.set_rank(inode, crate::Rank::Placed).map(|()| OpOutcome::Attr(attr));
         }
         if n.is_in_job_dir() {
             return Err(FsError::NotPermitted("a file in a job has one name".into()));

@@ -357,6 +357,14 @@ impl CommandContext<'_> {
                 e => Err(e),
             })?;
         }
+        let handle = OpenFileHandle {
+            session,
+            inode,
+            object_lineage_at_open: n.layout.object_lineage,
+            was_granted_write_access: open.write,
+            // A reclaimed open counts from the file's last flush, or from its creation.
+            opened_at: if open.is_reclaim { n.revalidated_at } else { self.now },
+        };
         let mut notice = None;
         n.set_awaits_client_inline_data(false);
         if open.truncate {
@@ -374,19 +382,14 @@ impl CommandContext<'_> {
             n.command_sequences.advance_write_or_lock_sequence(self.change_order_sequence);
         }
         let grant = self.reader().make_access_grant_within_quota(&n, session, mode, 0)?;
-        let object_lineage_at_open = n.layout.object_lineage;
         let attr = n.attr();
+        // The file's rank depends on the writers that it had before this change (R280).
+        let reclaimed = open.is_reclaim.then(|| self.open_handle(&handle)).transpose()?;
         self.save_inode(n)?;
         if let Some(notice) = notice {
             self.queue_notification_to_primaries(notice)?;
         }
-        let handle = self.open_handle(&OpenFileHandle {
-            session,
-            inode,
-            object_lineage_at_open,
-            was_granted_write_access: open.write,
-            opened_at: self.now,
-        })?;
+        let handle = reclaimed.map_or_else(|| self.open_handle(&handle), Ok)?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: false })
     }
 

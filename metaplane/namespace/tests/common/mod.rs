@@ -45,12 +45,13 @@ use ebb_namespace::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-pub const WRITE: OpenMode = OpenMode { write: true, truncate: false, defers_write_grant: false };
+pub const WRITE: OpenMode = OpenMode { write: true, ..READ };
 /// Time between two commands.
 pub const STEP_NS: i64 = 10_000;
 /// Validity of a signature: a hundred commands.
 pub const VALID_MS: u64 = 1;
-pub const READ: OpenMode = OpenMode { write: false, truncate: false, defers_write_grant: false };
+pub const READ: OpenMode =
+    OpenMode { write: false, truncate: false, defers_write_grant: false, is_reclaim: false };
 
 #[derive(Clone, Debug)]
 pub struct World {

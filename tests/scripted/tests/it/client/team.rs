@@ -16,7 +16,7 @@ use std::time::Duration;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 const ROOT: InodeId = InodeId::ROOT;
 pub(crate) const WRITE: OpenMode =
-    OpenMode { write: true, truncate: false, defers_write_grant: false };
+    OpenMode { write: true, truncate: false, defers_write_grant: false, is_reclaim: false };
 
 /// Ada and Bob, each with a volume that has the file `f`. Bob may read Ada's volume `shared`.
 pub(crate) struct Team {

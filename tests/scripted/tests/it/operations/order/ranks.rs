@@ -8,10 +8,10 @@ use super::{
 };
 use crate::common::{SECOND, connect};
 use ebb_bucket::Operation::Put;
-use ebb_client::{FileOwner, FileReplaceCondition, PublishFileOptions};
+use ebb_client::{FileHandle, FileOwner, FileReplaceCondition, PublishFileOptions};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_sim::cluster::ClusterPlan;
-use ebb_sim::os::{Process, now};
+use ebb_sim::os::{Machine, Process, now};
 use ebb_sim::s3::FaultKind::{Delay, Hold};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -173,6 +173,112 @@ fn a_marker_that_was_open_for_long_waits_if_its_rename_overtakes_its_release() {
         finish(rig).await;
         expect_order(rig, since, &["run/shard", "run/.metadata"]);
     });
+}
+
+/// Writes the rest of `run/shard`, whose beginning is stored or on its way, and renames a marker.
+async fn expect_marker_after_rest_of_shard(rig: &Rig, client: &Client, shard: FileHandle) {
+    disturb(rig, "shard", Delay { ms: 3_000 });
+    let since = now();
+    client.write_at(shard, METADATA.len(), SHARD).await;
+    client.close(shard).await;
+    write_and_rename(client, "run/.metadata", METADATA).await;
+    client.sync().await;
+    rig.begin_flush().await;
+    sleep(STORE_TIME_MAX).await;
+    finish(rig).await;
+    expect_order(rig, since, &["run/shard", "run/.metadata"]);
+}
+
+async fn begin_shard(client: &Client) -> FileHandle {
+    let shard = client.create("run/shard").await;
+    client.write_at(shard, 0, &METADATA).await;
+    client.fsync(shard).await;
+    shard
+}
+
+/// Starts a cluster, and returns a mount that has the delegation of `run`.
+async fn start_with_holder(rig: &Rig, plan: ClusterPlan) -> Client {
+    rig.start(plan).await;
+    let mount = rig.mount().await;
+    mount.mkdir("run").await;
+    for number in 0..20 {
+        mount.write(&format!("run/{number}"), METADATA).await;
+    }
+    assert!(mount.fs.is_delegated(mount.stat("run").await.inode), "the script has missed its case");
+    mount
+}
+
+/// Cuts the test's clients off from the leader until their sessions have ended.
+async fn lose_sessions(rig: &Rig, meanwhile: impl Future<Output = ()>) {
+    let leader = rig.cluster().servers()[0].machine();
+    Machine::current().set_unreachable(leader, true);
+    meanwhile.await;
+    sleep(45 * SECOND).await;
+    Machine::current().set_unreachable(leader, false);
+}
+
+#[test]
+fn a_new_file_stays_new_if_it_is_stored_before_its_writer_has_a_handle() {
+    run(async |rig| {
+        let mount = start_with_holder(rig, rig::plan_with_flushes_after(500)).await;
+        let shard = begin_shard(&mount).await;
+        while !rig.has("run/shard", METADATA) {
+            mount.write("run/busy", "").await;
+            mount.unlink("run/busy").await;
+            sleep(SECOND / 10).await;
+        }
+        expect_marker_after_rest_of_shard(rig, &mount, shard).await;
+    });
+}
+
+#[test]
+fn a_new_file_stays_new_if_it_is_stored_after_the_session_of_its_writer_has_ended() {
+    run(async |rig| {
+        let client = start(rig, plan()).await;
+        let shard = begin_shard(&client).await;
+        lose_sessions(rig, async {}).await;
+        assert!(rig.has("run/shard", METADATA), "the script has missed its case");
+        expect_marker_after_rest_of_shard(rig, &client, shard).await;
+    });
+}
+
+#[test]
+fn a_new_file_stays_new_if_its_writer_is_fenced_during_its_upload() {
+    run(async |rig| {
+        let client = start(rig, plan()).await;
+        let shard = begin_shard(&client).await;
+        disturb(rig, "shard", Hold);
+        rig.begin_flush().await;
+        wait_for_put(rig, "run/shard").await;
+        client.write_at(shard, 0, &METADATA).await;
+        client.fsync(shard).await;
+        lose_sessions(rig, async {}).await;
+        expect_marker_after_rest_of_shard(rig, &client, shard).await;
+    });
+}
+
+#[test]
+fn a_new_file_stays_new_if_it_is_stored_empty_before_its_bytes_arrive_late() {
+    for bytes in [&METADATA[..], SHARD] {
+        run(async move |rig| {
+            let mount = start_with_holder(rig, plan()).await;
+            let shard = mount.create("run/shard").await;
+            mount.write_at(shard, 0, bytes).await;
+            sleep(SECOND / 5).await;
+            lose_sessions(rig, async {
+                mount.close(shard).await;
+                write_and_rename(&mount, "run/.metadata", METADATA).await;
+            })
+            .await;
+            assert!(rig.has("run/shard", ""), "the script has missed its case");
+            let since = now();
+            disturb(rig, "shard", Delay { ms: 3_000 });
+            mount.sync().await;
+            sleep(STORE_TIME_MAX).await;
+            finish(rig).await;
+            expect_order(rig, since, &["run/shard", "run/.metadata"]);
+        });
+    }
 }
 
 /// Begins a flush whose seals reach the node only after `change`.
