@@ -393,17 +393,19 @@ impl CsiNodeService {
         }
         // End the pod's job, but don't fail if the cluster is unreachable: the pod must be removed
         // anyway, and the job then expires by itself.
-        if let Some((job, cluster)) = job
-            && let Ok(session) = cluster.open_session().await
-            && let Err(error) = session.0.cluster().end_job(job).await
-        {
-            tracing::warn!(job, %error, "cannot end a pod's job");
+        let Some((job, cluster)) = job else { return Ok(()) };
+        let end = async {
+            let session = cluster?.open_session().await?;
+            session.0.cluster().end_job(job).await.map_err(to_grpc_status)
+        };
+        if let Err(error) = end.await {
+            tracing::warn!(job, why = error.message(), "cannot end a pod's job: it will expire");
         }
         Ok(())
     }
 
-    fn job_and_client_of(&self, bound: &MountTableEntry) -> Option<(u64, ClusterClient)> {
-        Some((job_id_of_mount_source(&bound.root)?, self.client_of(bound).ok()?))
+    fn job_and_client_of(&self, bound: &MountTableEntry) -> Option<(u64, Result<ClusterClient>)> {
+        Some((job_id_of_mount_source(&bound.root)?, self.client_of(bound)))
     }
 
     /// Extends the lifetime of the temporary directories (jobs) that back the ephemeral volumes of
@@ -411,7 +413,7 @@ impl CsiNodeService {
     async fn renew_scratch_jobs(&self) {
         let mut jobs_by_mount = HashMap::<_, (Vec<_>, _)>::new();
         for (_, bound) in mount_table() {
-            let Some((job, cluster)) = self.job_and_client_of(&bound) else { continue };
+            let Some((job, Ok(cluster))) = self.job_and_client_of(&bound) else { continue };
             jobs_by_mount.entry(bound.device_number).or_insert((Vec::new(), cluster)).0.push(job);
         }
         for (jobs, cluster) in jobs_by_mount.into_values() {
