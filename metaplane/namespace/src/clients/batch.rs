@@ -13,7 +13,7 @@ use crate::clients::staging::StagedContents;
 use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::client_records::DelegationState;
 use crate::state::counters::StateCounter;
-use crate::state::inode::{Inode, LoadedInode};
+use crate::state::inode::{Inode, InodeUpdate, LoadedInode};
 use crate::state::tables::CommandContext;
 use crate::users::quota::limiting_quota_account_id;
 use ebb_dataplane_protocol::{
@@ -546,7 +546,7 @@ impl CommandContext<'_> {
                 self.unlink_inode(n.id, key.as_deref())?;
             }
             if n.layout.backing_object.is_some() {
-                self.set_rank(staged, crate::Rank::New)?;
+                self.rank_again(staged, InodeUpdate::continued())?;
             }
             n = self.reader().inode(staged)?;
         }

@@ -14,7 +14,7 @@
 
 use crate::StateReader;
 use crate::state::client_records::{DelegationState, Session};
-use crate::state::inode::{Inode, LoadedInode};
+use crate::state::inode::{Inode, InodeUpdate, LoadedInode};
 use crate::state::inode_parts::charged_inline_data_bytes;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
@@ -478,7 +478,7 @@ impl CommandContext<'_> {
         })?;
         self.record_replacement(delegation_state, parent_dir, old.id, made.inode)?;
         if old.layout.backing_object.is_some() {
-            self.set_rank(made.inode, crate::Rank::New)?;
+            self.rank_again(made.inode, InodeUpdate::continued())?;
         }
         let mut new = self.reader().inode(made.inode)?;
         // A ctime can only advance. Reset it to 0, so that `apply_batched_setattr` can then set the

@@ -294,8 +294,11 @@ impl CommandContext<'_> {
         // The rename of a directory may bring a new file to the key of an older one.
         let is_occupied = old.is_some_and(|old| old.s3_key != change.s3_key)
             && r.inode_backed_by_s3_key(&change.s3_key)?.is_some_and(|other| other != n.id);
-        let placed = (is_renamed || is_rewritten || is_occupied).then_some(Rank::Placed);
-        change.rank_if_large = update.rank.or(placed).unwrap_or(change.rank_if_large);
+        if update.continues_new_file {
+            change.rank_if_large = Rank::New;
+        } else if is_renamed || is_rewritten || is_occupied || update.is_linked {
+            change.rank_if_large = Rank::Placed;
+        }
         change.rank = if r.is_marker(n)? { Rank::Marker } else { change.rank_if_large };
         change.parent = n.parent;
         change.renamed_at = is_renamed.then_some(self.now).or(change.renamed_at);
@@ -399,13 +402,12 @@ impl CommandContext<'_> {
         self.replace_change(id, old.as_ref(), new.as_ref())
     }
 
-    /// Gives a file a rank that its inode doesn't show. It is placed if it is a linked tmpfile, or
-    /// comes from another metadata shard. It is new if it replaces only its own empty start (R166).
-    pub(crate) fn set_rank(&mut self, inode: InodeId, rank: Rank) -> FsResult<()> {
+    /// Ranks a file by an `update` that its inode doesn't show. A file that `Publish` names needs
+    /// none: it is a new file, whether it was a tmpfile or not.
+    pub(crate) fn rank_again(&mut self, inode: InodeId, update: InodeUpdate) -> FsResult<()> {
         let n = self.reader().inode(inode)?;
         let was_dirty = n.dirty_queue_time_and_phase().is_some();
-        let update = InodeUpdate { was_dirty, is_changed: true, ..InodeUpdate::default() };
-        self.update_order_of_inode(&n, InodeUpdate { rank: Some(rank), ..update })
+        self.update_order_of_inode(&n, InodeUpdate { was_dirty, is_changed: true, ..update })
     }
 
     /// Moves the changes below `path` to their new scope, because it has become a volume, or has

@@ -6,7 +6,7 @@ use crate::StateReader;
 use crate::clients::lock::LockedRange;
 use crate::shards::history::{InodeShardHistory, S3ObjectInOtherShard};
 use crate::state::client_records::OpenFileHandle;
-use crate::state::inode::{Inode, LoadedInode};
+use crate::state::inode::{Inode, InodeUpdate, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{BackingObject, HandleId, InodeId, MapVersion, SessionId, codec};
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
@@ -150,7 +150,7 @@ impl CommandContext<'_> {
         self.command_sequence = sequence;
         saved?;
         if place.is_some() {
-            self.set_rank(id, crate::Rank::Placed)?;
+            self.rank_again(id, InodeUpdate::linked())?;
         }
 
         let mut history = t.shard_history;

@@ -409,14 +409,26 @@ pub(crate) struct InodeUpdate {
     pub(crate) is_changed: bool,
     /// A writer has reported new bytes, or the inode was truncated.
     pub(crate) is_written: bool,
-    /// The file's new rank, if the command knows it.
-    pub(crate) rank: Option<crate::Rank>,
+    /// A tmpfile was linked, or a rename has brought the inode from another metadata shard.
+    pub(crate) is_linked: bool,
+    /// The inode has a new file's late bytes, and replaces only that file's empty object (R166).
+    pub(crate) continues_new_file: bool,
     /// A directory above the inode may have been renamed.
     pub(crate) may_have_new_path: bool,
     /// The inode has got the first write grant since its running flush began.
     pub(crate) is_written_during_flush: bool,
     pub(crate) ends_flush: bool,
     pub(crate) has_new_object: bool,
+}
+
+impl InodeUpdate {
+    pub(crate) fn linked() -> Self {
+        Self { is_linked: true, ..Self::default() }
+    }
+
+    pub(crate) fn continued() -> Self {
+        Self { continues_new_file: true, ..Self::default() }
+    }
 }
 
 impl LoadedInode {
@@ -461,7 +473,8 @@ impl LoadedInode {
                 || is_written
                 || is_written_during_flush,
             is_written,
-            rank: None,
+            is_linked: false,
+            continues_new_file: false,
             may_have_new_path: ends_flush,
             is_written_during_flush,
             ends_flush,

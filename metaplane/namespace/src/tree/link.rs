@@ -13,7 +13,7 @@
 
 use crate::StateReader;
 use crate::state::dirtiness::FlushPhase;
-use crate::state::inode::{Inode, LoadedInode};
+use crate::state::inode::{Inode, InodeUpdate, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
     BackingObject, ContentId, InodeId, LayoutVersion, NAME_BYTES_MAX, ProtocolVersion,
@@ -178,7 +178,7 @@ impl CommandContext<'_> {
             }
             self.reader().check_quota_for_tmpfile_link(&n, &dir)?;
             let attr = self.link_tmpfile(n, parent, name.to_vec(), self.now, false)?;
-            return self.set_rank(inode, crate::Rank::Placed).map(|()| OpOutcome::Attr(attr));
+            return self.rank_again(inode, InodeUpdate::linked()).map(|()| OpOutcome::Attr(attr));
         }
         if n.is_in_job_dir() {
             return Err(FsError::NotPermitted("a file in a job has one name".into()));
