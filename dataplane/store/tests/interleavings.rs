@@ -226,10 +226,15 @@ fn a_backfilled_chunk_brings_its_end_offset_and_its_generation() {
 
 /// A primary drops the stale dirty data of a flush only if its store knows of that flush.
 #[test]
-fn a_backfilled_pin_without_its_seal_shows_the_flush() {
+fn a_pin_without_its_seal_shows_the_flush() {
     let (mut r, g) = (rig(), Generation(1));
+    r.write(0, 4096, 1, b'a', NONE);
     assert!(!r.store.has_seal_or_pin(SCOPE, g));
-    install_chunk(&mut r, vec![g]);
+    let without_seal = r.store.inode_state_for_backfill(SCOPE);
+    let t = r.store.seal_write_generation(SCOPE, g);
+    r.done(t);
+    let t = r.store.install_backfill_inode_state(SCOPE.pg, &without_seal);
+    r.done(t.map(Some));
     assert!(r.store.sealed_dirty_ranges(SCOPE, g).is_none(), "the test has missed its case");
     assert!(r.store.has_seal_or_pin(SCOPE, g));
 }
