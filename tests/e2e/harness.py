@@ -44,6 +44,11 @@ class Skipped(Exception):
     """This machine lacks something that the test needs."""
 
 
+def need_linux_6_9(feature):
+    if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 9):
+        raise Skipped(f"{feature} needs Linux 6.9")
+
+
 def check(condition, message):
     if not condition:
         raise Failure(message)

@@ -106,6 +106,8 @@ def test_untar_takes_at_most_12_writes_of_the_journal_for_a_file():
 
 
 def test_one_thread_answers_the_quick_requests_of_one_program():
+    if os.environ.get("EBB_ACCELERATOR") == "tcg":
+        raise Skipped("the count of threads depends on timing, and the processors are emulated")
     with cluster(nodes=1) as c:
         m = c.mount()
         threads = Path(f"/proc/{server_of(m)}/task").iterdir()

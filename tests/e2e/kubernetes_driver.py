@@ -145,8 +145,7 @@ def machine(files):
     """A cluster whose folder /models has these files, and a machine on which nothing runs yet."""
     if not Path(harness.EBB).with_name("ebb-csi").exists() or os.geteuid():
         raise Skipped("`scripts/test kubernetes` builds what this needs, as root")
-    if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 9):
-        raise Skipped("passthrough needs Linux 6.9")
+    harness.need_linux_6_9("passthrough")
     with cluster(nodes=1) as c:
         (models := c.mount() / "models").mkdir()
         for name, data in files.items():

@@ -165,12 +165,14 @@ def work_under_kills(c, kills, more=(), options=()):
 
 @also_delegated
 def test_programs_notice_no_kill_of_the_server():
+    harness.need_linux_6_9("a crash without failed calls")
     with cluster(flush_after_ms=2000) as c:
         return work_under_kills(c, 15)
 
 
 def test_a_mount_whose_servers_die_young_lets_others_append():
     """No server lives so long that its claim to the file's end would be due."""
+    harness.need_linux_6_9("a crash without failed calls")
     with cluster() as c:
         a, b, stop = c.mount("a"), c.mount("b"), c.dir.parent / "stop"
         (a / "log").touch()
@@ -255,6 +257,7 @@ assert os.fstat(gone) == before; os.rename("y/d", "z/d"); print(os.fstat(gone).s
 
 
 def test_a_lock_that_a_dead_server_has_got_is_not_reported_as_interrupted():
+    harness.need_linux_6_9("a crash without failed calls")
     with cluster(nodes=1) as c:
         a, b = c.mount("a"), c.mount("b")
         first = holder(b / "locked")
