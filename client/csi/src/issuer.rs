@@ -123,13 +123,13 @@ impl TokenService {
         let issued = async { self.issue_token(machine?, &request).await };
         let reply: TokenReply = issued.await.map_err(|e| {
             let TokenRequest { namespace, pod, volume, .. } = &request;
-            // A stranger's names could be long.
+            // An unauthenticated caller could fill the log with long names.
             let names = is_plugin.then_some((namespace, pod, volume));
             tracing::warn!(?names, why = ?e.message(), "no token");
             (e.code().into(), e.message().to_owned())
         });
         let sent = timeout(REQUEST_TIMEOUT, write_message(&mut stream, &reply)).await;
-        // A stranger keeps its place for a while. That limits the work of the API server.
+        // A failed authentication counts as a connection for a while, which limits TokenReviews.
         if !is_plugin {
             drop(stream);
             sleep(REQUEST_TIMEOUT).await;

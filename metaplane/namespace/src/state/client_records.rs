@@ -95,7 +95,8 @@ pub(crate) struct OpenFileHandle {
     /// Whether this handle was ever given permission to write on the data nodes. If so, the data
     /// nodes must be told to refuse the client's further writes to the file when the session ends.
     pub(crate) was_granted_write_access: bool,
-    /// When the handle was opened, by the log's clock (R282).
+    /// When the handle was opened, by the log's clock (R282). A reclaimed handle, and that of a
+    /// staged file, have the inode's `revalidated_at` instead (R280).
     #[rkyv(with = Since<2>)]
     pub(crate) opened_at: UnixNanos,
 }
