@@ -102,6 +102,13 @@ fn is_not_found(e: &ClientError) -> bool {
     matches!(e, ClientError::Fs(FsError::NotFound))
 }
 
+/// Returns `data` in an allocation of its own size. A slice keeps its whole buffer alive, but the
+/// queue counts only the slice against its limit. Bytes that fill a buffer of their own aren't
+/// copied.
+fn without_spare_bytes(data: Bytes) -> Bytes {
+    Vec::from(data).into_boxed_slice().into()
+}
+
 /// Repeats a put after ESTALE, which means that the client's session expired while the file was
 /// being written. The file had no name yet, so the cluster has removed it.
 async fn retry_put<F>(how: WriteOptions, put: impl Fn() -> F) -> Result<Meta>
@@ -187,7 +194,7 @@ impl Client {
         if data.len() > STAGED_FILE_BYTES_MAX {
             return self.put_parts(path, &[&data], how, |_| ()).await;
         }
-        self.put_small(path, data, how).await
+        self.put_small(path, without_spare_bytes(data), how).await
     }
 
     /// Like [`Self::put_with`], but the file's content is the concatenation of `parts`. `progress`
@@ -558,4 +565,28 @@ fn dir_entry_to_meta(dir: &str, entry: &DirEntry) -> Meta {
 /// A random number, for the names of temporary files.
 pub(crate) fn random_u64() -> Result<u64> {
     getrandom::u64().map_err(|e| Error::new(ErrorKind::Other, format!("no random bytes: {e}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queued_slice_keeps_no_larger_buffer_alive() {
+        let buffer = Bytes::from(vec![7; 1 << 20]);
+        let queued = without_spare_bytes(buffer.slice(10..20));
+        assert!(buffer.is_unique());
+        assert_eq!(queued, [7; 10][..]);
+
+        let last_slice = buffer.slice(..10);
+        drop(buffer);
+        assert_eq!(Vec::from(without_spare_bytes(last_slice)).capacity(), 10);
+    }
+
+    #[test]
+    fn a_whole_buffer_is_queued_without_a_copy() {
+        let buffer = Bytes::from(vec![7; 1 << 20]);
+        let address = buffer.as_ptr();
+        assert_eq!(without_spare_bytes(buffer).as_ptr(), address);
+    }
 }
