@@ -15,7 +15,7 @@ import harness
 from access import PREFIX, allow, smallest_policy
 from full import filled
 from harness import check, cluster, slow, wait_for
-from shards import seats
+from shards import fair, seats
 from users import team
 
 
@@ -189,6 +189,20 @@ def test_the_data_is_not_called_safe_while_a_metadata_shard_is_silent():
             c.kill9("meta-2")
             names(c, "error", "It is not known whether the bucket has their files")
             wait_for("`ebb top`", lambda: "It is not known" in c.ebb("top", ok=False).stdout)
+
+
+@slow
+def test_a_silent_voter_counts_in_any_metadata_shard():
+    with cluster(nodes=1, meta=4, meta_shards=4, meta_voters=3) as c:
+        fair(c, {1, 2, 3, 4})
+        (server,) = {1, 2, 3, 4} - seats(c)[0][0]
+        m = c.mount()
+        with open(m / "dirty", "wb") as dirty:
+            dirty.write(bytes(1 << 20))
+            dirty.flush()
+            os.fsync(dirty.fileno())
+            with harness.paused_process(c.pid("meta" if server == 1 else f"meta-{server}")):
+                wait_for("the risk", lambda: "be no majority" in c.ebb("status", ok=False).stdout)
 
 
 @contextlib.contextmanager

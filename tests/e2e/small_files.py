@@ -330,3 +330,5 @@ def test_status_and_doctor_name_the_cost_of_a_lost_disk():
         c.ebb("scale", 1, "--wait")
         write_and_sync(m / "later", 1 << 20)
         costs("would now cost up to ", "(the disk of node ")
+        said = c.ebb("meta", "remove", follower).stderr
+        check("two voters are left" in said, f"no warning of two voters: {said}")

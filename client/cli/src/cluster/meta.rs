@@ -205,7 +205,10 @@ pub(crate) async fn fetch_voters_of_first_shard(
     fetch_voters_of_shard(meta, 0).await
 }
 
-async fn fetch_voters_of_shard(meta: &MetaClient, shard: u8) -> Result<Vec<VoterStatus>, CliError> {
+pub(crate) async fn fetch_voters_of_shard(
+    meta: &MetaClient,
+    shard: u8,
+) -> Result<Vec<VoterStatus>, CliError> {
     match send_admin_call_to_shard(meta, shard, AdminCall::Voters, META_LEADER_CALL_TIMEOUT).await?
     {
         AdminReply::Voters(voters) => Ok(voters),

@@ -221,6 +221,7 @@ async fn check_cluster_status(
     let voters = crate::cluster::meta::fetch_voters_of_first_shard(&watcher.meta_client)
         .await
         .unwrap_or_default();
+    let voters = watch::fetch_voters_of_weakest_shard(&watcher.meta_client, &voters).await;
     check_data_node_ports(&status.map, &status.cut_off, findings).await;
     // Report the same verdict on data safety as the web page and `ebb status`.
     let mut safety = DataSafetyReport::from_status(&status, &voters);

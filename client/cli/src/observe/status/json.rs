@@ -1,7 +1,7 @@
 //! The output of `ebb status --json`, which the cluster's web page also serves as `/api/status`.
 
 use crate::cluster::meta;
-use crate::observe::watch::describe_disk_loss_risk;
+use crate::observe::watch::{describe_disk_loss_risk, fetch_voters_of_weakest_shard};
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
 use ebb_controller::run::fetch_cluster_status_with_timeout;
@@ -38,8 +38,9 @@ impl StatusJson {
         let voters = meta::fetch_voters_of_first_shard(meta).await?;
         let metadata_shards =
             meta::fetch_shard_leaders_if_sharded(meta, meta::META_LEADER_CALL_TIMEOUT).await?;
+        let weakest = fetch_voters_of_weakest_shard(meta, &voters).await;
         let (misplaced, disk_loss) =
-            (status.misplaced_pgs, describe_disk_loss_risk(&status, &voters));
+            (status.misplaced_pgs, describe_disk_loss_risk(&status, &weakest));
         let order = BucketOrderStatus::clone(&status.unstored.order);
         Ok(Self { misplaced, order, status, voters, disk_loss, metadata_shards, metrics: None })
     }

@@ -7,19 +7,38 @@
 //! - A data node's disk has the dirty content of the other files, for the placement groups that the
 //!   node is a member of.
 
+use crate::cluster::meta::{fetch_sharding_stats, fetch_voters_of_shard};
 use ebb_cli::output::{self, format_count};
 use ebb_controller::ClusterDir;
 use ebb_dataplane_protocol::NodeId;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
+use ebb_rpc::MetaClient;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// A server counts as silent if the leader has not heard from it for this many milliseconds.
 const SILENCE_MS: u64 = 3_000;
+/// How long a status waits for the leader of a further metadata shard.
+const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether the leader has not heard from this metadata server lately.
 pub(super) fn is_silent(voter: &VoterStatus) -> bool {
     voter.role != VoterRole::Leader && voter.heard_ms.is_none_or(|ms| ms > SILENCE_MS)
+}
+
+/// Returns the voters of the metadata shard that can spare the fewest of them. Shards differ if
+/// only some servers vote in each. A shard whose leader doesn't answer is left out.
+pub(crate) async fn fetch_voters_of_weakest_shard(
+    meta: &MetaClient,
+    of_first_shard: &[VoterStatus],
+) -> Vec<VoterStatus> {
+    let shard_count = fetch_sharding_stats(meta).await.map_or(1, |(count, _)| count);
+    let fetch = |shard| tokio::time::timeout(SHARD_TIMEOUT, fetch_voters_of_shard(meta, shard));
+    let others = futures::future::join_all((1..shard_count).map(fetch)).await;
+    let others = others.into_iter().flatten().flatten();
+    let all = std::iter::once(of_first_shard.to_vec()).chain(others);
+    all.min_by_key(|voters| count_spare_voters(voters)).unwrap_or_default()
 }
 
 /// Returns a sentence or two that say which data would be lost if one server's disk failed now.
@@ -29,6 +48,7 @@ pub(crate) fn describe_disk_loss_risk(status: &ClusterStatus, voters: &[VoterSta
     let metadata_cost = unstored.as_ref().zip(metadata_risk);
     let metadata_cost = metadata_cost.map(|(what, disk)| format!("{what} ({disk})"));
     // After a flush, the nodes report their dirty bytes for a moment longer than the leader does.
+    // Otherwise such bytes belong to files without a name, which never go to S3.
     let node_cost = node_with_most_unreplicated_bytes(status).filter(|_| unstored.is_some());
     let node_cost = node_cost.map(|(bytes, node)| {
         format!("up to {} (the disk of node {node})", output::format_bytes(bytes))
@@ -47,13 +67,21 @@ pub(crate) fn describe_disk_loss_risk(status: &ClusterStatus, voters: &[VoterSta
 
 /// Names the disk whose loss would leave the metadata servers without a majority, if there is one.
 fn describe_indispensable_voter(servers: &[VoterStatus]) -> Option<&'static str> {
-    let voters = Vec::from_iter(servers.iter().filter(|v| v.role != VoterRole::Learner));
-    let answering = voters.iter().filter(|voter| !is_silent(voter)).count();
-    if voters.len() < 2 {
+    if voters_among(servers).count() < 2 {
         return Some("the metadata server's disk");
     }
-    let majority = voters.len() / 2 + 1;
-    (answering <= majority).then_some("a metadata server's disk: the others would be no majority")
+    (count_spare_voters(servers) == 0)
+        .then_some("a metadata server's disk: the others would be no majority")
+}
+
+fn voters_among(servers: &[VoterStatus]) -> impl Iterator<Item = &VoterStatus> {
+    servers.iter().filter(|server| server.role != VoterRole::Learner)
+}
+
+/// How many more voters answer than a majority needs.
+fn count_spare_voters(servers: &[VoterStatus]) -> usize {
+    let answering = voters_among(servers).filter(|voter| !is_silent(voter)).count();
+    answering.saturating_sub(voters_among(servers).count() / 2 + 1)
 }
 
 /// Returns a sentence that warns that the bucket itself is on a local disk, if the cluster uses the

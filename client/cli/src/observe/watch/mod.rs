@@ -22,7 +22,9 @@ mod files;
 mod overview;
 mod safety;
 
-pub(crate) use disk_loss::{describe_disk_loss_risk, embedded_s3_disk_loss_warning};
+pub(crate) use disk_loss::{
+    describe_disk_loss_risk, embedded_s3_disk_loss_warning, fetch_voters_of_weakest_shard,
+};
 pub(crate) use files::{CacheOperation, ENTRIES_PER_PAGE_MAX, FileBrowserEntry};
 pub(crate) use overview::{
     ChartPoint, ClusterOverview, OperatorOverview, TrafficSummary, TruncatedJsonList,

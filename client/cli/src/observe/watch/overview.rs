@@ -194,7 +194,8 @@ pub(crate) struct OperatorOverview {
 impl OperatorOverview {
     fn from_status_and_history(
         status: ClusterStatus,
-        voters: Vec<VoterStatus>,
+        voters: &[VoterStatus],
+        voters_of_weakest_shard: &[VoterStatus],
         history: ClusterLoadHistory,
         buckets: Vec<BucketStatus>,
     ) -> Self {
@@ -204,7 +205,7 @@ impl OperatorOverview {
             now_ms: history.now_unix_ms,
             leader: voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id),
             voters: voters.len(),
-            safety: DataSafetyReport::from_status(&status, &voters),
+            safety: DataSafetyReport::from_status(&status, voters_of_weakest_shard),
             points: before
                 .zip(samples)
                 .map(|(a, b)| ChartPoint::from_consecutive_samples(a, b))
@@ -223,7 +224,7 @@ impl OperatorOverview {
             bucket: status.bucket.clone(),
             buckets,
             status,
-            voter_statuses: voters,
+            voter_statuses: voters.to_vec(),
         }
     }
 }
@@ -300,10 +301,14 @@ impl ClusterWatcher {
                 AdminReply::Voters(voters),
                 AdminReply::History(history),
                 AdminReply::Users(users),
-            ) => Ok((
-                Some(OperatorOverview::from_status_and_history(status, voters, history, buckets)),
-                users,
-            )),
+            ) => {
+                let weakest =
+                    super::fetch_voters_of_weakest_shard(&self.meta_client, &voters).await;
+                let overview = OperatorOverview::from_status_and_history(
+                    status, &voters, &weakest, history, buckets,
+                );
+                Ok((Some(overview), users))
+            }
             other => Err(unexpected_reply_error(&other)),
         }
     }
