@@ -82,8 +82,8 @@ pub enum MetaError {
     },
     /// S3 was unavailable for too long.
     #[error(
-        "the store at {endpoint} does not answer ({why}); tried for {seconds} s. Check the network, \
-         and the store's address (--s3-endpoint)"
+        "the store at {endpoint} does not answer ({why}); tried for {seconds} s. Check the \
+         network, and the store's address (--s3-endpoint)"
     )]
     S3Down {
         /// The S3 endpoint that didn't answer.

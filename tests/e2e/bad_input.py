@@ -58,6 +58,9 @@ def test_up_can_be_repeated_and_down_tells_of_a_stop_without_a_flush():
         mount = c.mount()
         said = c.ebb("up", "--detach", "--mount", mount).stdout
         check("was already up" in said, said)
+        view = c.mount("view", "-o", "ro")
+        refused(c.ebb("up", "--detach", "--mount", view, ok=False), 1, "already")
+        c.ebb("umount", view)
         c.ebb("umount", mount)
         c.ebb("down", "--keep")
         refused(c.ebb("down", ok=False), 3, "data that the bucket lacks", "ebb up")
@@ -65,6 +68,32 @@ def test_up_can_be_repeated_and_down_tells_of_a_stop_without_a_flush():
         c.ebb("down")
         said = c.ebb("down", ok=False).stderr
         check("not running" in said and "bucket lacks" not in said, said)
+
+
+@slow
+def test_down_refuses_while_a_file_is_open_for_writing():
+    with cluster(nodes=1) as c:
+        mount = c.mount()
+        with open(mount / "log", "wb", buffering=0) as log:
+            log.write(b"first")
+            refused(c.ebb("down", ok=False), 5, f"{mount} are open for writing", "fuser")
+            log.write(b" second")
+        with open(mount / "log", "rb"):
+            c.ebb("down")
+        c.umount_all()
+        c.up()
+        check((c.mount("again") / "log").read_text() == "first second", "the whole file")
+
+
+@slow
+def test_a_mount_warns_if_it_hides_files():
+    with cluster(nodes=1) as c:
+        point = c.mount()
+        c.ebb("umount", point)
+        check("not empty" not in c.ebb("mount", point).stderr, "a warning for an empty directory")
+        c.ebb("umount", point)
+        (point / "mine").touch()
+        check("is not empty" in c.ebb("mount", point).stderr, "no warning")
 
 
 @slow

@@ -98,6 +98,9 @@ pub(crate) async fn shut_down_cluster(
         kill(pid, Signal::SIGTERM)
             .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
     } else {
+        if !args.abandon {
+            ensure_no_writers(&mounts).await?;
+        }
         let upgrade_state = match cluster_dir.load_config()?.read_only {
             true => Some(super::read_only::SavedUpgradeState::fetch(cli).await?),
             false => None,
@@ -324,6 +327,21 @@ async fn flush_until_clean(
         }
         tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
     }
+}
+
+/// Fails if a program writes to one of `mounts`, because the bucket would get only the beginning of
+/// its file.
+async fn ensure_no_writers(mounts: &[String]) -> Result<(), CliError> {
+    for mount in mounts {
+        if crate::mount::commands::has_writers(mount).await {
+            let why = format!("files in {mount} are open for writing; the cluster still runs.");
+            return Err(CliError::data_at_risk(why).with_line(&format!(
+                "Stop the programs that `fuser -vm {mount}` lists. Or run `ebb umount --lazy \
+                 {mount}` first: their later writes then fail."
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if the cluster has running jobs (directories of temporary files), because a shutdown would

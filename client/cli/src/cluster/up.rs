@@ -23,6 +23,7 @@ use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, MetaClient, RpcError};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::statvfs::{FsFlags, statvfs};
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -184,7 +185,8 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
         .await
 }
 
-/// Whether the cluster runs, and is mounted on `dir`, as it is after the same `ebb up`.
+/// Whether the cluster runs, and is mounted on `dir`, as it is after the same `ebb up`. That mount
+/// is writable, unless the cluster isn't.
 async fn is_mount_of_running_cluster(
     cli: &GlobalOptions,
     cluster_dir: &ClusterDir,
@@ -194,6 +196,8 @@ async fn is_mount_of_running_cluster(
     process::running_pid(cluster_dir, "controller").is_some()
         && ebb_fuse::is_mounted(&dir)
         && local_mount_points(cli).await.contains(&dir.display().to_string())
+        && (cluster_dir.load_config().is_ok_and(|config| config.read_only)
+            || statvfs(&dir).is_ok_and(|fs| !fs.flags().contains(FsFlags::ST_RDONLY)))
 }
 
 /// Loads the cluster's configuration and applies `args` to it, or creates the configuration if the

@@ -22,6 +22,8 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `ebb umount` waits for the mount to send its queued metadata changes. The time outlasts
 /// a leader election.
 const UMOUNT_QUEUE_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long `ebb down` waits for a mount to finish its closes.
+const LAST_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const MOUNT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The command-line arguments of `ebb mount`.
@@ -146,6 +148,13 @@ async fn spawn_mount_process(
     source: Option<&str>,
     options: &[String],
 ) -> Result<MountProcess, CliError> {
+    if std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
+        output::print_note(&format!(
+            "ebb: warning: {} is not empty. Its files are hidden until you unmount, and don't go \
+             to the bucket",
+            dir.display()
+        ));
+    }
     let program = std::env::current_exe()
         .map_err(|e| CliError::new(format!("cannot find the path of this program: {e}")))?;
     let cluster_dir = find::local_cluster_dir(cli)?;
@@ -237,6 +246,26 @@ pub(crate) async fn local_mount_points(cli: &GlobalOptions) -> Vec<String> {
         }
     }
     of_cluster
+}
+
+/// Whether a program has a file open for writing in the mount. A mount that doesn't answer counts
+/// as having none: it can't write either.
+pub(crate) async fn has_writers(mount: &str) -> bool {
+    // The kernel reports a file's last close after close(2) has returned.
+    let deadline = Instant::now() + LAST_CLOSE_TIMEOUT;
+    loop {
+        let ((reply, replied), mount) = (tokio::sync::oneshot::channel(), PathBuf::from(mount));
+        // The runtime would wait for a blocked task of its own when the program ends.
+        std::thread::spawn(move || reply.send(MountStats::read(&mount)));
+        match tokio::time::timeout(LAST_CLOSE_TIMEOUT, replied).await {
+            Ok(Ok(Ok(stats))) if stats.client.files_open_for_writing > 0 => {}
+            _ => return false,
+        }
+        if Instant::now() >= deadline {
+            return true;
+        }
+        tokio::time::sleep(MOUNT_STATE_POLL_INTERVAL).await;
+    }
 }
 
 /// Runs the command `ebb umount`.
