@@ -256,7 +256,7 @@ pub(crate) async fn has_writers(mount: &str) -> bool {
     loop {
         let ((reply, replied), mount) = (tokio::sync::oneshot::channel(), PathBuf::from(mount));
         // The runtime would wait for a blocked task of its own when the program ends.
-        std::thread::spawn(move || reply.send(MountStats::read(&mount)));
+        std::thread::spawn(move || _ = reply.send(MountStats::read(&mount)));
         match tokio::time::timeout(LAST_CLOSE_TIMEOUT, replied).await {
             Ok(Ok(Ok(stats))) if stats.client.files_open_for_writing > 0 => {}
             _ => return false,

@@ -28,12 +28,14 @@ pub(super) fn is_silent(voter: &VoterStatus) -> bool {
 }
 
 /// Returns the voters of the metadata shard that can spare the fewest of them. Shards differ if
-/// only some servers vote in each. A shard whose leader doesn't answer is left out.
+/// only some servers vote in each. While a shard has no leader, returns those of the first shard.
 pub(crate) async fn fetch_voters_of_weakest_shard(
     meta: &MetaClient,
     of_first_shard: &[VoterStatus],
 ) -> Vec<VoterStatus> {
-    let shard_count = fetch_sharding_stats(meta).await.map_or(1, |(count, _)| count);
+    // This reply needs the leaders of all shards.
+    let stats = tokio::time::timeout(SHARD_TIMEOUT, fetch_sharding_stats(meta)).await;
+    let Ok(Ok((shard_count, _))) = stats else { return of_first_shard.to_vec() };
     let fetch = |shard| tokio::time::timeout(SHARD_TIMEOUT, fetch_voters_of_shard(meta, shard));
     let others = futures::future::join_all((1..shard_count).map(fetch)).await;
     let others = others.into_iter().flatten().flatten();
