@@ -3,7 +3,7 @@
 
 tests/e2e/pictures.py target/debug/ebb DIRECTORY
 
-docs/images/page.png is the picture `readme`, and docs/images/page-phone.png is `phone-top`.
+docs/images/page.png is `readme-light.png`, and docs/images/page-phone.png is `phone-top-dark.png`.
 """
 
 import os
