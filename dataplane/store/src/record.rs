@@ -658,6 +658,14 @@ mod tests {
         }
     }
 
+    /// This record is newer than the stored image of the format's version.
+    #[test]
+    fn the_park_record_keeps_its_bytes() {
+        let mut bytes = Vec::new();
+        JournalRecord::Park { pg: PgId(0x102) }.encode(&mut bytes);
+        assert_eq!(bytes, [24, 0, 0, 0, 8, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
+    }
+
     #[test]
     fn every_record_round_trips_and_no_truncation_decodes() {
         let (inode, chunk, generation) = (InodeId(7), ChunkIndex(3), Generation(5));

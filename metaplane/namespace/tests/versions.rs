@@ -4,9 +4,10 @@
 use crate::common::{World, dump};
 use crate::members::register as register_one_core;
 use ebb_dataplane_protocol::{
-    CoreId, CoreRef, InodeId, NodeId, PgEpoch, PgId, Program, ProtocolVersion, VersionRange,
+    CoreId, CoreRef, InodeId, NodeId, PgEpoch, PgId, Program, ProtocolVersion, UserId, VersionRange,
 };
 use ebb_metaplane_protocol::admin::AutoscaleLimits;
+use ebb_metaplane_protocol::bill::BillLine;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::dump::DumpLoadStep;
 use ebb_metaplane_protocol::flush::MultipartUploadRef;
@@ -41,6 +42,53 @@ fn the_cluster_version_never_falls_and_a_hold_lasts_until_it_is_ended() {
         w.done(Command::HoldUpgrade(is_held));
         assert_eq!(w.read().is_upgrade_held(), Ok(is_held));
     }
+}
+
+#[test]
+fn a_bucket_counts_as_lost_until_the_leader_says_otherwise() {
+    let mut w = World::new();
+    for is_lost in [true, false] {
+        w.done(Command::SetBucketLost(is_lost));
+        assert_eq!(w.read().is_bucket_lost(), Ok(is_lost));
+    }
+}
+
+#[test]
+fn stuck_data_is_dropped_only_if_it_is_the_data_that_was_given_up() {
+    let mut w = World::new();
+    let s = w.session();
+    let dirtied_at = |w: &World, file| {
+        w.read().unflushed_change(file).expect("readable").expect("dirty").dirtied_at
+    };
+    let file = w.put_file(s, InodeId::ROOT, "f", b"old");
+    let before_flush = dirtied_at(&w, file);
+    w.settle_all();
+    w.put_file(s, InodeId::ROOT, "f", b"new bytes");
+    let size = |w: &World| w.lookup(InodeId::ROOT, "f").expect("found").size;
+
+    w.done(Command::DropStuckData(vec![(file, before_flush)]));
+    assert_eq!(size(&w), 9);
+    w.done(Command::DropStuckData(vec![(file, dirtied_at(&w, file))]));
+    assert_eq!(size(&w), 3);
+}
+
+#[test]
+fn the_kept_data_of_one_path_adds_up_in_one_line_of_the_bill() {
+    let mut w = World::new();
+    let line = |path: &str, kept| BillLine {
+        path: path.into(),
+        kept,
+        owner: UserId::OPERATOR,
+        user: String::new(),
+        used: Default::default(),
+    };
+    w.done(Command::BillKeptData(vec![line("/a", 5), line("/b", 1)]));
+    w.done(Command::BillKeptData(vec![line("/a", 7)]));
+    let now = w.read().latest_log_entry_time().expect("readable");
+    let hours = w.read().bill_lines_by_hour(now).expect("readable");
+    let mut lines = Vec::from_iter(hours.into_iter().flat_map(|(_, lines)| lines));
+    lines.sort_by(|a, b| a.path.cmp(&b.path));
+    assert_eq!(lines, [line("/a", 12), line("/b", 1)]);
 }
 
 #[test]

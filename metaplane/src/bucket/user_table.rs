@@ -312,6 +312,22 @@ mod tests {
         table_with_user().with_bucket("data", Some(bucket), 2).expect("a valid directory")
     }
 
+    /// A table that has each field that is left out while it is empty.
+    fn full_table() -> UserTable {
+        let limits = ebb_metaplane_protocol::user_table::QuotaLimits { bytes: 1 << 30, names: 9 };
+        let right = Some(ebb_metaplane_protocol::user_table::AccessRight::Read);
+        let changes = [
+            UserTableChange::CreateVolume { path: "team".into(), owner: None, limits },
+            UserTableChange::Share { path: "team".into(), user: "ada".into(), right },
+            UserTableChange::Keep("team/old".into()),
+            UserTableChange::StopKeeping("team/old".into()),
+            UserTableChange::Keep("team/model".into()),
+            UserTableChange::RevokeToken("machine:a".into()),
+        ];
+        let apply = |table: UserTable, change| table.with_change(change, 3).expect("valid");
+        changes.iter().fold(table_with_bucket(), apply)
+    }
+
     fn stored_json(table: &UserTable) -> Value {
         serde_json::from_slice(
             &encode_user_table(table, &key(1), ProtocolVersion::FIRST).expect("encoded"),
@@ -325,7 +341,7 @@ mod tests {
 
     #[test]
     fn the_signed_table_of_each_release_keeps_its_form_and_its_signature() {
-        let freeze = || encode_user_table(&table_with_bucket(), &key(1), ProtocolVersion::NEWEST);
+        let freeze = || encode_user_table(&full_table(), &key(1), ProtocolVersion::NEWEST);
         for (version, file) in released_files("users.json", || with_newline(freeze())) {
             let FoundUserTable { table, cluster_version: found, .. } =
                 parse_user_table(&file, &key(1)).expect("readable");
