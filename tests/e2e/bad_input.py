@@ -6,10 +6,20 @@ import mmap
 import os
 import socket
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import harness
-from harness import HANG_SECONDS, check, cluster, free_port, slow
+from harness import (
+    HANG_SECONDS,
+    check,
+    cluster,
+    free_port,
+    paused_process,
+    server_of,
+    slow,
+    wait_for,
+)
 
 
 def refused(p, code, *words):
@@ -77,12 +87,33 @@ def test_down_refuses_while_a_file_is_open_for_writing():
         with open(mount / "log", "wb", buffering=0) as log:
             log.write(b"first")
             refused(c.ebb("down", ok=False), 5, f"{mount} are open for writing", "fuser")
+            address = c.status()["voters"][0]["address"]
+            remote = "--cluster", address, "--key-file", c.dir / "key"
+            refused(c.ebb("down", *remote, ok=False), 5, "are open for writing")
             log.write(b" second")
         with open(mount / "log", "rb"):
             c.ebb("down")
         c.umount_all()
         c.up()
         check((c.mount("again") / "log").read_text() == "first second", "the whole file")
+
+
+@slow
+def test_down_looks_for_writers_again_after_its_flush():
+    with cluster(nodes=1) as c, ThreadPoolExecutor() as pool:
+        mount = c.mount()
+        # In this process, each child would close the file, and wait for the paused mount.
+        script = 'exec >"$0"; echo first; echo open >&2; read -r line; echo second'
+        pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
+        writer = subprocess.Popen(["sh", "-c", script, mount / "log"], **pipes)
+        check(writer.stderr.readline() == b"open\n", "the file is open")
+        # The first check gets no answer, and the flush waits for S3.
+        with paused_process(c.pid("s3")), paused_process(server_of(mount)):
+            down = pool.submit(c.ebb, "down", ok=False)
+            wait_for("the shutdown", lambda: c.status()["shutting_down"])
+        refused(down.result(), 5, "are open for writing")
+        writer.communicate(b"\n")
+        check((mount / "log").read_text() == "first\nsecond\n", "the whole file")
 
 
 @slow

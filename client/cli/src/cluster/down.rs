@@ -98,19 +98,12 @@ pub(crate) async fn shut_down_cluster(
         kill(pid, Signal::SIGTERM)
             .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
     } else {
-        if !args.abandon {
-            ensure_no_writers(&mounts).await?;
-        }
         let upgrade_state = match cluster_dir.load_config()?.read_only {
             true => Some(super::read_only::SavedUpgradeState::fetch(cli).await?),
             false => None,
         };
-        block_writes_and_flush(
-            cli,
-            args,
-            Some(&cluster_dir.path_in_run_dir(SHUTDOWN_REQUEST_FILE)),
-        )
-        .await?;
+        let down_file = cluster_dir.path_in_run_dir(SHUTDOWN_REQUEST_FILE);
+        block_writes_and_flush(cli, args, &mounts, Some(&down_file)).await?;
         upgrade_state.map(|state| state.save(&cluster_dir)).transpose()?;
     }
     let spinner = output::spinner("stopping the servers", cli.json);
@@ -172,7 +165,8 @@ async fn shut_down_remote_cluster(cli: &GlobalOptions, args: &DownArgs) -> Resul
             "--keep needs no command for this cluster: just stop the servers on their machines",
         ));
     }
-    block_writes_and_flush(cli, args, None).await?;
+    let mounts = crate::mount::commands::local_mount_points(cli).await;
+    block_writes_and_flush(cli, args, &mounts, None).await?;
     if cli.json {
         return output::print_json(&serde_json::json!({ "down": false, "flushed": true }));
     }
@@ -182,7 +176,7 @@ async fn shut_down_remote_cluster(cli: &GlobalOptions, args: &DownArgs) -> Resul
 }
 
 /// Blocks all writes to the cluster, and flushes dirty data to S3 (with `--abandon`: drops it). If
-/// the flush fails or is interrupted, writes are allowed again.
+/// the flush fails or is interrupted, or one of `mounts` has a writer, writes are allowed again.
 ///
 /// If the flush succeeds, creates `down_file`, which tells a local controller to stop the servers.
 /// Then confirms the shutdown to the metadata leader, which otherwise would undo the shutdown after
@@ -190,8 +184,11 @@ async fn shut_down_remote_cluster(cli: &GlobalOptions, args: &DownArgs) -> Resul
 async fn block_writes_and_flush(
     cli: &GlobalOptions,
     args: &DownArgs,
+    mounts: &[String],
     down_file: Option<&Path>,
 ) -> Result<(), CliError> {
+    let mounts = if args.abandon { &[] } else { mounts };
+    ensure_no_writers(mounts).await?;
     ensure_no_running_jobs(cli, args).await?;
     let meta = find::admin_meta_client(cli)?;
     if !args.abandon {
@@ -212,8 +209,13 @@ async fn block_writes_and_flush(
         std::process::exit(130);
     });
     let spinner = output::spinner("flushing to the bucket", cli.json);
-    let flushed = flush_until_clean(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
+    let mut flushed =
+        flush_until_clean(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
     spinner.finish_and_clear();
+    if flushed.is_ok() {
+        // The first check may have fallen between two files of a program such as `cp -r`.
+        flushed = ensure_no_writers(mounts).await;
+    }
     if flushed.is_ok() && !args.abandon && !cli.json {
         // A failure to print must not leave the shutdown halfway.
         let _ = crate::files::flush::print_recent_conflicts(&meta).await;
@@ -336,8 +338,8 @@ async fn ensure_no_writers(mounts: &[String]) -> Result<(), CliError> {
         if crate::mount::commands::has_writers(mount).await {
             let why = format!("files in {mount} are open for writing; the cluster still runs.");
             return Err(CliError::data_at_risk(why).with_line(&format!(
-                "Stop the programs that `fuser -vm {mount}` lists. Or run `ebb umount --lazy \
-                 {mount}` first: their later writes then fail."
+                "Stop the programs that `fuser -vm {mount}` lists. If there are none, the mount is \
+                 still sending closed files: see `ebb status`, and try again."
             )));
         }
     }
