@@ -347,6 +347,7 @@ def claims_grow_and_are_shared():
         pause=1,
     )
     sh("a3", fill.format("three"))
+    wait_for("the new size in df", lambda: sh("a1", "df -k /a").split()[-5] == str(2 << 20), 30, 1)
     check(sh("a1", "stat -c %d /a") == sh("a2", "stat -c %d /a"), "both pods have one mount")
     sh("a1", "python -c 'import os; os.close(os.open(\"/a/one\", os.O_RDONLY))'")
     trail = "".join(kubectl("-n", "ebb", "logs", f"ebb-meta-{n}") for n in range(3))

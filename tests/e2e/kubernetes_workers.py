@@ -243,6 +243,15 @@ def only_new_pods_wait_for_the_provisioner(writer):
     kubectl("-n", "team", "wait", "pod/new", "--for=condition=Ready", "--timeout=150s")
 
 
+def a_pod_finds_its_job_after_a_reboot(writer):
+    sh("ada", "echo synced > /scratch/g && sync /scratch/g", "team")
+    with writer.during("a reboot of the worker"):
+        script("stop", WORKER)
+        script("start", WORKER)
+        read_it = lambda: sh("ada", "cat /scratch/g", "team", ok=None) == "synced\n"
+        wait_for("the pod's scratch file", read_it, 300, 2)
+
+
 @alone
 def test_root_on_a_worker_gets_no_key_and_only_the_volumes_of_its_pods():
     with kube.cluster():
@@ -252,8 +261,11 @@ def test_root_on_a_worker_gets_no_key_and_only_the_volumes_of_its_pods():
         kube.install(
             values | {"driver.tokenSeconds": TOKEN_SECONDS} | reserve_machines_for_servers()
         )
-        writer, began = kube.Writer(), time.monotonic()
+        writer = kube.Writer()
         pods_of_two_uids_share_a_claim()
+        own = f"{path_of('shared')}/foreign"
+        (first_token,) = (token for token in tokens_on_worker() if reads(token, own))
+        began = time.monotonic()
         the_workers_files_have_no_key(the_workers_kubelet_reads_no_key())
         the_provisioner_gives_a_worker_only_its_pods_volumes()
         the_workers_kubelet_joins_no_service()
@@ -262,6 +274,8 @@ def test_root_on_a_worker_gets_no_key_and_only_the_volumes_of_its_pods():
         with writer.during("the end of the first tokens, and a revoked machine"):
             # The passing of time is the fault.
             time.sleep(max(0, began + TOKEN_SECONDS + 45 - time.monotonic()))
+            check(not reads(first_token, own), "a stolen token outlives its end")
             check(sh("ada", "cat /scratch/f", "team") == "kept\n", "the scratch volume stays")
             stolen_tokens_end_with_their_machines_id()
+        a_pod_finds_its_job_after_a_reboot(writer)
         return writer.finish()

@@ -5,8 +5,10 @@ import os
 import shutil
 import subprocess
 from pathlib import Path
+from unittest import mock
 
 import harness
+import kernel_requests
 from bad_input import refused
 from harness import Skipped, check, cluster, mount_stats, slow
 from suites import open_to_all, suite, with_helpers
@@ -117,3 +119,23 @@ def test_with_noperm_each_user_changes_each_file():
         found = (checked / "d/f").stat()
         check((found.st_uid, found.st_mode & 0o777) == (1000, 0o444), found)
         check(works(2000, free, "echo c > d/g && mv -f d/g d/f && rm -r d"), "a replacement")
+
+
+@slow
+def test_with_noperm_the_kernels_caches_show_no_wrong_byte():
+    """Without the checks of modes, the kernel asks for attributes less often."""
+    mount = harness.Cluster.mount
+
+    def mount_with_noperm(c, name="mnt", *args, **more):
+        return mount(c, name, "-o", "noperm", *args, **more)
+
+    with mock.patch.object(harness.Cluster, "mount", mount_with_noperm):
+        kernel_requests.test_a_reader_and_a_mapping_see_each_write_to_a_new_write_only_file()
+        kernel_requests.test_a_growing_file_shows_no_zeros_and_a_mapping_writes_none_back()
+        kernel_requests.test_a_read_beside_a_truncate_has_no_zeros()
+        kernel_requests.test_a_short_read_that_a_write_overtakes_has_no_zeros()
+        kernel_requests.test_a_short_read_that_a_read_beyond_the_end_overtakes_has_no_zeros()
+        kernel_requests.test_a_slow_reader_gets_no_error_after_the_truncate_of_another_mount()
+        kernel_requests.test_an_open_with_o_trunc_tears_no_direct_overwrite()
+        kernel_requests.test_an_open_stores_a_small_file_in_the_kernel_unless_it_is_open_already()
+        return kernel_requests.test_a_slow_machine_adds_only_repeated_lookups_to_the_fuse_requests()
