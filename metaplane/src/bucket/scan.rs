@@ -12,9 +12,11 @@ use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult, UnixNanos};
 use ebb_namespace::StateReader;
+use ebb_rpc::awake::timeout_excluding_stalls;
 use ebb_voter::raft::clock::now;
+use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,6 +26,8 @@ const IDLE_TICK: Duration = Duration::from_millis(250);
 /// Number of S3 keys for which a listing is compared with the known files, in one read of the state
 /// machine. That takes about a millisecond; then other tasks run.
 const KEYS_REVALIDATED_PER_BATCH: usize = 200;
+/// How long the revert of changes lists the names that it brings back.
+const RESTORED_NAMES_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Which of the known files in a page are compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -145,6 +149,42 @@ impl BucketManager {
         let page = page.map_err(|e| super::fs_error(&e))?;
         // If an eviction has overtaken the LIST, a lookup of the name asks S3 again (R202).
         self.import_new_names(&bucket, sequence_before_list, &page).await.map(drop)
+    }
+
+    /// Gives the objects at these keys names after a revert, whatever `user.ebb.outside` says.
+    /// Until then, a new file of such a name would end in a conflict (R98). If S3 fails or is slow,
+    /// leaves the rest to later comparisons.
+    pub(crate) async fn import_restored_names(&self, keys: &BTreeSet<String>) {
+        let keys = Vec::from_iter(keys.iter().map(String::as_str));
+        let by_bucket = keys.chunk_by(|a, b| BucketId::of_key(a) == BucketId::of_key(b));
+        let imports = join_all(by_bucket.map(|keys| self.import_missing_names(keys)));
+        let results = timeout_excluding_stalls(RESTORED_NAMES_WAIT_MAX, imports).await;
+        if !results.is_ok_and(|results| results.iter().all(Result::is_ok)) {
+            tracing::warn!("some restored files are not listed yet; `ebb cache clear` lists them");
+        }
+    }
+
+    /// Imports the missing names on the way to `keys`, which are sorted, and of one bucket.
+    async fn import_missing_names(&self, keys: &[&str]) -> FsResult<()> {
+        let mut last_listed = String::new();
+        for &key in keys {
+            let read = self.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
+                let is_missing = r.first_missing_path_component(key)?.is_some();
+                Ok((is_missing, r.last_applied_command_sequence()?))
+            });
+            let (is_missing, sequence_before_list) = read.await.map_err(fs_error)??;
+            if !is_missing || key <= last_listed.as_str() {
+                continue;
+            }
+            self.check_disk_has_space()?;
+            let bucket = self.bucket_of(key);
+            let page = self.list_page(&bucket, &Position::new(None, key)).await?;
+            // If an eviction has overtaken the LIST, a lookup of the name asks S3 again (R202).
+            self.import_new_names(&bucket, sequence_before_list, &page).await?;
+            let Some(last) = page.objects.last() else { break };
+            last_listed.clone_from(&last.key);
+        }
+        Ok(())
     }
 
     /// Lists one page from `start` on, and applies the changes that other writers made there.

@@ -20,9 +20,10 @@
 //! `rescue.rs` saves the dirty ranges of a file whose object is lost. `spill.rs` uploads files that
 //! are normally not stored in the bucket, such as temporary files. `anywhere.rs` reaches inodes in
 //! other metadata shards, and `departures.rs` lets inodes go there. `landed.rs` looks up an
-//! upload's outcome early, for a reader.
-//! `protected.rs` handles changes of objects that must stay as they are.
+//! upload's outcome early, for a reader. `protected.rs` handles changes of objects that must stay
+//! as they are. `abandon.rs` gives up the flushes that wait for a lost data node.
 
+mod abandon;
 mod anywhere;
 mod attr_fetches;
 mod checksums;

@@ -11,7 +11,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict, WriteBackProblems};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::UnflushedInodeChange;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -351,6 +351,38 @@ impl Flusher {
         }
     }
 
+    /// Takes back the changes of `inodes`, and the deletes of the keys `deletes` (R98). Their
+    /// objects then get names again.
+    pub(super) async fn revert_changes(
+        &self,
+        inodes: &[InodeId],
+        deletes: &[String],
+    ) -> FsResult<()> {
+        let keys = self.submit_reverts(inodes, deletes).await?;
+        self.bucket_manager.import_restored_names(&keys).await;
+        Ok(())
+    }
+
+    /// The first step of [`Self::revert_changes`]. Returns the keys whose objects need names.
+    pub(super) async fn submit_reverts(
+        &self,
+        inodes: &[InodeId],
+        deletes: &[String],
+    ) -> FsResult<BTreeSet<String>> {
+        let mut keys = BTreeSet::from_iter(deletes.iter().cloned());
+        for some in inodes.chunks(FLUSH_BATCH_INODES_MAX) {
+            let changes = some.iter().filter_map(|inode| self.pending_s3_change_of_inode(*inode));
+            keys.extend(changes.flat_map(|c| [c.object_s3_key, c.target_s3_key]).flatten());
+            let revert = Command::Revert { inodes: some.to_vec(), deletes: Vec::new() };
+            self.submit_server_command(revert).await?;
+        }
+        for some in deletes.chunks(FLUSH_BATCH_INODES_MAX) {
+            let revert = Command::Revert { inodes: Vec::new(), deletes: some.to_vec() };
+            self.submit_server_command(revert).await?;
+        }
+        Ok(keys)
+    }
+
     /// Implements `ebb revert` for this metadata shard. Undoes the changes that S3 has refused and
     /// that involve no new file data, such as renames and deletes.
     ///
@@ -363,18 +395,8 @@ impl Flusher {
             failures.keys_failed_with_cause(FailureCause::RefusedChange),
             key_failures.keys_failed_with_cause(FailureCause::RefusedChange),
         );
-        for inodes in inodes.chunks(FLUSH_BATCH_INODES_MAX) {
-            let revert = Command::Revert { inodes: inodes.to_vec(), deletes: Vec::new() };
-            self.submit_server_command(revert).await?;
-        }
-        for keys in deletes.chunks(FLUSH_BATCH_INODES_MAX) {
-            self.submit_server_command(Command::Revert {
-                inodes: Vec::new(),
-                deletes: keys.to_vec(),
-            })
-            .await?;
-            keys.iter().for_each(|key| key_failures.forget(key));
-        }
+        self.revert_changes(&inodes, &deletes).await?;
+        deletes.iter().for_each(|key| key_failures.forget(key));
         self.prune_stale_flush_failures().await?;
         let mut left = failures.keys_failed_with_cause(FailureCause::RefusedChange);
         let flushed_inode_count = (inodes.len() + deletes.len()).saturating_sub(left.len()) as u64;

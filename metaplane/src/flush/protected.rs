@@ -10,8 +10,8 @@ use crate::bucket::attributes::{foreign_object_from_head_reply, has_new_content}
 use ebb_bucket::{Etag, Protection, S3Error, StoreKind};
 use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
 use ebb_dataplane_protocol::{BackingObject, InodeId};
+use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::{ObjectUploadPlan, S3MutationResult};
-use ebb_metaplane_protocol::{Command, FsResult};
 
 /// An object that is in the way of an upload.
 struct Obstacle {
@@ -114,6 +114,9 @@ impl Flusher {
 
     /// Takes back the changes without data, and tells the user of all. The uploads' results are
     /// committed by now.
+    ///
+    /// The messages come first. Otherwise a call that waits for one of these changes could take it
+    /// for stored.
     pub(super) async fn finish_stopped_uploads(&self, stopped: Vec<StoppedUpload>) -> FsResult<()> {
         let mut inodes = Vec::new();
         for StoppedUpload { inode, obstacle, keys, is_reverted } in stopped {
@@ -130,10 +133,11 @@ impl Flusher {
             };
             self.record_conflict(conflict.with_unchanged_keys(keys));
         }
-        self.revert_now(inodes, Vec::new()).await
+        self.revert_changes(&inodes, &[]).await
     }
 
-    /// Gives up deletes that have failed because their objects are protected.
+    /// Gives up deletes that have failed because their objects are protected. Here too, the
+    /// messages come first.
     pub(super) async fn take_back_deletes(&self, refused: Vec<(String, S3Error)>) -> FsResult<()> {
         let mut keys = Vec::new();
         for (key, error) in refused {
@@ -145,16 +149,7 @@ impl Flusher {
                 keys.push(key);
             }
         }
-        self.revert_now(Vec::new(), keys).await
-    }
-
-    /// The caller has recorded the messages first. Otherwise a call that waits for one of these
-    /// changes could take it for stored.
-    async fn revert_now(&self, inodes: Vec<InodeId>, deletes: Vec<String>) -> FsResult<()> {
-        if inodes.is_empty() && deletes.is_empty() {
-            return Ok(());
-        }
-        self.submit_server_command(Command::Revert { inodes, deletes }).await.map(drop)
+        self.revert_changes(&[], &keys).await
     }
 
     /// Asks the store about the object that an upload would move. With `asks_for_target`, first

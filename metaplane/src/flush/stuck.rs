@@ -124,8 +124,7 @@ impl Flusher {
         files = self.files_still_stuck_below(top, &files).await?;
         let mut report = NodeAbandonReport::default();
         let inodes = files.iter().map(|(inode, _)| *inode).collect();
-        let nodes = &self.node_manager;
-        nodes
+        let restored = self
             .restore_removed_files(&mut report, inodes, SmallFileBytes::Drop, is_confirmed)
             .await?;
         if !is_confirmed {
@@ -135,6 +134,18 @@ impl Flusher {
             }
             return Ok(report);
         }
+        let report = self.drop_stuck_files(top, files, report).await;
+        self.bucket_manager.import_restored_names(&restored).await;
+        report
+    }
+
+    /// Drops the data of `files`, which are at or below `top`, and adds them to `report`.
+    async fn drop_stuck_files(
+        &self,
+        top: InodeId,
+        mut files: Vec<StuckFile>,
+        mut report: NodeAbandonReport,
+    ) -> FsResult<NodeAbandonReport> {
         let mut last_progress = Instant::now();
         while !files.is_empty() && last_progress.elapsed() < DROP_WAIT_MAX {
             for some in files.chunks(INODES_ABANDONED_PER_COMMAND_MAX) {
@@ -153,7 +164,7 @@ impl Flusher {
     /// Returns what one file would lose. The report is empty if the inode is gone.
     fn report_of_loss(&self, inode: &InodeId) -> FsResult<NodeAbandonReport> {
         let (mut report, inodes) = (NodeAbandonReport::default(), std::iter::once(inode));
-        self.node_manager.add_to_data_loss_report(&mut report, inodes, SmallFileBytes::Drop)?;
+        self.add_to_data_loss_report(&mut report, inodes, SmallFileBytes::Drop)?;
         Ok(report)
     }
 

@@ -1,21 +1,13 @@
-//! Implements `ebb node abandon`, for a data node that will never come back (PROTOCOL R24). Lists
-//! the files whose unflushed writes exist only on that node. With the operator's consent, accepts
-//! the loss of these writes, and removes the node. For jobs' temporary files, the loss is accepted
-//! without consent, after some seconds (R91).
-//!
-//! The state machine decides everything. This module collects the report, and repeats the commands
-//! until no file depends on the node. If the leader stops in between, some files have already lost
-//! their writes. But the node stays in its placement groups, so it may still come back with the
-//! remaining files' data.
+//! Finds the files whose unflushed writes exist only on a data node that is away. For jobs'
+//! temporary files, accepts their loss after some seconds (PROTOCOL R91). The loss of other files
+//! needs an operator's consent (`flush/abandon.rs`).
 
 use super::DataNodeManager;
-use crate::base::{StopSignal, fs_error, retry_later_error};
+use crate::base::{StopSignal, fs_error};
 use ebb_dataplane_protocol::{InodeId, NodeId};
-use ebb_metaplane_protocol::admin::{FileAtRiskOfLoss, NodeAbandonReport};
 use ebb_metaplane_protocol::job::LOST_NODE_JOB_FILE_GRACE_MS;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
-use ebb_metaplane_protocol::{Command, FsError, FsResult};
-use ebb_namespace::SmallFileBytes;
+use ebb_metaplane_protocol::shards::ShardCall;
+use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_rpc::awake::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,10 +16,6 @@ use std::time::Duration;
 /// the maximum number of files per Raft command. It is small, because each file may have handles
 /// that must be closed.
 pub(crate) const INODES_ABANDONED_PER_COMMAND_MAX: usize = 100;
-/// How long `ebb node abandon` waits for affected files that have an S3 request in flight. Such a
-/// file can't be marked as having lost data until the request's outcome is known.
-const IN_FLIGHT_UPLOAD_WAIT_MAX: Duration = Duration::from_secs(60);
-const IN_FLIGHT_UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Pause between two checks for data nodes whose leases have ended.
 const LOST_NODE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -127,134 +115,11 @@ impl DataNodeManager {
         Ok(())
     }
 
-    /// Reports which files would lose data if a data node never returns. With `is_confirmed`, also
-    /// declares that data lost, and removes the node from the cluster map.
-    pub(crate) async fn abandon_lost_node_if_confirmed(
-        &self,
-        node: NodeId,
-        is_confirmed: bool,
-    ) -> FsResult<NodeAbandonReport> {
-        let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
-        if map.node(node).is_none() {
-            return Err(FsError::Invalid(format!("there is no node {node}")));
-        }
-        let alive = || {
-            FsError::Invalid(format!(
-                "node {node} has a lease, or had one a moment ago: it is not lost. `ebb scale` removes \
-                 nodes without losing data"
-            ))
-        };
-        let wait = self.lease_time_with_margin();
-        // Deny the data node a new lease until this call ends. Otherwise the node could come back
-        // and acknowledge new writes, which its removal would then destroy.
-        let renewal_guard = match is_confirmed {
-            true => Some(self.liveness.deny_lease_renewal(node, wait).ok_or_else(alive)?),
-            false => None,
-        };
-        let (_, sequence_at_expiry) =
-            self.lease_expiry_age_and_sequence(node).await?.ok_or_else(alive)?;
-        let mut report = NodeAbandonReport::default();
-        for (shard, sequence_at_expiry) in self.shard_sequences_at_lease_expiry(node).await? {
-            match self
-                .call_shard_leader(
-                    shard,
-                    ShardCall::Abandon {
-                        node,
-                        command_sequence_at_lease_end: sequence_at_expiry,
-                        map: map.version,
-                        yes: is_confirmed,
-                    },
-                )
-                .await?
-            {
-                ShardReply::Abandoned(theirs) => report.merge(theirs),
-                other => return unexpected_shard_reply_error(&other),
-            }
-        }
-        report.merge(
-            self.abandon_dirty_data_if_confirmed(node, sequence_at_expiry, is_confirmed).await?,
-        );
-        report.groups = map.pgs_of_node(node).count() as u32;
-        let Some(renewal_guard) = renewal_guard else { return Ok(report) };
-        if !renewal_guard.is_still_denying_renewal() {
-            return Err(retry_later_error("the leader is changing"));
-        }
-        if let Err(e) = self
-            .submit_server_command(Command::RemoveNode {
-                node,
-                command_sequence_at_lease_end: sequence_at_expiry,
-            })
-            .await
-        {
-            if !matches!(e, FsError::Invalid(_)) {
-                renewal_guard.keep_until_leadership_ends();
-            }
-            return Err(e);
-        }
-        self.liveness.forget_heartbeat(node);
-        tracing::warn!(%node, lost = report.lost, reverted = report.reverted, "the node was abandoned");
-        self.loop_wakeups.notifications_to_nodes_pending.notify_one();
-        self.loop_wakeups.pg_membership_change_requested.notify_one();
-        report.done = true;
-        Ok(report)
-    }
-
-    /// Reports which of this metadata shard's files would lose unflushed writes if the unreachable
-    /// data node `node` never returns. With `is_confirmed`, also declares these writes lost.
-    pub(crate) async fn abandon_dirty_data_if_confirmed(
-        &self,
-        node: NodeId,
-        sequence_at_expiry: u64,
-        is_confirmed: bool,
-    ) -> FsResult<NodeAbandonReport> {
-        let mut inodes_at_risk = self.dirty_inodes_only_on_node(node, sequence_at_expiry)?;
-        let mut report = NodeAbandonReport::default();
-        self.add_to_data_loss_report(&mut report, inodes_at_risk.iter(), SmallFileBytes::Keep)?;
-        let files = Vec::from_iter(inodes_at_risk.iter().copied());
-        self.restore_removed_files(&mut report, files, SmallFileBytes::Keep, is_confirmed).await?;
-        if !is_confirmed {
-            return Ok(report);
-        }
-        let begun = Instant::now();
-        while !inodes_at_risk.is_empty() {
-            let inodes: Vec<InodeId> = inodes_at_risk.into_iter().collect();
-            for batch in inodes.chunks(INODES_ABANDONED_PER_COMMAND_MAX) {
-                let inodes = batch.to_vec();
-                self.submit_server_command(Command::AbandonInodes {
-                    node,
-                    command_sequence_at_lease_end: sequence_at_expiry,
-                    inodes,
-                })
-                .await?;
-            }
-            inodes_at_risk = self.dirty_inodes_only_on_node(node, sequence_at_expiry)?;
-            if !inodes_at_risk.is_empty() {
-                if begun.elapsed() > IN_FLIGHT_UPLOAD_WAIT_MAX {
-                    return Err(retry_later_error("files are still being stored in S3; try again"));
-                }
-                self.loop_wakeups.s3_key_ops_due.notify_one();
-                tokio::time::sleep(IN_FLIGHT_UPLOAD_POLL_INTERVAL).await;
-            }
-        }
-        self.loop_wakeups.notifications_to_nodes_pending.notify_one();
-        Ok(report)
-    }
-
-    /// Removes a data node from the cluster map. The node's lease must have ended, and it must be a
-    /// member of no placement group.
-    pub(crate) async fn forget_node(&self, node: NodeId) -> FsResult<()> {
-        let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
-        if map.pgs_of_node(node).next().is_some() {
-            return Err(FsError::Invalid(format!("node {node} still holds groups")));
-        }
-        self.abandon_lost_node_if_confirmed(node, true).await.map(drop)
-    }
-
     /// Returns the inodes whose dirty data may exist only on the unreachable data node `node`.
     ///
     /// `sequence_at_expiry` is the state machine's command sequence number, read once the node's
     /// lease had ended. Files that became dirty after that command can't have data on the node.
-    fn dirty_inodes_only_on_node(
+    pub(crate) fn dirty_inodes_only_on_node(
         &self,
         node: NodeId,
         sequence_at_expiry: u64,
@@ -272,69 +137,5 @@ impl DataNodeManager {
             Ok(found)
         });
         found.map_err(fs_error)?
-    }
-
-    /// Adds to `report` the removed files whose deletes wait for one of the `files` that are about
-    /// to lose their data. With `is_confirmed`, takes these deletes back (R283).
-    pub(crate) async fn restore_removed_files(
-        &self,
-        report: &mut NodeAbandonReport,
-        mut files: Vec<InodeId>,
-        small_file_bytes: SmallFileBytes,
-        is_confirmed: bool,
-    ) -> FsResult<()> {
-        let keys = self.read_state(|r| {
-            files.retain(|file| {
-                matches!(r.preview_file_data_loss(*file, small_file_bytes), Ok(Some(_)))
-            });
-            r.deletes_waiting_for(&files)
-        })?;
-        let listed = keys.iter().take(NodeAbandonReport::FILES_MAX);
-        report.merge(NodeAbandonReport {
-            restored_count: keys.len() as u64,
-            restored_paths: listed.map(|key| format!("/{}", self.key_text(key))).collect(),
-            ..NodeAbandonReport::default()
-        });
-        if !is_confirmed {
-            return Ok(());
-        }
-        for some in keys.chunks(INODES_ABANDONED_PER_COMMAND_MAX) {
-            let revert = Command::Revert { inodes: Vec::new(), deletes: some.to_vec() };
-            self.submit_server_command(revert).await?;
-        }
-        Ok(())
-    }
-
-    /// Adds to `report` what these files would lose with their unflushed data.
-    pub(crate) fn add_to_data_loss_report<'a>(
-        &self,
-        report: &mut NodeAbandonReport,
-        inodes_at_risk: impl Iterator<Item = &'a InodeId>,
-        small_file_bytes: SmallFileBytes,
-    ) -> FsResult<()> {
-        for inode in inodes_at_risk {
-            let found = self
-                .voter
-                .read_local_state(|_, r| r.preview_file_data_loss(*inode, small_file_bytes))
-                .map_err(fs_error)??;
-            let Some(file) = found else { continue };
-            match file.recoverable_size_bytes.filter(|_| file.has_dir_entry) {
-                Some(_) => report.reverted += 1,
-                None => report.lost += 1,
-            }
-            if report.files.len() < NodeAbandonReport::FILES_MAX {
-                let path = match file.has_dir_entry {
-                    true => self.path_text(*inode),
-                    false => format!("an open file without a name (inode {inode})"),
-                };
-                let stored_bytes = file.recoverable_size_bytes.filter(|_| file.has_dir_entry);
-                report.files.push(FileAtRiskOfLoss {
-                    path,
-                    bytes: file.current_size_bytes,
-                    stored_bytes,
-                });
-            }
-        }
-        Ok(())
     }
 }

@@ -174,13 +174,13 @@ impl MetadataShardService {
                 self.admin.shutdown.resume_service().await.map(|()| AdminReply::Done)
             }
             AdminCall::Abandon { node, yes } => Ok(AdminReply::Abandoned(
-                self.nodes.abandon_lost_node_if_confirmed(node, yes).await?,
+                self.flusher.abandon_lost_node_if_confirmed(node, yes).await?,
             )),
             AdminCall::StoreLost { node } => {
                 self.nodes.abandon_job_data_on_lost_node(node).await.map(|()| AdminReply::Done)
             }
             AdminCall::ForgetNode { node } => {
-                self.nodes.forget_node(node).await.map(|()| AdminReply::Done)
+                self.flusher.forget_node(node).await.map(|()| AdminReply::Done)
             }
             AdminCall::Check(check) => {
                 Ok(AdminReply::Check(self.admin.fsck.start_or_poll_fsck(check).await?))

@@ -157,7 +157,7 @@ impl MetadataShardService {
             } => {
                 self.wait_for_map(map).await?;
                 ShardReply::Abandoned(
-                    self.nodes
+                    self.flusher
                         .abandon_dirty_data_if_confirmed(node, sequence_at_expiry, yes)
                         .await?,
                 )

@@ -1,8 +1,8 @@
 //! Takes back a rename, a delete or an attribute change for which S3 keeps refusing the request
 //! (PROTOCOL R98). Unflushed file data is dropped only with an operator's consent (R258).
 //!
-//! Nothing in the bucket changes. The namespace forgets the change, and the next revalidation
-//! against S3 shows each object under its old key again.
+//! Nothing in the bucket changes. The namespace forgets the change, and the leader's next
+//! listing shows each object under its old key again.
 
 use crate::StateReader;
 use crate::bucket::key_state::ExpectedObject;
@@ -25,6 +25,8 @@ pub struct UnflushedInodeChange {
     /// The S3 key to which the flush must write the inode, which is the key of the inode's current
     /// path. `None` if the inode has no such key, for example because it is unlinked.
     pub target_s3_key: Option<String>,
+    /// The S3 key of the object that the inode has now, if it has one.
+    pub object_s3_key: Option<String>,
     /// Whether S3 already has all the file's bytes, perhaps at a temporary key.
     pub is_whole_in_s3: bool,
     /// Whether S3 has them under a name, so that the command `Revert` loses no data.
@@ -71,6 +73,7 @@ impl StateReader<'_> {
             dirtied_at: n.dirtied_at,
             ctime: n.ctime,
             target_s3_key,
+            object_s3_key: n.layout.backing_object.as_ref().map(|object| object.key.clone()),
             is_whole_in_s3: is_whole_in_s3(&n),
             can_revert: can_revert_change_without_loss(&n),
             bucket: n.bucket_of_own_object(),

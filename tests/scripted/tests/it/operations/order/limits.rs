@@ -92,6 +92,36 @@ fn the_old_checkpoint_returns_if_the_node_with_the_new_one_is_given_up() {
     });
 }
 
+/// No comparison with the bucket would ever show these names.
+#[test]
+fn restored_files_have_their_names_when_the_node_is_given_up() {
+    run(async |rig| {
+        let client = start(rig, plan()).await;
+        client.set_xattr("run", b"user.ebb.outside", b"never").await;
+        client.mkdir("run/dir").await;
+        let removed = ["run/dir/old", "run/old"];
+        for path in removed {
+            client.write(path, SHARD).await;
+        }
+        rig.flush().await;
+        disturb(rig, "shard", Denied);
+        client.write("run/shard", SHARD).await;
+        for path in removed {
+            client.unlink(path).await;
+        }
+        client.try_rmdir("run/dir").await.expect("rmdir");
+        client.disconnect().await;
+        let node = rig.status().await.map.nodes[0].id;
+        rig.cluster().nodes()[0].lose_power();
+        sleep(2 * STORE_TIME_MAX).await;
+        rig.admin(AdminCall::Abandon { node, yes: true }).await;
+        let client = rig.library().await;
+        for path in removed {
+            assert!(client.exists(path).await, "{path} is missing, so a new file would conflict");
+        }
+    });
+}
+
 /// Makes a new file that needs no data node, so that only its waiters fill the node.
 async fn write_inline_shard(rig: &Rig, client: &Client) {
     let (dir, data) = (client.stat("run").await, METADATA.to_vec());
