@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import harness
@@ -114,6 +115,15 @@ def test_down_looks_for_writers_again_after_its_flush():
         refused(down.result(), 5, "are open for writing")
         writer.communicate(b"\n")
         check((mount / "log").read_text() == "first\nsecond\n", "the whole file")
+
+
+@slow
+def test_silent_mounts_do_not_keep_a_cluster_running():
+    """Asked in turn, they would outlast the shutdown's lease."""
+    with cluster(nodes=1) as c, ExitStack() as paused:
+        for server in [server_of(c.mount(f"m{i}")) for i in range(4)]:
+            paused.enter_context(paused_process(server))
+        c.ebb("down")
 
 
 @slow

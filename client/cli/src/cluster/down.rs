@@ -2,6 +2,7 @@
 
 use super::local::cluster_dir_if_local;
 use crate::jobs::commands as jobs;
+use crate::mount::commands::{has_writers, local_mount_points};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
@@ -16,6 +17,7 @@ use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
+use futures::future::join_all;
 use nix::sys::signal::{Signal, kill};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -93,7 +95,7 @@ pub(crate) async fn shut_down_cluster(
         }
         return Err(CliError::no_cluster(why));
     };
-    let mounts = crate::mount::commands::local_mount_points(cli).await;
+    let mounts = local_mount_points(cli).await;
     if args.keep {
         kill(pid, Signal::SIGTERM)
             .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
@@ -165,7 +167,7 @@ async fn shut_down_remote_cluster(cli: &GlobalOptions, args: &DownArgs) -> Resul
             "--keep needs no command for this cluster: just stop the servers on their machines",
         ));
     }
-    let mounts = crate::mount::commands::local_mount_points(cli).await;
+    let mounts = local_mount_points(cli).await;
     block_writes_and_flush(cli, args, &mounts, None).await?;
     if cli.json {
         return output::print_json(&serde_json::json!({ "down": false, "flushed": true }));
@@ -213,12 +215,16 @@ async fn block_writes_and_flush(
         flush_until_clean(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
     spinner.finish_and_clear();
     if flushed.is_ok() {
-        // The first check may have fallen between two files of a program such as `cp -r`.
-        flushed = ensure_no_writers(mounts).await;
-    }
-    if flushed.is_ok() && !args.abandon && !cli.json {
-        // A failure to print must not leave the shutdown halfway.
-        let _ = crate::files::flush::print_recent_conflicts(&meta).await;
+        let conflicts = async {
+            if !args.abandon && !cli.json {
+                // A failure to print must not leave the shutdown halfway.
+                let _ = crate::files::flush::print_recent_conflicts(&meta).await;
+            }
+        };
+        // The first check may have fallen between two files of a program such as `cp -r`. Both
+        // steps run together, to end within the shutdown's lease.
+        let (no_writers, ()) = tokio::join!(ensure_no_writers(mounts), conflicts);
+        flushed = no_writers.and(ensure_not_interrupted(&interrupted));
     }
     // `down_file` has no content, so that it can be created even on a full disk.
     let create = |file: &Path| {
@@ -290,12 +296,10 @@ async fn flush_until_clean(
                 return Err(error.with_line(advice));
             }
         };
-        // Act on Ctrl-C only here, between two `AdminCall::Shutdown` calls. A shutdown call that is
+        // Act on Ctrl-C only between two `AdminCall::Shutdown` calls. A shutdown call that is
         // still running may give up the cluster's ownership of the bucket. That must not happen
         // after an interrupt, when the caller has allowed writes again.
-        if interrupted.load(Ordering::Relaxed) {
-            return Err(CliError::data_at_risk("interrupted; the cluster still runs"));
-        }
+        ensure_not_interrupted(interrupted)?;
         if report.dirty_inode_count == 0 {
             return Ok(());
         }
@@ -334,16 +338,23 @@ async fn flush_until_clean(
 /// Fails if a program writes to one of `mounts`, because the bucket would get only the beginning of
 /// its file.
 async fn ensure_no_writers(mounts: &[String]) -> Result<(), CliError> {
-    for mount in mounts {
-        if crate::mount::commands::has_writers(mount).await {
-            let why = format!("files in {mount} are open for writing; the cluster still runs.");
-            return Err(CliError::data_at_risk(why).with_line(&format!(
-                "Stop the programs that `fuser -vm {mount}` lists. If there are none, the mount is \
-                 still sending closed files: see `ebb status`, and try again."
-            )));
-        }
+    let replies = join_all(mounts.iter().map(|mount| has_writers(mount))).await;
+    let Some((mount, _)) = mounts.iter().zip(replies).find(|(_, is_written)| *is_written) else {
+        return Ok(());
+    };
+    let why = format!("files in {mount} are open for writing; the cluster still runs.");
+    Err(CliError::data_at_risk(why).with_line(&format!(
+        "Stop the programs that `fuser -vm {mount}` lists, and run `ebb down`. If there are none, \
+         the mount is still sending closed files: see `ebb status`."
+    )))
+}
+
+/// Fails if the user has pressed Ctrl-C.
+fn ensure_not_interrupted(interrupted: &AtomicBool) -> Result<(), CliError> {
+    match interrupted.load(Ordering::Relaxed) {
+        true => Err(CliError::data_at_risk("interrupted; the cluster still runs")),
+        false => Ok(()),
     }
-    Ok(())
 }
 
 /// Fails if the cluster has running jobs (directories of temporary files), because a shutdown would

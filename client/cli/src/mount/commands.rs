@@ -24,6 +24,8 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 const UMOUNT_QUEUE_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long `ebb down` waits for a mount to finish its closes.
 const LAST_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it waits for the mount's reply. That must fit into the lease of a shutdown (R102).
+const WRITERS_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const MOUNT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The command-line arguments of `ebb mount`.
@@ -248,24 +250,31 @@ pub(crate) async fn local_mount_points(cli: &GlobalOptions) -> Vec<String> {
     of_cluster
 }
 
-/// Whether a program has a file open for writing in the mount. A mount that doesn't answer counts
-/// as having none: it can't write either.
+/// Whether a program has a file open for writing in the mount. A mount that doesn't tell in time
+/// counts as having none, so that a dead mount can't keep its cluster running.
 pub(crate) async fn has_writers(mount: &str) -> bool {
-    // The kernel reports a file's last close after close(2) has returned.
-    let deadline = Instant::now() + LAST_CLOSE_TIMEOUT;
-    loop {
-        let ((reply, replied), mount) = (tokio::sync::oneshot::channel(), PathBuf::from(mount));
-        // The runtime would wait for a blocked task of its own when the program ends.
-        std::thread::spawn(move || _ = reply.send(MountStats::read(&mount)));
-        match tokio::time::timeout(LAST_CLOSE_TIMEOUT, replied).await {
-            Ok(Ok(Ok(stats))) if stats.client.files_open_for_writing > 0 => {}
-            _ => return false,
-        }
+    let ((reply, replied), mount) = (tokio::sync::oneshot::channel(), PathBuf::from(mount));
+    // The runtime would wait for a blocked task of its own when the program ends.
+    std::thread::spawn(move || {
+        _ = reply.send(has_writers_after(LAST_CLOSE_TIMEOUT, || MountStats::read(&mount)));
+    });
+    matches!(tokio::time::timeout(WRITERS_CHECK_TIMEOUT, replied).await, Ok(Ok(Ok(true))))
+}
+
+/// Whether a mount still has a file open for writing after `timeout`. Blocks until it has none. The
+/// kernel reports a file's last close only after close(2) has returned.
+pub(super) fn has_writers_after<E>(
+    timeout: Duration,
+    read_stats: impl Fn() -> Result<MountStats, E>,
+) -> Result<bool, E> {
+    let deadline = Instant::now() + timeout;
+    while read_stats()?.client.files_open_for_writing > 0 {
         if Instant::now() >= deadline {
-            return true;
+            return Ok(true);
         }
-        tokio::time::sleep(MOUNT_STATE_POLL_INTERVAL).await;
+        std::thread::sleep(MOUNT_STATE_POLL_INTERVAL);
     }
+    Ok(false)
 }
 
 /// Runs the command `ebb umount`.

@@ -11,7 +11,7 @@
 //! If the cluster hasn't confirmed everything, those processes stay, and go on sending. Only
 //! a container's first process kills them, and waits until they are gone (R263).
 
-use super::commands::{MOUNT_STATE_POLL_INTERVAL, MountProcess, unmount};
+use super::commands::{MOUNT_STATE_POLL_INTERVAL, MountProcess, has_writers_after, unmount};
 use ebb_cli::child::{CaughtSignals, cluster_environment, exit_code};
 use ebb_cli::exit::CliError;
 use ebb_cli::signals::is_signal_ignored;
@@ -162,28 +162,22 @@ async fn sync_unless_interrupted(root: File, signals: &mut CaughtSignals) -> Res
 }
 
 fn sync_and_check(root: &File) -> Result<(), String> {
-    let stats = || match MountStats::read_through(root) {
-        Ok(stats) => Ok(stats.client),
-        Err(e) => Err(format!("the mount's processes have ended ({e})")),
-    };
-    let sync = || match (root.sync_all(), stats()?) {
+    let has_ended = |e| format!("the mount's processes have ended ({e})");
+    let stats = || MountStats::read_through(root).map_err(has_ended);
+    let sync = || match (root.sync_all(), stats()?.client) {
         (_, stats) if stats.has_ever_lost_data => Err("writes or other changes were lost".into()),
         (Err(e), _) => Err(format!("the cluster has not confirmed the last changes ({e})")),
         (Ok(()), _) => Ok(()),
     };
     sync()?;
-    // The kernel reports a file's last close after close(2) has returned.
-    let deadline = Instant::now() + WRITERS_TIMEOUT;
-    while stats()?.files_open_for_writing > 0 {
-        if Instant::now() >= deadline {
-            sync()?;
-            let why = "a program outlives the command, and has a file open for writing; make the \
-                       command wait for that program";
-            return Err(why.into());
-        }
-        std::thread::sleep(MOUNT_STATE_POLL_INTERVAL);
+    let has_writers = has_writers_after(WRITERS_TIMEOUT, stats)?;
+    sync()?;
+    if has_writers {
+        let why = "a program outlives the command, and has a file open for writing; make the \
+                   command wait for that program";
+        return Err(why.into());
     }
-    sync()
+    Ok(())
 }
 
 /// Ends the mount's processes, even if a program still has its working directory in the mount.
