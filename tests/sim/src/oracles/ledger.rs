@@ -85,6 +85,11 @@ impl Ledger {
         all.into_iter().filter(|(_, receipt)| !receipt.has_no_effect()).collect()
     }
 
+    /// Whether `path` has ever had a file.
+    pub fn has_had_file(&self, path: &str) -> bool {
+        self.bindings(path).iter().any(|(file, _)| file.is_some())
+    }
+
     /// Returns what the running process may assume about a path that it writes.
     pub fn state(&self, path: &str) -> PathState {
         let Some((file, receipt)) = self.bindings(path).pop() else { return PathState::Absent };

@@ -158,12 +158,22 @@ pub(super) async fn create(client: &Rc<Client>, path: &str, size: u64) -> Result
     }
 }
 
+/// Whether an error may mean that a removed file has come back, because data was given up (R283).
+/// The path's state is unknown from then on.
+fn is_restored(client: &Client, error: &ClientError) -> bool {
+    matches!(error, ClientError::Fs(FsError::Exists)) && client.shared.cluster.may_have_lost_data()
+}
+
 pub(super) async fn create_with(client: &Rc<Client>, path: &str, range: Range<u64>) -> Result<()> {
     use Filling::*;
     const FILLINGS: [Filling; 5] = [SecondOpen, CloseEmptyAndOpen, Truncate, Allocate, Append];
     let (file, receipt) = (FileModel::empty(), Receipt::begin());
+    let had_file = client.shared.ledger.has_had_file(path);
     client.shared.ledger.record(path, Some(&file), &receipt);
-    let OpenResult { mut handle, attr, .. } = client.create(path, CREATE_NEW).await?;
+    let OpenResult { mut handle, attr, .. } = match client.create(path, CREATE_NEW).await {
+        Err(error) if had_file && is_restored(client, &error) => return Ok(()),
+        created => created?,
+    };
     let (fs, inode) = (&client.fs, attr.inode);
     let reopen = || client.call("open with O_TRUNC", fs.open(inode, TRUNCATE));
     let filling = if client.plan.is_mount && rng().random() { pick(&FILLINGS) } else { Write };
@@ -439,10 +449,12 @@ async fn link(client: &Rc<Client>, path: &str, new_path: &str, file: &Rc<FileMod
         return Ok(());
     }
     let ((dir, name), receipt) = (client.parent(new_path).await?, Receipt::begin());
+    let had_file = client.shared.ledger.has_had_file(new_path);
     client.shared.ledger.record(new_path, Some(file), &receipt);
     let link = async |inode| client.fs.link(inode, dir.inode, &name).await;
     match call_on_inode(client, path, format!("link {path} as {new_path}"), link).await.transpose()
     {
+        Some(Err(error)) if had_file && is_restored(client, &error) => Ok(()),
         Some(linked) => {
             settle_unless_cross_device(client, (path, new_path), &receipt, linked.map(drop))
         }
