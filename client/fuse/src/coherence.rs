@@ -20,7 +20,9 @@ use crate::open_files::{DirectOverwrite, ReadAtEnd, UNKNOWN_THREAD};
 use crate::processes::{ThreadActivity, ThreadWatch, finished_read_count};
 use crate::shim::MountState;
 use crate::threads::{PAGE_THREADS, POLLING_THREADS};
-use crate::truncates::{begin_attr_change, wait_for_attr_change};
+use crate::truncates::{
+    begin_attr_change, wait_for_attr_change, wait_for_short_read, wait_until_settled,
+};
 use bytes::Bytes;
 use ebb_client::{Attr, FileHandle, InodeId, Result};
 use std::sync::{Arc, Weak};
@@ -159,7 +161,12 @@ impl MountState {
         let files = &self.kernel_cache.open_files;
         let Some(lock) = files.growth_lock(node, size) else { return false };
         let _one_at_a_time = lock.lock().await;
-        let Some(growth) = files.begin_growth(node, size) else { return false };
+        let Some(mut growth) = files.begin_growth(node, size) else { return false };
+        // After another client's truncate, the kernel may still have a larger size (R262).
+        let must_settle = growth.follows_shrink && size < files.size_max(node);
+        if must_settle {
+            wait_until_settled(|| files.are_attrs_settled(node)).await;
+        }
         let read =
             async { self.fs.reader_without_readahead(growth.handle)?.read(size - 1..size).await };
         let last_byte = match tokio::time::timeout(LAST_BYTE_TIMEOUT, Box::pin(read)).await {
@@ -173,7 +180,10 @@ impl MountState {
         let steps = move || {
             let (files, this_thread) =
                 (&s.kernel_cache.open_files, ThreadWatch::of_this_thread().map(Arc::new));
-            begin_attr_change(files, node, 0);
+            let is_settled = must_settle && files.try_settle_growth(node, &mut growth);
+            if !is_settled {
+                begin_attr_change(files, node, 0);
+            }
             if let Some(thread) = &this_thread {
                 files.set_read_barrier(node, growth.old_size, thread);
             }
@@ -190,6 +200,9 @@ impl MountState {
             {
                 s.device().try_store_in_page_cache(node, size - 1, &byte);
                 drop(this_thread);
+                if is_settled {
+                    wait_for_short_read(files, node, size);
+                }
                 // The store may have waited for its page until after a truncate. It may also have
                 // left a page without bytes, which the kernel wouldn't read by a readahead (R262).
                 s.drop_pages(node, size - 1, 1);

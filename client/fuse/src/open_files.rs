@@ -100,8 +100,13 @@ struct KernelOpenFile {
     /// The ranges of the reads that were refused since then. The kernel had locked their pages, so
     /// a further read of these has begun after the refusal.
     refused_ranges: Vec<Range<u64>>,
+    /// The new size of a settled [`Growth`], if that was the last change. The kernel takes the size
+    /// from each read that gets this far, or has no larger one.
+    settled_growth_size: Option<u64>,
     /// Each [`ShortRead`] has a clone.
     short_reads: Arc<()>,
+    /// The lowest offset at which a short read has ended, since the file last had none.
+    short_read_end_min: u64,
     /// Whether a read(2) has asked for the file's size.
     was_read_at_end: bool,
     reading_threads: ReadingThreads,
@@ -134,7 +139,18 @@ impl KernelOpenFile {
         let former = self.size_max;
         (self.size_max, self.attrs_changed_at) = (former.max(size), Some(Instant::now()));
         self.refused_ranges.clear();
+        self.settled_growth_size = None;
         former
+    }
+
+    /// Whether each change of the attributes had reached the kernel when it began a request that
+    /// has arrived at `time`.
+    fn was_settled_at(&self, time: Instant) -> bool {
+        self.attrs_changed_at.is_none_or(|at| at + KERNEL_DELAY_MAX <= time)
+    }
+
+    fn is_settled(&self) -> bool {
+        !self.has_short_reads() && self.was_settled_at(Instant::now())
     }
 
     fn may_use_pages(&self) -> bool {
@@ -153,6 +169,8 @@ pub(crate) struct Growth {
     pub(crate) is_first: bool,
     /// Whether the file has become shorter since its last growth.
     pub(crate) follows_shrink: bool,
+    /// The time of the growth's first change, if all earlier changes had reached the kernel.
+    settled_at: Option<Instant>,
     resize_count: u64,
 }
 
@@ -305,6 +323,24 @@ impl KernelOpenFiles {
         self.with_file(node, record).unwrap_or(Some(size))
     }
 
+    /// Whether the file has no [`ShortRead`], and all changes have reached the kernel.
+    pub(crate) fn are_attrs_settled(&self, node: u64) -> bool {
+        self.with_file(node, |file| file.is_settled()).unwrap_or(true)
+    }
+
+    /// Records the first change of `growth`, which makes it *settled*. Returns `false`, and records
+    /// nothing, unless [`Self::are_attrs_settled`].
+    pub(crate) fn try_settle_growth(&self, node: u64, growth: &mut Growth) -> bool {
+        let settle = |file: &mut KernelOpenFile| {
+            if file.is_settled() {
+                file.record_attr_change(0);
+                (growth.settled_at, file.short_read_end_min) = (file.attrs_changed_at, u64::MAX);
+            }
+        };
+        self.with_file(node, settle);
+        growth.settled_at.is_some()
+    }
+
     /// Records that the read of `range` is refused.
     pub(crate) fn record_refusal(&self, node: u64, range: Range<u64>) {
         self.with_file(node, |file| {
@@ -314,12 +350,23 @@ impl KernelOpenFiles {
     }
 
     /// If a read of `range` repeats a refused one, returns a value that counts as a [`ShortRead`].
-    /// So a slow answer needn't be refused again.
+    /// So a slow answer needn't be refused again. A read of a settled growth's page counts, too.
     pub(crate) fn begin_repeated_read(&self, node: u64, range: Range<u64>) -> Option<Arc<()>> {
         self.with_file(node, |file| {
-            let is_repeated = file.has_short_reads() && file.was_refused(&range);
+            let is_repeated = file.has_short_reads() && file.was_refused(&range)
+                || file.settled_growth_size.is_some_and(|size| range.contains(&(size - 1)));
             is_repeated.then(|| Arc::clone(&file.short_reads))
         })?
+    }
+
+    /// Whether another read may be about to bring the kernel's size below the offset `end`.
+    pub(crate) fn expects_short_read_before(&self, node: u64, end: u64) -> bool {
+        let expects = |file: &mut KernelOpenFile| {
+            end < file.size_max
+                && (file.has_short_reads() && file.short_read_end_min < end
+                    || file.settled_growth_size.is_some_and(|size| size < end))
+        };
+        self.with_file(node, expects).unwrap_or(false)
     }
 
     /// Records that a read of `range` has found the file's end at the offset `end`. That ends a
@@ -333,10 +380,14 @@ impl KernelOpenFiles {
     ) -> Option<ShortRead> {
         self.with_file(node, |file| {
             let is_trusted = file.was_refused(&range)
-                || file.attrs_changed_at.is_none_or(|at| at + KERNEL_DELAY_MAX <= arrived_at);
+                || file.settled_growth_size.is_some_and(|size| size <= end)
+                || file.was_settled_at(arrived_at);
             (end < file.size_max).then(|| {
                 file.set_size(file.size.min(end));
                 file.resize_count += 1;
+                let is_alone = !file.has_short_reads();
+                file.short_read_end_min =
+                    if is_alone { end } else { file.short_read_end_min.min(end) };
                 if is_trusted && end == range.start && end > 0 {
                     // The file may end earlier. The kernel takes this size, and then ignores the
                     // right one from a read that is under way.
@@ -345,7 +396,7 @@ impl KernelOpenFiles {
                 ShortRead {
                     attrs_changed_at: file.attrs_changed_at,
                     is_trusted,
-                    is_alone: !file.has_short_reads(),
+                    is_alone,
                     was_read_at_end: file.was_read_at_end,
                     _counted: Arc::clone(&file.short_reads),
                 }
@@ -359,7 +410,10 @@ impl KernelOpenFiles {
         self.with_file(node, |file| {
             // A reply with the short read's size does that read's work. It must not make the mount
             // forget a refusal, because a program would get the error of a second one.
-            if size > file.size || !file.has_short_reads() && file.refused_ranges.is_empty() {
+            let has_trusted_reads = file.has_short_reads()
+                || !file.refused_ranges.is_empty()
+                || file.settled_growth_size.is_some();
+            if size > file.size || !has_trusted_reads {
                 file.record_attr_change(size);
             }
             if size > file.size && !file.may_use_pages()
@@ -448,6 +502,7 @@ impl KernelOpenFiles {
                 handle,
                 is_first,
                 follows_shrink: file.has_shrunk,
+                settled_at: None,
                 resize_count: file.resize_count,
             })
         })?
@@ -461,7 +516,10 @@ impl KernelOpenFiles {
                 file.resize_count == growth.resize_count && file.size < growth.new_size;
             if is_current {
                 (file.size, file.has_shrunk) = (growth.new_size, false);
+                let is_settled =
+                    growth.settled_at.is_some_and(|at| Some(at) == file.attrs_changed_at);
                 file.record_attr_change(growth.new_size);
+                file.settled_growth_size = is_settled.then_some(growth.new_size);
             }
             is_current
         };
@@ -542,6 +600,33 @@ mod tests {
             overtake(&files);
             assert!(!files.try_finish_growth(NODE, &growth));
         }
+    }
+
+    #[test]
+    fn a_read_of_a_settled_growths_page_is_trusted_until_another_change() {
+        let is_trusted = |before: fn(&KernelOpenFiles), after: fn(&KernelOpenFiles), end| {
+            let files = KernelOpenFiles::default();
+            files.record_open(NODE, FileHandle(1), READER, 4_000);
+            files.lower_size(NODE, 0);
+            let mut growth = files.begin_growth(NODE, 1_000).expect("a growth");
+            assert!(files.try_settle_growth(NODE, &mut growth));
+            before(&files);
+            let arrived_at = Instant::now();
+            assert!(files.try_finish_growth(NODE, &growth));
+            files.record_sent_size(NODE, 1_000);
+            after(&files);
+            files.begin_short_read(NODE, 0..4_096, end, arrived_at).expect("short").is_trusted
+        };
+        let (nothing, change) = (
+            |_: &_| (),
+            |files: &KernelOpenFiles| {
+                files.record_attr_change(NODE, 0);
+            },
+        );
+        assert!(is_trusted(nothing, nothing, 1_000));
+        assert!(!is_trusted(nothing, nothing, 500), "the store may have raised the size");
+        assert!(!is_trusted(change, nothing, 1_000));
+        assert!(!is_trusted(nothing, change, 1_000));
     }
 
     #[test]

@@ -12,6 +12,8 @@
 //!
 //! A program does get the error if the kernel reads a page that is in its cache without bytes. A
 //! failed readahead leaves such pages, and so does a growth. So the mount drops them at once.
+//! Readers hurry to a growth's page, though. So the first growth after a truncate waits for earlier
+//! changes, and drops its page later. A read of that page needn't fail.
 
 use crate::coherence::{
     STARVED_THREAD_TIMEOUT, UNKNOWN_READER_DELAY, wait_at_read_barrier, wait_until_thread_has_run,
@@ -36,6 +38,8 @@ use tokio::time::{sleep, sleep_until, timeout};
 const TRUNCATE_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a change of the kernel's attributes waits for short reads.
 const SHORT_READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a growth or an empty read waits for other short reads and changes.
+const SETTLE_TIMEOUT: Duration = KERNEL_DELAY_MAX.saturating_mul(4);
 /// Interval at which such a change, or a refused read, checks whether it must still wait.
 const SHORT_READ_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -71,6 +75,22 @@ pub(crate) async fn wait_for_attr_change(files: &KernelOpenFiles, node: u64, siz
     }
 }
 
+/// Waits until `is_settled` returns `true`, or for [`SETTLE_TIMEOUT`].
+pub(crate) async fn wait_until_settled(is_settled: impl Fn() -> bool) {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    while !is_settled() && Instant::now() < deadline {
+        sleep(SHORT_READ_POLL_INTERVAL).await;
+    }
+}
+
+/// Blocks for a while, unless a short read brings the kernel's size down to `size` bytes.
+pub(crate) fn wait_for_short_read(files: &KernelOpenFiles, node: u64, size: u64) {
+    let deadline = Instant::now() + KERNEL_DELAY_MAX;
+    while size < files.size_max(node) && Instant::now() < deadline {
+        std::thread::sleep(SHORT_READ_POLL_INTERVAL);
+    }
+}
+
 impl MountState {
     /// Records this mount's truncate to `size` bytes, before its reply. A growth may be about to
     /// store its byte, which would raise the kernel's size again, so the reply waits for that.
@@ -101,6 +121,10 @@ impl MountState {
         let is_short = !is_direct
             && (end < read.size_max
                 || end <= last_page && files.try_raise_inherited_size_max(node, last_page + 1));
+        if is_short && bytes.is_empty() {
+            // This read's size would make the kernel ignore the right one, from an earlier page.
+            wait_until_settled(|| !files.expects_short_read_before(node, end)).await;
+        }
         let begin = || files.begin_short_read(node, range(), end, read.arrived_at);
         let Some(short) = is_short.then(begin).flatten() else {
             return reply.send_result("read", Ok(bytes));
