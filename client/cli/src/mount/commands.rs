@@ -250,15 +250,28 @@ pub(crate) async fn local_mount_points(cli: &GlobalOptions) -> Vec<String> {
     of_cluster
 }
 
-/// Whether a program has a file open for writing in the mount. A mount that doesn't tell in time
-/// counts as having none, so that a dead mount can't keep its cluster running.
+/// Whether a program has a file open for writing in the mount. If the mount is slow, its last reply
+/// counts. One that never replies has no writers, so a dead mount can't keep its cluster running.
 pub(crate) async fn has_writers(mount: &str) -> bool {
-    let ((reply, replied), mount) = (tokio::sync::oneshot::channel(), PathBuf::from(mount));
+    let mount = PathBuf::from(mount);
+    has_writers_within(WRITERS_CHECK_TIMEOUT, move || MountStats::read(&mount)).await
+}
+
+async fn has_writers_within<E>(
+    timeout: Duration,
+    read_stats: impl Fn() -> Result<MountStats, E> + Send + 'static,
+) -> bool {
+    let (reply, mut replies) = tokio::sync::watch::channel(false);
     // The runtime would wait for a blocked task of its own when the program ends.
     std::thread::spawn(move || {
-        _ = reply.send(has_writers_after(LAST_CLOSE_TIMEOUT, || MountStats::read(&mount)));
+        _ = has_writers_after(LAST_CLOSE_TIMEOUT, || {
+            let stats = read_stats();
+            reply.send_replace(stats.as_ref().is_ok_and(|s| s.client.files_open_for_writing > 0));
+            stats
+        });
     });
-    matches!(tokio::time::timeout(WRITERS_CHECK_TIMEOUT, replied).await, Ok(Ok(Ok(true))))
+    _ = tokio::time::timeout(timeout, async { while replies.changed().await.is_ok() {} }).await;
+    *replies.borrow()
 }
 
 /// Whether a mount still has a file open for writing after `timeout`. Blocks until it has none. The
@@ -340,5 +353,28 @@ pub(crate) fn unmount(dir: &Path, lazy: bool) -> Result<(), CliError> {
             message => Err(CliError::new(format!("cannot unmount {}: {message}", dir.display()))),
         },
         Err(e) => Err(CliError::new(format!("cannot run fusermount3: {e}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::mpsc;
+
+    /// The mount gives these counts of writers, and then hangs.
+    async fn has_writers_before_hang(counts: &[u64]) -> bool {
+        let (replies, next_reply) = mpsc::channel();
+        for count in counts {
+            let mut stats = MountStats::default();
+            stats.client.files_open_for_writing = *count;
+            replies.send(stats).expect("queued");
+        }
+        has_writers_within(Duration::from_secs(1), move || next_reply.recv()).await
+    }
+
+    #[tokio::test]
+    async fn the_last_reply_of_a_slow_mount_counts() {
+        let [busy, idle, dead] = [&[1][..], &[1, 0], &[]].map(has_writers_before_hang);
+        assert_eq!(tokio::join!(busy, idle, dead), (true, false, false));
     }
 }
