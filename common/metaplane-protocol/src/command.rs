@@ -178,7 +178,8 @@ pub enum Command {
         command_sequence_at_lease_end: u64,
         /// The inodes whose unflushed writes are discarded. An inode is skipped if `node` can't
         /// have the only copy of any of its data. It is also skipped while it is being uploaded, or
-        /// renamed into another metadata shard.
+        /// renamed into another metadata shard. All are skipped while a later delete waits for one
+        /// of them (R283).
         inodes: Vec<InodeId>,
     },
     /// Removes an unreachable data node from the cluster map. Refused while the node may have the
@@ -450,7 +451,7 @@ pub enum Command {
     AssignZone(#[rkyv(with = Needs<2>)] ZoneAssignment),
     /// Drops the data of these files that S3 lacks, with an operator's consent (R258). Each file
     /// comes with the time since which it is dirty. Skips a file that was flushed meanwhile, or is
-    /// being uploaded.
+    /// being uploaded. Skips all files while a later delete waits for one of them (R283).
     DropStuckData(#[rkyv(with = Needs<2>)] Vec<(InodeId, crate::UnixNanos)>),
     /// Records whether another cluster has taken the first bucket (R266).
     SetBucketLost(#[rkyv(with = Needs<2>)] bool),

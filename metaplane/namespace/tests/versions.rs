@@ -73,6 +73,25 @@ fn stuck_data_is_dropped_only_if_it_is_the_data_that_was_given_up() {
 }
 
 #[test]
+fn stuck_data_stays_until_a_later_delete_is_taken_back() {
+    let mut w = World::new();
+    let s = w.session();
+    w.put_file(s, InodeId::ROOT, "old", b"checkpoint 1");
+    w.settle_all();
+    let file = w.put_file(s, InodeId::ROOT, "new", b"checkpoint 2");
+    let change = w.read().unflushed_change(file).expect("readable").expect("dirty");
+    let drop_data = Command::DropStuckData(vec![(file, change.dirtied_at)]);
+    let has_data = |w: &World| w.lookup(InodeId::ROOT, "new").expect("found").inode == file;
+
+    w.unlink(s, InodeId::ROOT, "old").expect("unlink");
+    w.done(drop_data.clone());
+    assert!(has_data(&w));
+    w.done(Command::Revert { inodes: Vec::new(), deletes: vec!["old".into()] });
+    w.done(drop_data);
+    assert!(!has_data(&w));
+}
+
+#[test]
 fn the_kept_data_of_one_path_adds_up_in_one_line_of_the_bill() {
     let mut w = World::new();
     let line = |path: &str, kept| BillLine {

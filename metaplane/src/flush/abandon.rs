@@ -24,6 +24,14 @@ use std::time::Duration;
 const IN_FLIGHT_UPLOAD_WAIT_MAX: Duration = Duration::from_secs(60);
 const IN_FLIGHT_UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The removed files that come back because other files are given up (R283).
+#[derive(Default)]
+pub(super) struct RestoredFiles {
+    pub(super) keys: BTreeSet<String>,
+    /// There may be millions of deletes, so they are read again only if a new one has come.
+    has_read_all_deletes: bool,
+}
+
 impl Flusher {
     /// Reports which files would lose data if a data node never returns. With `is_confirmed`, also
     /// declares that data lost, and removes the node from the cluster map.
@@ -113,15 +121,17 @@ impl Flusher {
             self.node_manager.dirty_inodes_only_on_node(node, sequence_at_expiry)?;
         let mut report = NodeAbandonReport::default();
         self.add_to_data_loss_report(&mut report, inodes_at_risk.iter(), SmallFileBytes::Keep)?;
-        let files = Vec::from_iter(inodes_at_risk.iter().copied());
-        let restored = self
-            .restore_removed_files(&mut report, files, SmallFileBytes::Keep, is_confirmed)
-            .await?;
         if !is_confirmed {
+            let files = Vec::from_iter(inodes_at_risk);
+            let keys = self.read_state(|r| r.deletes_waiting_for(&files, SmallFileBytes::Keep))?;
+            report.merge(self.report_of_restored(&BTreeSet::from_iter(keys)));
             return Ok(report);
         }
-        let abandoned = self.abandon_inodes(node, sequence_at_expiry, inodes_at_risk).await;
-        self.bucket_manager.import_restored_names(&restored).await;
+        let mut restored = RestoredFiles::default();
+        let abandoned =
+            self.abandon_inodes(node, sequence_at_expiry, inodes_at_risk, &mut restored).await;
+        self.bucket_manager.import_restored_names(&restored.keys).await;
+        report.merge(self.report_of_restored(&restored.keys));
         abandoned.map(|()| report)
     }
 
@@ -131,10 +141,12 @@ impl Flusher {
         node: NodeId,
         sequence_at_expiry: u64,
         mut inodes_at_risk: BTreeSet<InodeId>,
+        restored: &mut RestoredFiles,
     ) -> FsResult<()> {
         let begun = Instant::now();
         while !inodes_at_risk.is_empty() {
             let inodes: Vec<InodeId> = inodes_at_risk.into_iter().collect();
+            self.restore_removed_files(&inodes, SmallFileBytes::Keep, restored).await?;
             for batch in inodes.chunks(INODES_ABANDONED_PER_COMMAND_MAX) {
                 let inodes = batch.to_vec();
                 self.submit_server_command(Command::AbandonInodes {
@@ -148,7 +160,11 @@ impl Flusher {
                 self.node_manager.dirty_inodes_only_on_node(node, sequence_at_expiry)?;
             if !inodes_at_risk.is_empty() {
                 if begun.elapsed() > IN_FLIGHT_UPLOAD_WAIT_MAX {
-                    return Err(retry_later_error("files are still being stored in S3; try again"));
+                    return Err(retry_later_error(&format!(
+                        "files are still being stored or removed; try again. {} removed files are \
+                         back, and the leader's log lists them",
+                        restored.keys.len()
+                    )));
                 }
                 self.loop_wakeups.s3_key_ops_due.notify_one();
                 tokio::time::sleep(IN_FLIGHT_UPLOAD_POLL_INTERVAL).await;
@@ -168,31 +184,36 @@ impl Flusher {
         self.abandon_lost_node_if_confirmed(node, true).await.map(drop)
     }
 
-    /// Adds to `report` the removed files whose deletes wait for one of the `files` that are about
-    /// to lose their data. With `is_confirmed`, takes these deletes back (R283), and returns their
-    /// keys. The caller imports these only after the loss, so that no new delete comes in between.
+    /// Takes back the deletes that wait for one of the `files` that are about to lose their data
+    /// (R283), and adds their keys to `restored`. The caller imports these only after the loss, so
+    /// that no program can remove them again in between.
     pub(super) async fn restore_removed_files(
         &self,
-        report: &mut NodeAbandonReport,
-        mut files: Vec<InodeId>,
+        files: &[InodeId],
         small_file_bytes: SmallFileBytes,
-        is_confirmed: bool,
-    ) -> FsResult<BTreeSet<String>> {
-        let keys = self.read_state(|r| {
-            files.retain(|file| {
-                matches!(r.preview_file_data_loss(*file, small_file_bytes), Ok(Some(_)))
-            });
-            r.deletes_waiting_for(&files)
-        })?;
+        restored: &mut RestoredFiles,
+    ) -> FsResult<()> {
+        if std::mem::replace(&mut restored.has_read_all_deletes, true)
+            && !self.read_state(|r| r.has_delete_after(files, small_file_bytes))?
+        {
+            return Ok(());
+        }
+        let keys = self.read_state(|r| r.deletes_waiting_for(files, small_file_bytes))?;
+        for key in keys.iter().take(NodeAbandonReport::FILES_MAX) {
+            tracing::warn!(key = %self.key_text(key), of = keys.len(), "a delete is taken back");
+        }
+        // A command that fails may have been applied.
+        restored.keys.extend(keys.iter().cloned());
+        self.submit_reverts(&[], &keys).await.map(drop)
+    }
+
+    /// Returns a report of the removed files with these keys, which come back.
+    pub(super) fn report_of_restored(&self, keys: &BTreeSet<String>) -> NodeAbandonReport {
         let listed = keys.iter().take(NodeAbandonReport::FILES_MAX);
-        report.merge(NodeAbandonReport {
+        NodeAbandonReport {
             restored_count: keys.len() as u64,
             restored_paths: listed.map(|key| format!("/{}", self.key_text(key))).collect(),
             ..NodeAbandonReport::default()
-        });
-        match is_confirmed {
-            true => self.submit_reverts(&[], &keys).await,
-            false => Ok(BTreeSet::new()),
         }
     }
 

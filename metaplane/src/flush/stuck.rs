@@ -6,6 +6,7 @@
 //! stuck data until it has tried to upload that data.
 
 use super::Flusher;
+use super::abandon::RestoredFiles;
 use super::flusher::FLUSH_BATCH_INODES_MAX;
 use crate::base::fs_error;
 use crate::nodes::abandon::INODES_ABANDONED_PER_COMMAND_MAX;
@@ -13,7 +14,7 @@ use ebb_dataplane_protocol::{BucketId, InodeId, VolumeId};
 use ebb_metaplane_protocol::admin::NodeAbandonReport;
 use ebb_metaplane_protocol::{Command, FsResult, UnixNanos};
 use ebb_namespace::SmallFileBytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -74,6 +75,10 @@ pub(crate) struct ShareStates {
 /// A file with stuck data, and the time since which it is dirty.
 type StuckFile = (InodeId, UnixNanos);
 
+fn inodes_of(files: &[StuckFile]) -> Vec<InodeId> {
+    files.iter().map(|(inode, _)| *inode).collect()
+}
+
 impl Flusher {
     pub(crate) fn share_states(&self) -> MutexGuard<'_, ShareStates> {
         self.flush_tracker.share_states.lock().unwrap_or_else(PoisonError::into_inner)
@@ -122,32 +127,32 @@ impl Flusher {
             .collect();
         files.sort_unstable();
         files = self.files_still_stuck_below(top, &files).await?;
-        let mut report = NodeAbandonReport::default();
-        let inodes = files.iter().map(|(inode, _)| *inode).collect();
-        let restored = self
-            .restore_removed_files(&mut report, inodes, SmallFileBytes::Drop, is_confirmed)
-            .await?;
         if !is_confirmed {
-            for (inode, _) in &files {
+            let inodes = inodes_of(&files);
+            let keys = self.read_state(|r| r.deletes_waiting_for(&inodes, SmallFileBytes::Drop))?;
+            let mut report = self.report_of_restored(&BTreeSet::from_iter(keys));
+            for inode in &inodes {
                 report.merge(self.report_of_loss(inode)?);
                 tokio::task::yield_now().await;
             }
             return Ok(report);
         }
-        let report = self.drop_stuck_files(top, files, report).await;
-        self.bucket_manager.import_restored_names(&restored).await;
+        let mut restored = RestoredFiles::default();
+        let report = self.drop_stuck_files(top, files, &mut restored).await;
+        self.bucket_manager.import_restored_names(&restored.keys).await;
         report
     }
 
-    /// Drops the data of `files`, which are at or below `top`, and adds them to `report`.
+    /// Drops the data of `files`, which are at or below `top`.
     async fn drop_stuck_files(
         &self,
         top: InodeId,
         mut files: Vec<StuckFile>,
-        mut report: NodeAbandonReport,
+        restored: &mut RestoredFiles,
     ) -> FsResult<NodeAbandonReport> {
-        let mut last_progress = Instant::now();
+        let (mut report, mut last_progress) = (NodeAbandonReport::default(), Instant::now());
         while !files.is_empty() && last_progress.elapsed() < DROP_WAIT_MAX {
+            self.restore_removed_files(&inodes_of(&files), SmallFileBytes::Drop, restored).await?;
             for some in files.chunks(INODES_ABANDONED_PER_COMMAND_MAX) {
                 self.drop_and_report(some, &mut report).await?;
             }
@@ -158,6 +163,7 @@ impl Flusher {
             }
             files = left;
         }
+        report.merge(self.report_of_restored(&restored.keys));
         Ok(NodeAbandonReport { done: files.is_empty(), ..report })
     }
 

@@ -11,7 +11,8 @@
 //! 3. If the group has an in-sync backup, `replicas.rs` promotes that backup to primary.
 //! 4. Otherwise, if S3 has all of the group's data, `replacement.rs` gives the group to another
 //!    node.
-//! 5. Otherwise the group waits, until the node returns or its data is given up (`abandon.rs`).
+//! 5. Otherwise the group waits, until the node returns or its data is given up: that of jobs by
+//!    `abandon.rs`, and the rest by an operator (`flush/abandon.rs`).
 //!
 //! When a live primary is replaced, `windows.rs` copies the entries by which retried writes are
 //! recognised to the new primary. `bucket_reach.rs` keeps the primary roles away from a node that

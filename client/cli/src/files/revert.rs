@@ -86,8 +86,9 @@ async fn drop_stuck_data(cli: &GlobalOptions, path: &str, yes: bool) -> Result<(
     }
     if yes && !report.done {
         return Err(CliError::s3(
-            "some files keep their data, because they are being uploaded, or a metadata shard \
-             doesn't answer. Try again. Without --yes, this lists them",
+            "some files keep their data, because they are being uploaded, a program keeps \
+             removing files near them, or a metadata shard doesn't answer. Try again. Without \
+             --yes, this lists them",
         ));
     }
     Ok(())

@@ -5,9 +5,12 @@ use super::order::{
     ChangeId, QUEUE_DELAY_NS, Rank, RemovalSpans, UnstoredChange, queue_prefix, removal_spans_key,
 };
 use crate::StateReader;
+use crate::bucket::key_state::S3ObjectMutation;
+use crate::nodes::abandon::SmallFileBytes;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, codec};
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
+use std::collections::BTreeMap;
 
 /// Number of records that [`StateReader::queued_changes`] reads at once.
 const CHANGES_PER_SCAN: usize = 16;
@@ -29,8 +32,18 @@ impl StateReader<'_> {
         scope: &str,
         rank: Rank,
     ) -> impl Iterator<Item = FsResult<(UnixNanos, ChangeId)>> + '_ {
+        self.queued_changes_since(scope, rank, UnixNanos(i64::MIN))
+    }
+
+    fn queued_changes_since(
+        &self,
+        scope: &str,
+        rank: Rank,
+        since: UnixNanos,
+    ) -> impl Iterator<Item = FsResult<(UnixNanos, ChangeId)>> + '_ {
         let mut from = queue_prefix(scope, rank);
         let (store, offset, end) = (self.0, from.len(), prefix_upper_bound(&from));
+        from.extend(time_to_sortable_bytes(since));
         let pages = std::iter::from_fn(move || {
             let page = store.scan(&from, &end, CHANGES_PER_SCAN, false);
             from = successor_key(&page.last()?.0);
@@ -111,27 +124,73 @@ impl StateReader<'_> {
         self.are_entries_write_through(dir)
     }
 
-    /// Returns the keys whose deletes wait for one of these files (R283).
-    pub fn deletes_waiting_for(&self, files: &[InodeId]) -> FsResult<Vec<String>> {
-        let mut first_by_scope = std::collections::BTreeMap::new();
-        for inode in files {
-            let Some(file) = self.unstored_change(&ChangeId::Store(*inode))? else { continue };
-            let first = first_by_scope.entry(file.scope).or_insert(file.first);
-            *first = file.first.min(*first);
+    /// Returns, for each scope, the earliest `first` of those `files` that would lose data.
+    fn first_losses(
+        &self,
+        files: &[InodeId],
+        small_file_bytes: SmallFileBytes,
+    ) -> FsResult<BTreeMap<String, UnixNanos>> {
+        let mut first_by_scope = BTreeMap::new();
+        for &inode in files {
+            if let Some(file) = self.unstored_change(&ChangeId::Store(inode))?
+                && self.preview_file_data_loss(inode, small_file_bytes)?.is_some()
+            {
+                let first = first_by_scope.entry(file.scope).or_insert(file.first);
+                *first = file.first.min(*first);
+            }
         }
+        Ok(first_by_scope)
+    }
+
+    /// A new file of the same name needs the object's etag for its upload.
+    fn can_take_delete_back(&self, s3_key: &str) -> FsResult<bool> {
+        Ok(self.can_forget_s3_object(s3_key)? && !self.is_s3_key_needed_by_inode(s3_key)?)
+    }
+
+    /// Whether another request for the key is running, after which its delete can be taken back. A
+    /// request in doubt doesn't count, because the bucket may never answer again (R258).
+    fn is_delete_delayed(&self, s3_key: &str) -> FsResult<bool> {
+        let request = self.stored_s3_key_state(s3_key)?.and_then(|state| state.in_flight_request);
+        Ok(request.is_some_and(|r| !r.is_outcome_unknown && r.mutation != S3ObjectMutation::Delete))
+    }
+
+    /// Returns the keys whose deletes must be taken back before these files are given up (R283).
+    pub fn deletes_waiting_for(
+        &self,
+        files: &[InodeId],
+        small_file_bytes: SmallFileBytes,
+    ) -> FsResult<Vec<String>> {
         let mut keys = Vec::new();
-        for (scope, first) in first_by_scope {
+        for (scope, first) in self.first_losses(files, small_file_bytes)? {
             for queued in self.queued_changes(&scope, Rank::Delete) {
                 let Some(delete) = self.unstored_change(&queued?.1)? else { continue };
-                // A new file of the same name needs the object's etag for its upload.
                 if self.horizon_of(&delete)? >= first
-                    && !self.is_s3_key_needed_by_inode(&delete.s3_key)?
+                    && self.can_take_delete_back(&delete.s3_key)?
                 {
                     keys.push(delete.s3_key);
                 }
             }
         }
         Ok(keys)
+    }
+
+    /// Whether a delete has come that the leader may have missed in [`Self::deletes_waiting_for`].
+    /// Reads no delete from before these files, because there may be millions.
+    pub fn has_delete_after(
+        &self,
+        files: &[InodeId],
+        small_file_bytes: SmallFileBytes,
+    ) -> FsResult<bool> {
+        for (scope, first) in self.first_losses(files, small_file_bytes)? {
+            for queued in self.queued_changes_since(&scope, Rank::Delete, first) {
+                if let (_, ChangeId::Delete(s3_key)) = queued?
+                    && (self.can_take_delete_back(&s3_key)? || self.is_delete_delayed(&s3_key)?)
+                {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     /// Whether a record of [`ORDER_TABLE`] describes no pending change, for `ebb fsck`.

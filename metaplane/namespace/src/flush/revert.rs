@@ -96,6 +96,12 @@ impl StateReader<'_> {
             || self.is_dir_in_subtree(n.parent, top) == Ok(true);
         Ok(is_below && has_data_to_drop(&n, dirtied_at))
     }
+
+    /// Whether the object at `s3_key` backs no inode, and no request for that key is in flight.
+    pub(super) fn can_forget_s3_object(&self, s3_key: &str) -> FsResult<bool> {
+        let Some(state) = self.stored_s3_key_state(s3_key)? else { return Ok(false) };
+        Ok(state.in_flight_request.is_none() && self.inode_backed_by_s3_key(s3_key)?.is_none())
+    }
 }
 
 impl CommandContext<'_> {
@@ -109,8 +115,13 @@ impl CommandContext<'_> {
     }
 
     /// Gives each file its last object back, or marks it as lost, as after the loss of a node.
-    /// Skips a file whose upload is running. An upload that is in doubt stays with its key.
+    /// Skips a file whose upload is running. An upload that is in doubt stays with its key. Does
+    /// nothing until the deletes that wait for the files are taken back (R283).
     pub(crate) fn drop_stuck_data(&mut self, files: &[(InodeId, UnixNanos)]) -> FsResult<()> {
+        let inodes = Vec::from_iter(files.iter().map(|(inode, _)| *inode));
+        if self.reader().has_delete_after(&inodes, SmallFileBytes::Drop)? {
+            return Ok(());
+        }
         for &(inode, dirtied_at) in files {
             let Some(mut n) = self.reader().find_inode(inode)? else { continue };
             if !has_data_to_drop(&n, dirtied_at) {
@@ -188,9 +199,7 @@ impl CommandContext<'_> {
     /// a request for the key is in flight.
     pub(crate) fn forget_unreferenced_s3_object(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.reader().stored_s3_key_state(s3_key)? else { return Ok(()) };
-        if state.in_flight_request.is_some()
-            || self.reader().inode_backed_by_s3_key(s3_key)?.is_some()
-        {
+        if !self.reader().can_forget_s3_object(s3_key)? {
             return Ok(());
         }
         (state.expected_s3_object, state.needs_delete) = (ExpectedObject::Absent, false);

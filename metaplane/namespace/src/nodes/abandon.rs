@@ -159,7 +159,8 @@ impl StateReader<'_> {
 
 impl CommandContext<'_> {
     /// Drops the unflushed data of each file in `inodes`, if the lost `node` may have held the only
-    /// copy of some of that data. Skips a file whose upload to S3 is still in flight.
+    /// copy of some of that data. Skips a file whose upload to S3 is still in flight. Does nothing
+    /// until the deletes that wait for the files are taken back (R283).
     ///
     /// `lease_end_command_sequence` is the number of commands that had been applied when the node's
     /// lease ended. A file that was first opened for writing after that can't have data on the
@@ -170,6 +171,9 @@ impl CommandContext<'_> {
         lease_end_command_sequence: u64,
         inodes: &[InodeId],
     ) -> FsResult<()> {
+        if self.reader().has_delete_after(inodes, SmallFileBytes::Keep)? {
+            return Ok(());
+        }
         let groups = self.reader().pgs_only_on_node(node)?;
         for &id in inodes {
             let mut held = false;

@@ -171,15 +171,19 @@ impl World {
         }
     }
 
+    /// Advances the clock a little. A lost request lands in the last moment at which it may.
+    pub fn pass_time(&mut self) {
+        self.now += 2 * STEP_NS;
+        while let Some(i) = self.zombies.iter().position(|z| self.now + 20 * STEP_NS > z.1) {
+            self.zombie_acts(i, true);
+        }
+    }
+
     /// Stores everything in S3, without faults; panics if that doesn't end.
     pub fn settle_all(&mut self) {
         for _ in 0..200 {
             self.reap();
-            self.now += 2 * STEP_NS;
-            // The last moment at which it may land.
-            while let Some(i) = self.zombies.iter().position(|z| self.now + 20 * STEP_NS > z.1) {
-                self.zombie_acts(i, true);
-            }
+            self.pass_time();
             while !self.flights.is_empty() {
                 self.flight_done(0, Fate::Fine, false);
             }

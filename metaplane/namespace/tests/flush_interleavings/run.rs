@@ -579,7 +579,9 @@ impl Run {
         }
         let names: BTreeMap<InodeId, String> = w.tree().into_iter().collect();
         let mut given_up = BTreeMap::new();
+        let mut rounds = 0..200;
         while !held(w).is_empty() {
+            rounds.next().expect("the files are given up in the end");
             let inodes: Vec<InodeId> = held(w).into_iter().collect();
             let refused =
                 w.apply(Command::RemoveNode { node, command_sequence_at_lease_end: cut_off });
@@ -604,6 +606,13 @@ impl Run {
                 given_up.insert(*id, (base, inline_bytes.map(|_| inline_data.0)));
             }
             had.extend(inodes.iter().map(|id| (*id, w.xattrs(*id))));
+            // This run has no order in the bucket, so it sends the deletes that R283 waits for.
+            let keep = ebb_namespace::SmallFileBytes::Keep;
+            if w.read().has_delete_after(&inodes, keep).expect("readable") {
+                w.pass_time();
+                w.run_final_checks();
+                w.begin_deletes(10_000);
+            }
             w.done(Command::AbandonInodes { node, command_sequence_at_lease_end: cut_off, inodes });
             // Settles the uploads in flight.
             w.crash_leader();

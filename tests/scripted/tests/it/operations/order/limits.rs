@@ -17,6 +17,7 @@ use ebb_sim::os::now;
 use ebb_sim::s3::FaultKind::{Delay, Denied, Hold, SlowDown};
 use ebb_sim::s3::S3Faults;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -118,6 +119,48 @@ fn restored_files_have_their_names_when_the_node_is_given_up() {
         let client = rig.library().await;
         for path in removed {
             assert!(client.exists(path).await, "{path} is missing, so a new file would conflict");
+        }
+    });
+}
+
+#[test]
+fn files_that_are_removed_while_a_node_is_given_up_stay_in_the_bucket() {
+    run(async |rig| {
+        let client = start(rig, plan()).await;
+        let old = Vec::from_iter((0..40).map(|number| format!("run/old-{number}")));
+        for path in &old {
+            client.write(path, SHARD).await;
+        }
+        rig.flush().await;
+        disturb(rig, "shard", Denied);
+        client.write("run/shard", SHARD).await;
+        client.disconnect().await;
+        let node = rig.status().await.map.nodes[0].id;
+        rig.cluster().nodes()[0].lose_power();
+        sleep(2 * STORE_TIME_MAX).await;
+        let client = rig.library().await;
+        let shard = client.stat("run/shard").await.inode;
+        let (mut removed_before_loss, has_begun) = (Vec::new(), Notify::new());
+        let remove = async {
+            for path in &old {
+                client.unlink(path).await;
+                client.sync().await;
+                if client.stat("run/shard").await.inode == shard {
+                    removed_before_loss.push(path);
+                    has_begun.notify_one();
+                }
+            }
+        };
+        let abandon = async {
+            has_begun.notified().await;
+            rig.admin(AdminCall::Abandon { node, yes: true }).await
+        };
+        let (reply, ()) = tokio::join!(abandon, remove);
+        let AdminReply::Abandoned(report) = reply else { panic!("no report, but {reply:?}") };
+        sleep(MINUTE).await;
+        for path in removed_before_loss {
+            assert!(rig.has(path, SHARD), "{path} is deleted");
+            assert!(report.restored_paths.contains(&format!("/{path}")), "{path}: {report:?}");
         }
     });
 }
