@@ -413,6 +413,33 @@ def test_200_uploads_of_1_gib_and_readers_that_stall_need_less_than_512_mib():
         return f"{peak} MiB"
 
 
+@slow
+def test_a_body_that_comes_byte_by_byte_keeps_no_buffer_for_each_byte():
+    chunked = CHUNKED | {"x-amz-decoded-content-length": str(MIB)}
+    form = "content-type: application/x-www-form-urlencoded\r\ncontent-length: 30000"
+    heads = {
+        "a chunk": lambda s: s.head("PUT", "/ebb/f", 2 * MIB, chunked) + b"100000\r\n",
+        "XML": lambda s: s.head("POST", "/ebb?delete=", MIB, {"content-md5": "A" * 22 + "=="}),
+        "a login": lambda s: f"POST / HTTP/1.1\r\nhost: {s.host}\r\n{form}\r\n\r\n".encode(),
+    }
+    growths = {}
+    for kind, head in heads.items():
+        with cluster(nodes=1) as c, contextlib.ExitStack() as stack:
+            signer, before = Signer(c), peak_mib(c.pid("gateway"))
+            connections = [stack.enter_context(signer.connect()) for _ in range(50)]
+            for connection in connections:
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                connection.sendall(head(signer))
+            for _ in range(500):
+                for connection in connections:
+                    connection.sendall(b" ")
+                # The passing of time is the workload: each byte is a piece of its own.
+                time.sleep(0.003)
+            growths[kind] = peak_mib(c.pid("gateway")) - before
+    check(max(growths.values()) < 48, f"the gateway has grown by so many MiB: {growths}")
+    return f"MiB: {growths}"
+
+
 def test_a_marker_that_is_longer_than_a_key_costs_no_more_than_a_key():
     with cluster(nodes=1) as c:
         signer = Signer(c)

@@ -33,6 +33,8 @@ use tokio::time::{Instant, Sleep};
 /// Number of body bytes that the S3 library s3s may buffer for each request without being charged
 /// to the gateway's memory limit.
 const UNCHARGED_BUFFER_BYTES_MAX: usize = 128 << 10;
+/// Number of bytes that a buffered piece of a body costs besides its data.
+const PIECE_OVERHEAD_BYTES: usize = 128;
 /// Maximum size in bytes of an XML request body. A list of 10,000 parts with checksums has about 2
 /// MiB.
 const XML_BODY_BYTES_MAX: usize = 4 << 20;
@@ -165,9 +167,8 @@ impl RequestContext {
     /// no longer buffers them.
     pub(crate) fn release_buffered_bytes(&self, bytes: usize) {
         let mut state = lock(&self.0);
-        // Subtract an extra 1,024 bytes for the header of an `aws-chunked` chunk. The header was
-        // added to `buffered_bytes` when it arrived, but s3s strips it, so it is never part of
-        // `bytes`.
+        // The extra 1,024 bytes cover the piece's overhead, and the header of an `aws-chunked`
+        // chunk. That header was charged when it arrived, but s3s strips it.
         state.buffered_bytes = state.buffered_bytes.saturating_sub(bytes + 1_024);
         state.try_resize_buffer_reservation();
     }
@@ -179,12 +180,17 @@ impl RequestContext {
         state.xml_parse_permits.clone().filter(|_| is_large)
     }
 
-    fn charge_buffered_bytes(&self, bytes: usize) -> S3Result<()> {
+    /// Charges a `piece` of the body to the memory limit, and returns it for s3s.
+    fn charge_piece(&self, piece: Bytes) -> S3Result<Bytes> {
         let mut state = lock(&self.0);
-        state.buffered_bytes += bytes;
-        let why =
-            || s3_error!(SlowDown, "no memory for this body now: send smaller chunks or parts");
-        state.try_resize_buffer_reservation().then_some(()).ok_or_else(why)
+        let is_accumulating = state.buffered_bytes > 0;
+        state.buffered_bytes += piece.len() + PIECE_OVERHEAD_BYTES;
+        if !state.try_resize_buffer_reservation() {
+            let why = "no memory for this body now: send smaller chunks or parts";
+            return Err(s3_error!(SlowDown, "{why}"));
+        }
+        // Even a piece of one byte keeps one of hyper's read buffers alive.
+        Ok(if is_accumulating { Bytes::copy_from_slice(&piece) } else { piece })
     }
 
     /// Stores an error of the request body, to be sent as the reply. Returns only a placeholder
@@ -260,10 +266,9 @@ impl hyper::body::Body for IdleAndMemoryLimitedBody {
         };
         let frame = frame.map_err(|e| s3_error!(IncompleteBody, "the body ended early: {e}"));
         let was_large_xml = this.request_context.semaphore_if_large_xml().is_some();
-        let frame = frame.and_then(|frame| {
-            this.request_context
-                .charge_buffered_bytes(frame.data_ref().map_or(0, Bytes::len))
-                .map(|()| frame)
+        let frame = frame.and_then(|frame| match frame.into_data() {
+            Ok(piece) => this.request_context.charge_piece(piece).map(Frame::data),
+            Err(trailers) => Ok(trailers),
         });
         match frame {
             Ok(frame)

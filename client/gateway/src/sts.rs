@@ -112,16 +112,24 @@ async fn issue_token_for_login(
     token.with_caveat(Caveat::Until(expires_at_s)).map_err(S3Error::internal_error)
 }
 
+/// Reads a login's body. Copies each piece, which would keep one of hyper's read buffers alive.
+/// `None`: the body is too long, or ends early.
+async fn read_body(body: Incoming) -> Option<Vec<u8>> {
+    let (mut body, mut bytes) = (Limited::new(body, BODY_BYTES_MAX), Vec::new());
+    while let Some(frame) = body.frame().await {
+        bytes.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
+    }
+    Some(bytes)
+}
+
 async fn exchange_jwt_for_token(
     gateway: &Gateway,
     request: hyper::Request<Incoming>,
     proved: &mut Option<OidcIdentity>,
 ) -> S3Result<(Token, String)> {
     let (head, body) = request.into_parts();
-    let body =
-        tokio::time::timeout(LOGIN_STEP_TIMEOUT, Limited::new(body, BODY_BYTES_MAX).collect())
-            .await;
-    let body = body.ok().and_then(Result::ok).ok_or_else(|| s3_error!(IncompleteBody))?.to_bytes();
+    let body = tokio::time::timeout(LOGIN_STEP_TIMEOUT, read_body(body)).await;
+    let body = body.ok().flatten().ok_or_else(|| s3_error!(IncompleteBody))?;
     let query = head.uri.query().unwrap_or_default().as_bytes();
     let field = |wanted: &str| {
         let mut fields = form_urlencoded::parse(&body).chain(form_urlencoded::parse(query));
