@@ -105,7 +105,8 @@ def test_pip_makes_one_change_at_the_leader_for_five_renames():
 @large
 def test_pip_install_pandas_makes_one_change_at_the_leader_for_five_renames():
     """Many of the compiled modules are staged, and pip computes between them."""
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "-q"]
+    # Without -I, the modules would be compiled into the PYTHONPYCACHEPREFIX of run.py.
+    pip = [sys.executable, "-Im", "pip", "--disable-pip-version-check", "-q"]
     with cluster(s3="any", nodes=1, size="1GiB", flush_after_ms=5000) as c:
         m, wheels = c.mount(), c.dir.parent / "wheels"
         download = [*pip, "download", "--only-binary", ":all:", "-d", wheels, "pandas"]
