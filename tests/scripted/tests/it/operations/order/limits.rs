@@ -138,11 +138,16 @@ fn files_that_are_removed_while_a_node_is_given_up_stay_in_the_bucket() {
         let node = rig.status().await.map.nodes[0].id;
         rig.cluster().nodes()[0].lose_power();
         sleep(2 * STORE_TIME_MAX).await;
-        let client = rig.library().await;
-        let shard = client.stat("run/shard").await.inode;
-        let (mut removed_before_loss, has_begun) = (Vec::new(), Notify::new());
-        let remove = async {
-            for path in &old {
+        let shard = rig.library().await.stat("run/shard").await.inode;
+        // Many clients remove files, so that a delete comes between the leader's two steps.
+        let mut removers = Vec::new();
+        for paths in old.chunks(4) {
+            removers.push((rig.library().await, paths));
+        }
+        let has_begun = &Notify::new();
+        let remove = futures::future::join_all(removers.iter().map(async |(client, paths)| {
+            let mut removed_before_loss = Vec::new();
+            for path in *paths {
                 client.unlink(path).await;
                 client.sync().await;
                 if client.stat("run/shard").await.inode == shard {
@@ -150,15 +155,16 @@ fn files_that_are_removed_while_a_node_is_given_up_stay_in_the_bucket() {
                     has_begun.notify_one();
                 }
             }
-        };
+            removed_before_loss
+        }));
         let abandon = async {
             has_begun.notified().await;
             rig.admin(AdminCall::Abandon { node, yes: true }).await
         };
-        let (reply, ()) = tokio::join!(abandon, remove);
+        let (reply, removed_before_loss) = tokio::join!(abandon, remove);
         let AdminReply::Abandoned(report) = reply else { panic!("no report, but {reply:?}") };
         sleep(MINUTE).await;
-        for path in removed_before_loss {
+        for path in removed_before_loss.concat() {
             assert!(rig.has(path, SHARD), "{path} is deleted");
             assert!(report.restored_paths.contains(&format!("/{path}")), "{path}: {report:?}");
         }
