@@ -12,8 +12,8 @@
 //!
 //! A program does get the error if the kernel reads a page that is in its cache without bytes. A
 //! failed readahead leaves such pages, and so does a growth. So the mount drops them at once.
-//! Readers hurry to a growth's page, though. So the first growth after a truncate waits for earlier
-//! changes, and drops its page later. A read of that page needn't fail.
+//! A busy reader can find a growth's page before that drop. So the first growth after a truncate
+//! waits for earlier changes, and drops its page later. A read of that page then needn't fail.
 
 use crate::coherence::{
     STARVED_THREAD_TIMEOUT, UNKNOWN_READER_DELAY, wait_at_read_barrier, wait_until_thread_has_run,

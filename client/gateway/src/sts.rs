@@ -112,7 +112,7 @@ async fn issue_token_for_login(
     token.with_caveat(Caveat::Until(expires_at_s)).map_err(S3Error::internal_error)
 }
 
-/// Reads a login's body. Copies each piece, which would keep one of hyper's read buffers alive.
+/// Reads a login's body. Copies the pieces, because each one keeps a read buffer of hyper alive.
 /// `None`: the body is too long, or ends early.
 async fn read_body(body: Incoming) -> Option<Vec<u8>> {
     let (mut body, mut bytes) = (Limited::new(body, BODY_BYTES_MAX), Vec::new());
