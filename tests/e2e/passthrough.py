@@ -574,7 +574,8 @@ def test_nothing_is_frozen_while_the_previous_release_could_take_the_mount_over(
         c.ebb("upgrade", "finish")
         c.ebb("mount", "--upgrade", m)
         skip_without_passthrough(m)
-        open_frozen(m / "f").close()
+        # Only an open under a lease is frozen, and a new server process has none at first.
+        wait_for("a frozen open", lambda: head(m / "f") == b"old" and stats(m)["frozen_opens"])
 
 
 @slow
