@@ -69,10 +69,9 @@ fn choose_io(
     open_files: u64,
 ) -> Result<IoSetting, SetupError> {
     let check_setup = |config: &NodeConfig| {
-        // With threads, the connections of all cores share the process' limit of open files.
+        // On both backends, the connections of all cores share the process' limit of open files.
         let total = conns_max.saturating_mul(config.cores.into());
-        let is_short = config.io == IoSetting::Threads && u64::from(total) > open_files;
-        let conns_max = if is_short { total } else { conns_max };
+        let conns_max = if u64::from(total) > open_files { total } else { conns_max };
         ebb_ring::check_setup(&ReactorConfig { conns_max, ..ring_config(config) })
     };
     match (check_setup(config), config.io) {

@@ -61,10 +61,11 @@ def test_a_cluster_works_with_a_hard_limit_of_1024_open_files():
         check((c.mount("other") / "f").read_bytes() == data, "the file")
 
 
-def test_a_node_with_threads_refuses_more_cores_than_its_open_files_allow():
-    with cluster(start=False, nodes=1, cores_per_node=4, io="threads") as c:
-        said = c.up(inside=["prlimit", "--nofile=1024"], ok=False)
-        check(said.returncode != 0 and "ulimit -n" in said.stderr, said.stderr)
+def test_a_node_refuses_more_cores_than_its_open_files_allow():
+    for io in "auto", "threads":
+        with cluster(start=False, nodes=1, cores_per_node=4, io=io) as c:
+            said = c.up(inside=["prlimit", "--nofile=1024"], ok=False)
+            check(said.returncode != 0 and "ulimit -n" in said.stderr, f"{io}: {said.stderr}")
 
 
 @slow

@@ -1,11 +1,14 @@
-//! Listening sockets. Each has one multishot accept, which is restarted when the backend ends it.
+//! Listening sockets. The backend reports that connections wait, and the reactor accepts them.
 //!
 //! The number of connections is bounded (I9): if `conns_max` connections are open, a further
-//! connection is accepted and closed at once. After a failure such as EMFILE, accepting pauses for
-//! a moment instead of spinning.
+//! connection is accepted and closed at once. A multishot accept of io_uring wouldn't keep that
+//! bound: it gives a descriptor to each waiting connection before the reactor can close one.
+//!
+//! After a failure such as EMFILE, accepting pauses for a moment instead of spinning.
 
+use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -14,8 +17,11 @@ use crate::error::{OpRejectReason, RejectedOp};
 use crate::event::Event;
 use crate::op::{CancelTarget, Op};
 use crate::reactor::Reactor;
+use crate::setup::errno_of;
 use crate::slab::SlabKey;
 
+/// Maximum number of connections that a listener accepts in one turn of the event loop.
+const ACCEPTS_PER_TURN_MAX: usize = 64;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Identifies one of the reactor's listening sockets. The default names no socket.
@@ -23,8 +29,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct ListenerId(pub(crate) SlabKey);
 
 pub(crate) struct Listener {
-    // Keeps the socket's descriptor open while the fixed-file table refers to it.
-    _socket: TcpListener,
+    /// Non-blocking. It stays open while the fixed-file table refers to it.
+    socket: TcpListener,
     ops_in_flight: u32,
     is_closing: bool,
     /// When to accept again after a failure.
@@ -54,27 +60,25 @@ impl Reactor {
                 returned_input: socket,
             });
         }
-        // On a non-blocking socket, io_uring would return EAGAIN instead of waiting.
-        if let Err(e) = socket.set_nonblocking(false) {
-            let errno = Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO));
-            return Err(RejectedOp { reason: OpRejectReason::Os(errno), returned_input: socket });
+        if let Err(e) = socket.set_nonblocking(true) {
+            let reason = OpRejectReason::Os(errno_of(&e));
+            return Err(RejectedOp { reason, returned_input: socket });
         }
         let fd = socket.as_raw_fd();
-        let listener =
-            Listener { _socket: socket, ops_in_flight: 0, is_closing: false, resume_at: None };
+        let listener = Listener { socket, ops_in_flight: 0, is_closing: false, resume_at: None };
         let key = match self.listeners.insert(listener) {
             Ok(key) => key,
             Err(l) => {
                 return Err(RejectedOp {
                     reason: OpRejectReason::NoCapacity,
-                    returned_input: l._socket,
+                    returned_input: l.socket,
                 });
             }
         };
         if let Err(errno) = self.ring.set_fixed_file(self.fixed_files.listener_index(key), fd) {
             return match self.listeners.remove(key) {
                 Some(l) => {
-                    Err(RejectedOp { reason: OpRejectReason::Os(errno), returned_input: l._socket })
+                    Err(RejectedOp { reason: OpRejectReason::Os(errno), returned_input: l.socket })
                 }
                 None => unreachable!("the listener was inserted above"),
             };
@@ -116,30 +120,20 @@ impl Reactor {
         self.listeners.get(key).is_none_or(|l| l.is_closing)
     }
 
-    /// Handles a completion of the accept operation; `more`: further ones will follow.
+    /// Handles the end of a wait for connections, and starts the next wait.
     pub(crate) fn on_accept_completion(
         &mut self,
         key: SlabKey,
         listener: SlabKey,
         res: i32,
-        more: bool,
     ) -> Option<Op> {
-        if res >= 0 {
-            // SAFETY: a non-negative accept result is a descriptor that the kernel made for this
-            // process just now and that no other code has.
-            let fd = unsafe { OwnedFd::from_raw_fd(res) };
-            self.adopt_accepted_stream(listener, TcpStream::from(fd));
-        }
-        if more {
-            return Some(Op::Accept { listener });
-        }
-        let errno = Errno::from_raw(if res < 0 { -res } else { 0 });
-        let closing = self.is_stopping || self.is_listener_closing(listener);
-        if !closing && matches!(res, 0..) {
-            self.ops_to_submit.push_back(key);
-            return Some(Op::Accept { listener });
-        }
-        if !closing {
+        if !self.is_stopping && !self.is_listener_closing(listener) {
+            let accepted =
+                if res < 0 { Err(Errno::from_raw(-res)) } else { self.accept_waiting(listener) };
+            let Err(errno) = accepted else {
+                self.ops_to_submit.push_back(key);
+                return Some(Op::Accept { listener });
+            };
             self.ready_events.push(Event::AcceptFailed { listener: ListenerId(listener), errno });
             if let Some(l) = self.listeners.get_mut(listener) {
                 l.resume_at = Some(Instant::now() + ACCEPT_RETRY_DELAY);
@@ -148,6 +142,21 @@ impl Reactor {
         }
         self.on_listener_op_finished(listener);
         None
+    }
+
+    /// Accepts one turn's share of the waiting connections. The others end the next wait.
+    fn accept_waiting(&mut self, listener: SlabKey) -> Result<(), Errno> {
+        for _ in 0..ACCEPTS_PER_TURN_MAX {
+            let Some(l) = self.listeners.get(listener) else { break };
+            match l.socket.accept() {
+                Ok((stream, _)) => self.adopt_accepted_stream(listener, stream),
+                Err(e) if e.kind() == ErrorKind::WouldBlock => break,
+                // Only this peer is gone.
+                Err(e) if e.kind() == ErrorKind::ConnectionAborted => {}
+                Err(e) => return Err(errno_of(&e)),
+            }
+        }
+        Ok(())
     }
 
     fn adopt_accepted_stream(&mut self, listener: SlabKey, stream: TcpStream) {

@@ -255,7 +255,7 @@ impl Reactor {
         }
         if let Some(result) = copied {
             self.ops_to_submit.pop_back();
-            self.complete_op(key, result, false);
+            self.complete_op(key, result);
             self.has_unreported_tmpfs_completion = true;
         }
         Ok(key)

@@ -69,6 +69,7 @@ pub(crate) enum Op {
     Send {
         conn: SlabKey,
     },
+    /// A wait for connections. The reactor accepts them when it has ended.
     Accept {
         listener: SlabKey,
     },
@@ -156,7 +157,7 @@ pub(crate) fn build_recv_entry(op: &mut RecvOp, t: FixedFileTable) -> Entry {
 }
 
 pub(crate) fn build_accept_entry(listener: SlabKey, t: FixedFileTable) -> Entry {
-    Entry::Socket { socket: t.listener_index(listener), call: SocketCall::Accept }
+    Entry::Socket { socket: t.listener_index(listener), call: SocketCall::Poll }
 }
 
 pub(crate) fn build_cancel_entry(target: CancelTarget, t: FixedFileTable) -> Entry {

@@ -328,9 +328,9 @@ impl Reactor {
             let limit = self.linked_timeout_of(key);
             if self.must_cancel_unsubmitted_op(key) {
                 self.ops_to_submit.pop_front();
-                self.complete_op(key, -libc::ECANCELED, false);
+                self.complete_op(key, -libc::ECANCELED);
                 if let Some(limit) = limit {
-                    self.complete_op(SlabKey::from_bits(limit.user_data), -libc::ECANCELED, false);
+                    self.complete_op(SlabKey::from_bits(limit.user_data), -libc::ECANCELED);
                 }
                 continue;
             }
@@ -407,14 +407,13 @@ impl Reactor {
         let mut cqes = std::mem::take(&mut self.cqes);
         for cqe in cqes.drain(..) {
             self.stats.completion_count += 1;
-            self.complete_op(SlabKey::from_bits(cqe.user_data), cqe.res, cqe.has_more);
+            self.complete_op(SlabKey::from_bits(cqe.user_data), cqe.res);
         }
         self.cqes = cqes;
     }
 
-    /// Handles one completion of an operation; removes the operation after its last one. `more`:
-    /// further completions will follow.
-    pub(crate) fn complete_op(&mut self, key: SlabKey, res: i32, more: bool) {
+    /// Handles the completion of an operation, which is then removed or submitted again.
+    pub(crate) fn complete_op(&mut self, key: SlabKey, res: i32) {
         let stopping = self.is_stopping;
         let Some(live) = self.ops.get_mut(key) else {
             self.stats.unknown_completion_count += 1;
@@ -422,7 +421,6 @@ impl Reactor {
             return;
         };
         let retry = matches!(Errno::from_raw(-res), Errno::EAGAIN | Errno::EINTR)
-            && !more
             && !stopping
             && live.retry_count < OP_RETRIES_MAX;
         let simple = matches!(
@@ -448,7 +446,7 @@ impl Reactor {
                 self.on_send_completion(conn, res);
                 None
             }
-            Op::Accept { listener } => self.on_accept_completion(key, listener, res, more),
+            Op::Accept { listener } => self.on_accept_completion(key, listener, res),
             Op::Connect(c) => {
                 self.on_connect_completion(&c, res);
                 None
@@ -480,7 +478,6 @@ impl Reactor {
                 }
             }
             None => {
-                debug_assert!(!more);
                 self.ops.remove(key);
             }
         }

@@ -5,7 +5,7 @@
 //! and `pool.rs` those on device files. All that owns memory, continues short transfers or closes
 //! connections is above this module, and is the same code for both backends.
 //!
-//! Both backends give each entry exactly one last completion. After it, they don't use the entry's
+//! Both backends give each entry exactly one completion. After it, they don't use the entry's
 //! memory.
 
 mod entry;
@@ -42,7 +42,7 @@ impl Ring {
     /// `false`, and adds nothing, if the queue has no room.
     ///
     /// # Safety
-    /// All memory that `entry` or `timeout` points to must stay valid until its last completion,
+    /// All memory that `entry` or `timeout` points to must stay valid until its completion,
     /// and so must the file that `entry` names. If the operation writes to that memory, nothing
     /// else may access it meanwhile.
     #[inline]

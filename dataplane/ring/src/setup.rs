@@ -246,7 +246,7 @@ fn probe_supported_opcodes(uring: &IoUring) -> Option<Probe> {
     Some(probe)
 }
 
-fn errno_of(e: &io::Error) -> Errno {
+pub(crate) fn errno_of(e: &io::Error) -> Errno {
     Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO))
 }
 

@@ -49,7 +49,7 @@ fn settle(reactor: &mut Reactor) {
 fn forge(reactor: &mut Reactor, res: i32) -> SlabKey {
     let key = reactor.ops_to_submit.pop_front().unwrap();
     assert!(reactor.ops_to_submit.is_empty());
-    reactor.complete_op(key, res, false);
+    reactor.complete_op(key, res);
     key
 }
 

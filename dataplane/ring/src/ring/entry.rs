@@ -63,8 +63,9 @@ pub(crate) enum SocketCall {
     Send {
         message: *const libc::msghdr,
     },
-    /// Completes once for each connection, until a completion comes without [`Cqe::has_more`].
-    Accept,
+    /// Completes when the socket is readable, at once if it is now. A listening socket is readable
+    /// while a connection waits.
+    Poll,
     Connect {
         address: *const SockaddrStorage,
     },
@@ -80,19 +81,16 @@ pub(crate) struct LinkedTimeout {
     pub(crate) timespec: *const Timespec,
 }
 
-/// One completion.
+/// The completion of an entry. Each entry has exactly one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cqe {
     pub(crate) user_data: u64,
     /// The system call's result, or a negative errno.
     pub(crate) res: i32,
-    /// Whether further completions of this entry will follow.
-    pub(crate) has_more: bool,
 }
 
 impl Cqe {
-    /// The last completion of an entry.
-    pub(super) fn last(user_data: u64, res: i32) -> Cqe {
-        Cqe { user_data, res, has_more: false }
+    pub(super) fn new(user_data: u64, res: i32) -> Cqe {
+        Cqe { user_data, res }
     }
 }

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
-use nix::sys::socket::{SockFlag, accept4};
 
 use super::entry::{Cqe, Entry, LinkedTimeout, SocketCall};
 use super::pool::DevicePool;
@@ -23,8 +23,6 @@ use crate::wake::Waker;
 
 /// Maximum number of sockets that one `epoll_wait` reports. The next one reports the others.
 const EPOLL_EVENTS_MAX: usize = 1024;
-/// Maximum number of connections that a listener accepts in one turn of the event loop.
-const ACCEPTS_PER_TURN_MAX: usize = 64;
 /// The epoll token of both eventfds. A socket's token is its index in the fixed-file table.
 const EVENTFD_TOKEN: u64 = u64::MAX;
 /// Longer time limits are cut to this, so that adding them to the clock can't overflow.
@@ -50,7 +48,7 @@ enum Submission {
 #[derive(Clone, Copy)]
 struct FileSlot {
     fd: RawFd,
-    /// A parked receive or accept.
+    /// A parked receive or poll.
     waits_to_read: Option<PendingCall>,
     /// A parked send or connect.
     waits_to_write: Option<PendingCall>,
@@ -145,7 +143,7 @@ impl EpollRing {
                 self.submissions.push_back(Submission::CancelSocket { user_data, socket });
             }
             Entry::CancelAll => self.submissions.push_back(Submission::CancelAll { user_data }),
-            Entry::Nop => self.completions.push(Cqe::last(user_data, 0)),
+            Entry::Nop => self.completions.push(Cqe::new(user_data, 0)),
         }
     }
 
@@ -162,11 +160,11 @@ impl EpollRing {
                 Submission::Call { socket, call } => self.try_or_park(socket, call),
                 Submission::CancelSocket { user_data, socket } => {
                     self.cancel_parked_calls(socket);
-                    self.completions.push(Cqe::last(user_data, 0));
+                    self.completions.push(Cqe::new(user_data, 0));
                 }
                 Submission::CancelAll { user_data } => {
                     self.cancel_all();
-                    self.completions.push(Cqe::last(user_data, 0));
+                    self.completions.push(Cqe::new(user_data, 0));
                 }
             }
         }
@@ -228,16 +226,7 @@ impl EpollRing {
 
     fn try_or_park(&mut self, socket: u32, pending: PendingCall) {
         let fd = self.files[socket as usize].fd;
-        let mut result = try_call(fd, pending.call);
-        if matches!(pending.call, SocketCall::Accept) {
-            // If the limit is reached, the accept ends, and the reactor starts the next one.
-            for _ in 1..ACCEPTS_PER_TURN_MAX {
-                let Ok(res) = result else { break };
-                self.completions.push(Cqe { user_data: pending.user_data, res, has_more: true });
-                result = try_call(fd, pending.call);
-            }
-        }
-        match result {
+        match try_call(fd, pending.call) {
             Ok(res) => self.complete(socket, pending, res, -libc::ECANCELED),
             Err(Errno::EAGAIN) => self.park(socket, pending),
             Err(errno) => self.complete(socket, pending, -(errno as i32), -libc::ECANCELED),
@@ -247,7 +236,7 @@ impl EpollRing {
     fn park(&mut self, socket: u32, pending: PendingCall) {
         let slot = &mut self.files[socket as usize];
         let place = match pending.call {
-            SocketCall::Recv { .. } | SocketCall::Accept => &mut slot.waits_to_read,
+            SocketCall::Recv { .. } | SocketCall::Poll => &mut slot.waits_to_read,
             SocketCall::Send { .. } | SocketCall::Connect { .. } => &mut slot.waits_to_write,
         };
         assert!(place.replace(pending).is_none(), "two calls in one direction of a socket");
@@ -258,10 +247,10 @@ impl EpollRing {
 
     /// Ends a call with `res`, and its linked timeout with `timeout_res`.
     fn complete(&mut self, socket: u32, pending: PendingCall, res: i32, timeout_res: i32) {
-        self.completions.push(Cqe::last(pending.user_data, res));
+        self.completions.push(Cqe::new(pending.user_data, res));
         if let Some((at, user_data)) = pending.deadline {
             self.deadlines.remove(&(at, socket));
-            self.completions.push(Cqe::last(user_data, timeout_res));
+            self.completions.push(Cqe::new(user_data, timeout_res));
         }
     }
 
@@ -289,7 +278,7 @@ impl EpollRing {
         }
         self.pool.cancel_waiting_jobs(&mut self.completions);
         let wake = self.wake_entry.take();
-        self.completions.extend(wake.map(|user_data| Cqe::last(user_data, -libc::ECANCELED)));
+        self.completions.extend(wake.map(|user_data| Cqe::new(user_data, -libc::ECANCELED)));
     }
 }
 
@@ -307,7 +296,15 @@ fn try_call(fd: RawFd, call: SocketCall) -> Result<i32, Errno> {
             let sent = unsafe { libc::sendmsg(fd, message, libc::MSG_NOSIGNAL) };
             Errno::result(sent).map(|bytes| bytes as i32)
         }
-        SocketCall::Accept => accept4(fd, SockFlag::SOCK_CLOEXEC),
+        SocketCall::Poll => {
+            // SAFETY: the caller of `Ring::set_fixed_file` keeps the descriptor open.
+            let socket = unsafe { BorrowedFd::borrow_raw(fd) };
+            match poll(&mut [PollFd::new(socket, PollFlags::POLLIN)], PollTimeout::ZERO) {
+                // A signal interrupts only a poll that has found nothing.
+                Ok(0) | Err(Errno::EINTR) => Err(Errno::EAGAIN),
+                result => result,
+            }
+        }
         SocketCall::Connect { address } => {
             // SAFETY: `address` is readable (`EpollRing::push`).
             let address = unsafe { &*address };

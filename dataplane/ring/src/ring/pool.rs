@@ -127,7 +127,7 @@ impl DevicePool {
         let mut queues = self.shared.lock();
         self.in_flight_count -= queues.jobs.len();
         let waiting = queues.jobs.drain(..).chain(self.unsubmitted.drain(..));
-        out.extend(waiting.map(|job| Cqe::last(job.user_data, -libc::ECANCELED)));
+        out.extend(waiting.map(|job| Cqe::new(job.user_data, -libc::ECANCELED)));
     }
 
     fn start_thread(&mut self) -> io::Result<()> {
@@ -160,7 +160,7 @@ impl Shared {
 
     fn run_jobs(&self) {
         while let Some(job) = self.wait_for_job() {
-            let completion = Cqe::last(job.user_data, job.run().unwrap_or_else(|e| -(e as i32)));
+            let completion = Cqe::new(job.user_data, job.run().unwrap_or_else(|e| -(e as i32)));
             self.lock().completions.push(completion);
             self.completion_waker.wake();
         }

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use io_uring::types::{CancelBuilder, Fd, Fixed, FsyncFlags, SubmitArgs, Timespec};
-use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue};
+use io_uring::{EnterFlags, IoUring, opcode, squeue};
 use nix::errno::Errno;
 use nix::sys::socket::SockaddrLike;
 
@@ -93,8 +93,8 @@ impl UringRing {
                     let flags = (libc::MSG_NOSIGNAL | libc::MSG_WAITALL) as u32;
                     opcode::SendMsg::new(Fixed(socket), message).flags(flags).build()
                 }
-                SocketCall::Accept => {
-                    opcode::AcceptMulti::new(Fixed(socket)).flags(libc::SOCK_CLOEXEC).build()
+                SocketCall::Poll => {
+                    opcode::PollAdd::new(Fixed(socket), libc::POLLIN as u32).build()
                 }
                 SocketCall::Connect { address } => {
                     // SAFETY: the caller guarantees it.
@@ -196,10 +196,7 @@ impl UringRing {
 
     /// Moves all completions into `out`.
     pub(super) fn reap_completions(&mut self, out: &mut Vec<Cqe>) {
-        for cqe in self.uring.completion() {
-            let has_more = cqueue::more(cqe.flags());
-            out.push(Cqe { user_data: cqe.user_data(), res: cqe.result(), has_more });
-        }
+        out.extend(self.uring.completion().map(|cqe| Cqe::new(cqe.user_data(), cqe.result())));
     }
 
     /// Sets entry `index` of the fixed-file table to `fd`, or clears it (-1).

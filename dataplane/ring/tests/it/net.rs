@@ -2,8 +2,9 @@
 
 use std::collections::HashSet;
 use std::io::{Read, Write};
-use std::net::Shutdown;
+use std::net::{Shutdown, TcpListener};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::common::*;
 use ebb_ring::{
@@ -98,7 +99,7 @@ fn messages_of_one_turn_leave_in_one_send() {
     let mut reactor = reactor();
     let (conn, mut client) = pair(&mut reactor);
     // Submit the cancel of the listener first.
-    reactor.run_event_loop_turn(Some(std::time::Duration::ZERO), &mut Vec::new()).unwrap();
+    reactor.run_event_loop_turn(Some(Duration::ZERO), &mut Vec::new()).unwrap();
     let before = reactor.stats().submitted_op_count;
     for n in 0..50u8 {
         reactor.send(conn, CompletionToken(n.into()), vec![n; 10]).unwrap();
@@ -180,7 +181,7 @@ fn a_reset_peer_breaks_sends_and_returns_every_message() {
             .unwrap();
     }
     let mut events = Vec::new();
-    reactor.run_event_loop_turn(Some(std::time::Duration::ZERO), &mut events).unwrap();
+    reactor.run_event_loop_turn(Some(Duration::ZERO), &mut events).unwrap();
     assert!(events.is_empty());
     // Closing with unread data makes the peer answer with a reset.
     drop(client);
@@ -236,9 +237,37 @@ fn a_connection_past_the_limit_is_closed_as_it_is_accepted() {
 fn a_burst_of_connections_is_accepted_without_a_further_one() {
     let mut reactor = Reactor::new(ReactorConfig { conns_max: 128, ..small() }).unwrap();
     let (_listener, addr) = listen(&mut reactor);
-    reactor.run_event_loop_turn(Some(std::time::Duration::ZERO), &mut Vec::new()).unwrap();
+    reactor.run_event_loop_turn(Some(Duration::ZERO), &mut Vec::new()).unwrap();
     let clients: Vec<_> = (0..100).map(|_| connect(addr)).collect();
     until(&mut reactor, |reactor, _| reactor.conn_count() == clients.len());
+}
+
+/// Only the reactor takes connections from the listener's queue. So it closes each one that it
+/// refuses before it takes the next, and a burst can't use up the process' open files.
+#[test]
+fn the_rest_of_a_burst_stays_in_the_queue_of_the_listener() {
+    let mut reactor = Reactor::new(ReactorConfig { conns_max: 2, ..small() }).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (addr, queue) = (listener.local_addr().unwrap(), listener.try_clone().unwrap());
+    reactor.add_listener(listener).unwrap();
+    let _clients: Vec<_> = (0..100).map(|_| connect(addr)).collect();
+    until(&mut reactor, |_, e| matches!(e, Event::Accepted { .. }));
+    queue.set_nonblocking(true).unwrap();
+    queue.accept().expect("a connection still waits");
+}
+
+#[test]
+fn a_listener_that_waits_for_connections_frees_its_port_when_it_is_closed() {
+    let mut reactor = Reactor::new(small()).unwrap();
+    let (listener, addr) = listen(&mut reactor);
+    let end = Instant::now() + DEADLINE;
+    reactor.run_event_loop_turn(Some(Duration::ZERO), &mut Vec::new()).unwrap();
+    reactor.close_listener(listener);
+    // A connect would end the wait even without a cancel, so the test binds instead.
+    while TcpListener::bind(addr).is_err() {
+        assert!(Instant::now() < end, "the port is still taken");
+        reactor.run_event_loop_turn(Some(Duration::from_millis(1)), &mut Vec::new()).unwrap();
+    }
 }
 
 /// A close at any moment must return each buffer exactly once, with one `Closed` as the last event.
@@ -301,7 +330,7 @@ fn close_with_operations_in_flight_frees_nothing_early() {
         };
         let mut events = Vec::new();
         for _ in 0..rng.below(4) {
-            reactor.run_event_loop_turn(Some(std::time::Duration::ZERO), &mut events).unwrap();
+            reactor.run_event_loop_turn(Some(Duration::ZERO), &mut events).unwrap();
         }
         if rng.below(2) == 0 {
             // The reactor doesn't run meanwhile, so write only what the buffers take.
