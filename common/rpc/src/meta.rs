@@ -20,6 +20,7 @@ use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::token::Token;
 use ebb_dataplane_protocol::version::AtomicVersion;
 use ebb_dataplane_protocol::{ProtocolVersion, ReplyStatus, VersionRange};
+use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{AdminCall, FsError, Request, Response, SessionCall};
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -488,13 +489,16 @@ impl LeaderClient {
         let left = deadline.time_remaining().max(BACKOFF_MIN);
         let timeout = match request {
             // These calls get the whole remaining time in one attempt. A retry would start a second
-            // flush beside the first, and the first flush's report would be lost.
+            // run beside the first, and the first one's report would be lost.
             Request::Admin(
                 AdminCall::Flush { .. }
                 | AdminCall::Store { .. }
                 | AdminCall::Clear { .. }
-                | AdminCall::DropStuckData { .. },
-            ) => left,
+                | AdminCall::Revert
+                | AdminCall::DropStuckData { .. }
+                | AdminCall::Abandon { .. },
+            )
+            | Request::Shard(ShardCall::Abandon { .. }) => left,
             _ => left.min(CALL_ATTEMPT_TIMEOUT),
         };
         let progress = self.progress_of_queue(request);

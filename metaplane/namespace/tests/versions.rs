@@ -1,7 +1,7 @@
 //! The cluster version (docs/change/PROTOCOL-VERSIONS.md, V5), and the commands that only the
 //! leader's own tests would otherwise apply, so that `released_logs.rs` has each of them.
 
-use crate::common::{World, dump};
+use crate::common::{Fate, World, dump};
 use crate::members::register as register_one_core;
 use ebb_dataplane_protocol::{
     CoreId, CoreRef, InodeId, NodeId, PgEpoch, PgId, Program, ProtocolVersion, UserId, VersionRange,
@@ -86,6 +86,34 @@ fn stuck_data_stays_until_a_later_delete_is_taken_back() {
     w.unlink(s, InodeId::ROOT, "old").expect("unlink");
     w.done(drop_data.clone());
     assert!(has_data(&w));
+    w.done(Command::Revert { inodes: Vec::new(), deletes: vec!["old".into()] });
+    w.done(drop_data);
+    assert!(!has_data(&w));
+}
+
+/// The delete can't be taken back yet, and would be sent as soon as the upload has ended.
+#[test]
+fn stuck_data_stays_while_an_upload_delays_a_later_delete() {
+    let mut w = World::new();
+    let s = w.session();
+    w.put_file(s, InodeId::ROOT, "old", b"checkpoint 0");
+    w.settle_all();
+    let old = w.put_file(s, InodeId::ROOT, "old", b"checkpoint 1");
+    w.begin_flush(vec![old], false);
+    let ticket = w.begun.pop().expect("the flush begins");
+    let plan = w.seal(&ticket);
+    w.take_plan(old, plan);
+    let file = w.put_file(s, InodeId::ROOT, "new", b"checkpoint 2");
+    let change = w.read().unflushed_change(file).expect("readable").expect("dirty");
+    let drop_data = Command::DropStuckData(vec![(file, change.dirtied_at)]);
+    let has_data = |w: &World| w.lookup(InodeId::ROOT, "new").expect("found").inode == file;
+
+    w.unlink(s, InodeId::ROOT, "old").expect("unlink");
+    w.done(drop_data.clone());
+    assert!(has_data(&w), "while the upload runs");
+    w.flight_done(0, Fate::Fine, false);
+    w.done(drop_data.clone());
+    assert!(has_data(&w), "after the upload");
     w.done(Command::Revert { inodes: Vec::new(), deletes: vec!["old".into()] });
     w.done(drop_data);
     assert!(!has_data(&w));

@@ -127,6 +127,11 @@ impl Flusher {
             report.merge(self.report_of_restored(&BTreeSet::from_iter(keys)));
             return Ok(report);
         }
+        // The report doesn't reach the operator if this shard, or a later one, waits in vain.
+        let of = report.lost + report.reverted;
+        for file in &report.files {
+            tracing::warn!(%node, path = ?file.path, of, "giving up a file's unflushed data");
+        }
         let mut restored = RestoredFiles::default();
         let abandoned =
             self.abandon_inodes(node, sequence_at_expiry, inodes_at_risk, &mut restored).await;
@@ -160,11 +165,10 @@ impl Flusher {
                 self.node_manager.dirty_inodes_only_on_node(node, sequence_at_expiry)?;
             if !inodes_at_risk.is_empty() {
                 if begun.elapsed() > IN_FLIGHT_UPLOAD_WAIT_MAX {
-                    return Err(retry_later_error(&format!(
-                        "files are still being stored or removed; try again. {} removed files are \
-                         back, and the leader's log lists them",
-                        restored.keys.len()
-                    )));
+                    return Err(retry_later_error(
+                        "files are still being stored or removed; try again. Other files may \
+                         already be given up or restored: the metadata servers' logs list them",
+                    ));
                 }
                 self.loop_wakeups.s3_key_ops_due.notify_one();
                 tokio::time::sleep(IN_FLIGHT_UPLOAD_POLL_INTERVAL).await;

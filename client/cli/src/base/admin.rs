@@ -27,6 +27,16 @@ pub async fn send_admin_call_with_timeout(
     admin_reply(meta.call_until_decided(&Request::Admin(call), timeout).await?)
 }
 
+/// Sends a call that the leader answers only when its work is done or has stalled. The error of
+/// stalled work goes to the user, and the call is not repeated ([`MetaClient::call_long`]).
+pub async fn send_long_admin_call(
+    meta: &MetaClient,
+    call: AdminCall,
+    timeout: Duration,
+) -> Result<AdminReply, CliError> {
+    admin_reply(meta.call_long(&Request::Admin(call), timeout).await?)
+}
+
 /// Sends an administrative call to the leader of the metadata shard that `leader` is the client
 /// for. Retries while the reply is `Again` (try again later), for at most `timeout`.
 pub async fn send_admin_call_to_leader(

@@ -3,7 +3,7 @@
 
 use clap::{Args, Subcommand};
 use ebb_cli::admin::{
-    STATUS_TIMEOUT, send_admin_call, send_admin_call_with_timeout, unexpected_reply_error,
+    STATUS_TIMEOUT, send_admin_call, send_long_admin_call, unexpected_reply_error,
 };
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
@@ -16,8 +16,10 @@ use ebb_rpc::MetaClient;
 use serde::Serialize;
 use std::time::Duration;
 
-/// Timeout of a call that may wait for running uploads to S3.
-const NODE_CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout of a status request while `ebb node drain --wait` waits.
+const DRAIN_STATUS_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout of `ebb node abandon`. The shards work in turn, and each may wait a minute for uploads.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause between two status requests while `ebb node drain --wait` waits for the node to leave.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -191,7 +193,7 @@ async fn drain_node(cli: &GlobalOptions, name: &str, wait: bool) -> Result<(), C
         let s3 = if status.s3_failing { "; the bucket fails, see `ebb status`" } else { "" };
         spinner.set_message(format!("node {name} still has {groups} groups, {dirty} dirty{s3}"));
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
-        status = fetch_cluster_status_with_timeout(&meta, NODE_CALL_TIMEOUT).await?;
+        status = fetch_cluster_status_with_timeout(&meta, DRAIN_STATUS_TIMEOUT).await?;
     }
     spinner.finish_and_clear();
     match cli.json {
@@ -204,7 +206,7 @@ async fn drain_node(cli: &GlobalOptions, name: &str, wait: bool) -> Result<(), C
 async fn abandon_node(cli: &GlobalOptions, args: &NodeAbandonArgs) -> Result<(), CliError> {
     let call = AdminCall::Abandon { node: NodeId(args.node), yes: args.yes };
     let meta = find::admin_meta_client(cli)?;
-    let report = match send_admin_call_with_timeout(&meta, call, NODE_CALL_TIMEOUT).await? {
+    let report = match send_long_admin_call(&meta, call, ABANDON_TIMEOUT).await? {
         AdminReply::Abandoned(report) => report,
         other => return Err(unexpected_reply_error(&other)),
     };

@@ -171,6 +171,29 @@ fn files_that_are_removed_while_a_node_is_given_up_stay_in_the_bucket() {
     });
 }
 
+#[test]
+fn a_node_is_not_given_up_while_its_upload_may_have_arrived() {
+    run_for(HOUR, async |rig| {
+        let client = start(rig, plan()).await;
+        rig.choose_faults(|request| only_if(request.key.contains("shard"), Hold));
+        client.write("run/shard", SHARD).await;
+        client.unlink("run/old").await;
+        client.disconnect().await;
+        wait_for("the upload", STORE_TIME_MAX, async || !rig.seen(Put, "run/shard").is_empty())
+            .await;
+        let node = rig.status().await.map.nodes[0].id;
+        rig.cluster().nodes()[0].lose_power();
+        sleep(2 * STORE_TIME_MAX).await;
+        let abandon = AdminCall::Abandon { node, yes: true };
+        let error = rig.cluster().admin(abandon.clone()).await.expect_err("the upload is in doubt");
+        assert!(error.to_string().contains("still being stored or removed; try again"), "{error}");
+        assert!(rig.has("run/old", SHARD));
+        rig.serve_all();
+        rig.admin(abandon).await;
+        rig.library().await.expect("run/old", SHARD).await;
+    });
+}
+
 /// Makes a new file that needs no data node, so that only its waiters fill the node.
 async fn write_inline_shard(rig: &Rig, client: &Client) {
     let (dir, data) = (client.stat("run").await, METADATA.to_vec());
