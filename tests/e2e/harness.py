@@ -44,8 +44,11 @@ class Skipped(Exception):
     """This machine lacks something that the test needs."""
 
 
+KERNEL_VERSION = tuple(map(int, os.uname().release.split(".")[:2]))
+
+
 def need_linux_6_9(feature):
-    if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 9):
+    if KERNEL_VERSION < (6, 9):
         raise Skipped(f"{feature} needs Linux 6.9")
 
 
@@ -123,6 +126,11 @@ def mount_processes(mount):
             if b"mount" in words and bytes(mount) in words and b"--upgrade" not in words:
                 found[(process / "comm").read_text().strip()].append(int(process.name))
     return found
+
+
+def options_in_table(m):
+    line = next(x for x in Path("/proc/mounts").read_text().splitlines() if f" {m} " in x)
+    return set(line.split()[3].split(","))
 
 
 def server_of(mount):

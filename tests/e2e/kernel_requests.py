@@ -17,7 +17,9 @@ from ctypes import CDLL, c_int64, create_string_buffer, get_errno
 from pathlib import Path
 
 from harness import (
+    KERNEL_VERSION,
     Skipped,
+    alone,
     also_delegated,
     calls_begun,
     check,
@@ -25,6 +27,7 @@ from harness import (
     directory,
     large,
     mount_stats,
+    options_in_table,
     paused_process,
     server_of,
     slow,
@@ -55,6 +58,13 @@ def traced(m, log, *options):
             tracer.terminate()
 
 
+def getattrs_per_create(m):
+    """Linux 6.18 forgets a directory's mode at each create, and asks again for its next check of
+    permissions. Linux 7.3 doesn't. The versions in between are not measured."""
+    checks_modes = "default_permissions" in options_in_table(m)
+    return 1 if checks_modes and KERNEL_VERSION < (7, 3) else 0
+
+
 def count_requests(repeats_per_s):
     """The kernel asks for the names and attributes of a path again after 20 and 30 ms. So a slow
     machine sends more requests. Up to `repeats_per_s` of these don't count."""
@@ -67,9 +77,10 @@ def count_requests(repeats_per_s):
             result = work()
             sent, seconds = requests(m) - before, time.monotonic() - began
             repeats = sent["lookup"] + sent["getattr"] - sent["create"] - sent["mkdir"]
-            each = (sent.total() - min(repeats, seconds * repeats_per_s)) / files
+            excused = seconds * repeats_per_s + sent["create"] * getattrs_per_create(m)
+            each = (sent.total() - min(repeats, excused)) / files
             check(each <= limit, f"{what}: {each:.2f} for a file in {seconds:.1f} s: {sent}")
-            said.append(f"{what} {each:.2f}")
+            said.append(f"{what} {each:.2f} ({sent.total() / files:.2f} with repeats)")
             return result
 
         m = c.mount()
@@ -376,8 +387,10 @@ def test_a_slow_reader_gets_no_error_after_the_truncate_of_another_mount():
 
 
 @slow
+@alone
 def test_reads_beside_the_truncates_of_another_mount_have_no_zeros():
-    """The appender is on the mount of the readers, or on that of the truncates."""
+    """The appender is on the mount of the readers, or on that of the truncates. Three processes
+    never sleep, and R262 holds only if each request and reply is taken within 100 ms."""
     with cluster(nodes=1) as c:
         m, other = c.mount(), c.mount("other")
         for name, mount in ("here", m), ("there", other):

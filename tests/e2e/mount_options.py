@@ -4,19 +4,13 @@ import errno
 import os
 import shutil
 import subprocess
-from pathlib import Path
 from unittest import mock
 
 import harness
 import kernel_requests
 from bad_input import refused
-from harness import Skipped, check, cluster, mount_stats, slow
+from harness import Skipped, check, cluster, mount_stats, options_in_table, slow
 from suites import open_to_all, suite, with_helpers
-
-
-def options_in_table(m):
-    line = next(x for x in Path("/proc/mounts").read_text().splitlines() if f" {m} " in x)
-    return set(line.split()[3].split(","))
 
 
 def errno_of(call, *arguments):
