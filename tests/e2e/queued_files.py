@@ -123,7 +123,14 @@ def test_pip_install_pandas_makes_one_change_at_the_leader_for_five_renames():
             "-I",
             "pandas",
         ]
-        subprocess.run(install, check=True, capture_output=True)
+        with subprocess.Popen(install, stderr=subprocess.DEVNULL) as process:
+            # A busy machine makes such a pause by itself.
+            while process.poll() is None and calls_begun(m, "rename") < 300:
+                time.sleep(0.1)
+            process.send_signal(signal.SIGSTOP)
+            time.sleep(1)
+            process.send_signal(signal.SIGCONT)
+        check(process.returncode == 0, f"pip ended with {process.returncode}")
         changes, renames = mount_stats(m)["leader_changes"]["count"], calls_begun(m, "rename")
         said = f"{changes} changes at the leader for {renames} renames"
         check(changes <= 0.2 * renames, said)

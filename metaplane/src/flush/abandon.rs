@@ -165,10 +165,12 @@ impl Flusher {
                 self.node_manager.dirty_inodes_only_on_node(node, sequence_at_expiry)?;
             if !inodes_at_risk.is_empty() {
                 if begun.elapsed() > IN_FLIGHT_UPLOAD_WAIT_MAX {
-                    return Err(retry_later_error(
+                    return Err(retry_later_error(&format!(
                         "files are still being stored or removed; try again. Other files may \
-                         already be given up or restored: the metadata servers' logs list them",
-                    ));
+                         already be given up or restored: the metadata servers' logs count them, \
+                         and name up to {} of each shard",
+                        NodeAbandonReport::FILES_MAX
+                    )));
                 }
                 self.loop_wakeups.s3_key_ops_due.notify_one();
                 tokio::time::sleep(IN_FLIGHT_UPLOAD_POLL_INTERVAL).await;

@@ -11,6 +11,7 @@ use ebb_cli::{find, output};
 use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::NodeAbandonReport;
+use ebb_metaplane_protocol::shards::SHARDS_MAX;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus};
 use ebb_rpc::MetaClient;
 use serde::Serialize;
@@ -19,7 +20,7 @@ use std::time::Duration;
 /// Timeout of a status request while `ebb node drain --wait` waits.
 const DRAIN_STATUS_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of `ebb node abandon`. The shards work in turn, and each may wait a minute for uploads.
-const ABANDON_TIMEOUT: Duration = Duration::from_secs(600);
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(120 * SHARDS_MAX as u64);
 /// Pause between two status requests while `ebb node drain --wait` waits for the node to leave.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -178,6 +178,9 @@ struct ShardDelegationState {
     /// The leader has recalled all delegations. The client must return them before it asks for
     /// more.
     are_all_delegations_recalled: bool,
+    /// Since the client last had no delegations, the leader has recalled one, or the client has
+    /// wanted one in another shard. So idle directories are in the way of other work.
+    is_contended: bool,
 }
 
 /// A metadata mutation that the client has sent directly to the leader, instead of making it

@@ -32,13 +32,18 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The client gives a directory's delegation back to the metadata leader after this time without a
-/// create, removal or attribute change in the directory or below it.
+/// create, removal or attribute change in the directory or below it. A large tree stays longer.
 pub const DELEGATION_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// An idle directory stays delegated for up to this time while its parent does, because programs
 /// such as pip and rsync pass through a tree twice.
 const SUBDIR_DELEGATION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// That holds only while the client has at most this many delegations.
 const DELEGATED_DIRS_WITH_IDLE_SUBDIRS_MAX: usize = 1_000;
+/// Each directory that is given back takes a request to get again. So a tree outlasts a pause of
+/// this time for each of its directories, unless it is in the way of other work.
+const TREE_IDLE_TIMEOUT_PER_DIR: Duration = Duration::from_millis(25);
+/// The longest idle timeout of a tree. If the client dies in it, others wait for its session.
+const TREE_IDLE_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 /// The idle timers of directory delegations pause while the client waits for the metadata leader,
 /// or for a program to close a new file. This is the maximum length of such a pause.
 pub const DELEGATION_IDLE_TIMER_PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -238,6 +243,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         if is_free && shard != self.shard_state.shard {
             self.shard_state = ShardDelegationState { shard, ..ShardDelegationState::default() };
         }
+        self.shard_state.is_contended |= shard != self.shard_state.shard;
         shard == self.shard_state.shard
     }
 
@@ -401,6 +407,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             self.delegated_dirs.values_mut().for_each(|held| held.is_returning_delegation = true);
         } else if let Some(held) = self.delegated_dirs.get_mut(&dir) {
             held.is_returning_delegation = true;
+            self.shard_state.is_contended = true;
         } else if self.batch_requesting_delegations.is_none() {
             // The leader has recalled a delegation that the client doesn't have. Reply at once that
             // it is given back.
@@ -508,10 +515,21 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             .retain(|_, streak| now < streak.last_change_at + limit(streak.last_change_at));
     }
 
+    /// The time without a change after which a delegation is no longer needed (R161).
+    fn idle_timeout(&self) -> Duration {
+        let dir_count = self.delegated_dirs.len();
+        if self.shard_state.is_contended || dir_count > DELEGATED_DIRS_WITH_IDLE_SUBDIRS_MAX {
+            return DELEGATION_IDLE_TIMEOUT;
+        }
+        (TREE_IDLE_TIMEOUT_PER_DIR * dir_count as u32)
+            .clamp(DELEGATION_IDLE_TIMEOUT, TREE_IDLE_TIMEOUT_MAX)
+    }
+
     /// Whether a delegation is no longer needed (R161).
     fn is_idle(&self, held: &DelegatedDir, now: Instant) -> bool {
+        let timeout = self.idle_timeout();
         let is_used = |dir: &DelegatedDir| {
-            now < dir.last_used_at + DELEGATION_IDLE_TIMEOUT
+            now < dir.last_used_at + timeout
                 || dir.log_used_at.is_some_and(|at| now < at + LOG_DELEGATION_IDLE_TIMEOUT)
         };
         let parent = |dir: &&DelegatedDir| {
@@ -566,6 +584,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 self.shard_state.needs_final_delegation_return,
                 self.shard_state.are_all_delegations_recalled,
             ) = (false, false);
+            self.shard_state.is_contended = false;
             self.enqueue_in_active_shard(DelegatedChange::new_delegation_return(
                 ALL_DELEGATED_DIRS_WILDCARD,
             ));

@@ -78,6 +78,45 @@ fn a_client_that_waits_for_a_reply_is_not_idle_for_some_seconds() {
 }
 
 #[test]
+fn many_directories_outlast_a_longer_pause_unless_they_are_contended() {
+    enum Contention {
+        Recall,
+        OtherShard,
+    }
+    let cases = [
+        (10, None, 250),
+        (40, Some(Contention::Recall), 250),
+        (40, Some(Contention::OtherShard), 250),
+        (40, None, 1_000),
+        (1_000, None, 3_000),
+        (1_001, None, 250),
+    ];
+    // One client goes through all cases, so contention must not count for the next.
+    let mut core = DelegationTable::new(ChangeBatchQueue::new(0, 999), ());
+    let mut now = Instant::now();
+    for (dir_count, contention, held_ms) in cases {
+        let dirs = (2..).map(InodeId).filter(|dir| shard_of_inode(*dir, 2) == 0);
+        let dirs = Vec::from_iter(dirs.take(dir_count));
+        dirs.iter().for_each(|dir| ask(&mut core, *dir, now).expect("it asks"));
+        match contention {
+            Some(Contention::Recall) => core.handle_recall(0, dirs[0]),
+            Some(Contention::OtherShard) => assert_eq!(ask(&mut core, dir_in(1), now), None),
+            None => {}
+        }
+        let returned = (0..9_000).step_by(50).find(|ms| {
+            let now = now + Duration::from_millis(*ms);
+            core.return_due_and_list_blocking_opens(now);
+            while let Some(batch) = core.batch_queue.take_next_batch() {
+                core.handle_batch_reply(&batch, Some(BatchReply::default()), now, now);
+            }
+            core.delegated_dir_count() == 0
+        });
+        assert_eq!(returned, Some(held_ms), "{dir_count} directories");
+        now += Duration::from_secs(10);
+    }
+}
+
+#[test]
 fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
     for (is_waiting, asks_at) in [(true, Some(3)), (false, None)] {
         let (mut core, now) =
