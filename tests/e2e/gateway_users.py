@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import resource
+import select
 import subprocess
 import sys
 import threading
@@ -418,7 +419,14 @@ def test_many_listings_at_once_need_less_than_512_mib():
         listings = [sent(held, his, his.head("GET", "/ebb")) for _ in range(500)]
         for connection in listings:
             connection.settimeout(240)
-        codes = {code_in(connection) for connection in listings}
+        # Replies pile up while they are read in the order of the requests. But the gateway closes
+        # a connection whose reply has been unread for 60 s, so after 30 s any reply is read.
+        codes, in_order_until = set(), time.monotonic() + 30
+        while listings:
+            awaited = listings[:1] if time.monotonic() < in_order_until else listings
+            for connection in select.select(awaited, [], [], 1)[0]:
+                codes.add(code_in(connection))
+                listings.remove(connection)
         peak = peak_mib(c.pid("gateway"))
         check(codes <= {200, "SlowDown"} and peak < 512, f"{codes}, {peak} MiB")
         return f"{peak} MiB"

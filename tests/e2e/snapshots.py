@@ -58,6 +58,10 @@ def add_voter_under_load(files):
         root.mkdir()
         load = LogFiller(root)
         load.start()
+        # A new voter needs a snapshot only if the log's start is purged. That purge follows the
+        # first snapshot, and comes before the second.
+        has_one = lambda: load.error or counters()["snapshot_bytes"]
+        wait_for("the first snapshot", has_one, 1200, pause=0.5)
         # The first snapshot that begins from now on has all files.
         before = counters()["snapshot_bytes"]
         has_all = lambda: counters()["snapshot_bytes"] - before > 300 * files
