@@ -1,14 +1,17 @@
 """Foreign test suites for file systems, through a mount: pjdfstest (names and attributes by POSIX)
 and fsx (data)."""
 
+import contextlib
 import errno
 import json
 import os
+import shutil
 import subprocess
 import tempfile
 
 import harness
-from harness import Failure, check, cluster, digest, same, slow
+from harness import Failure, check, cluster, digest, same, slow, wait_for
+from semantics import expect
 from xattrs import number
 
 # A path has at most the 1,024 bytes of a key in S3, which is shorter than PATH_MAX: these make one
@@ -141,6 +144,33 @@ def test_pjdfstest():
         # This runs in another process. Some tests leave files open, and a mount with files open for
         # writing can't be made read-only.
         return f"{check_pjdfstest(c, m)}; read-only: {read_only}"
+
+
+def test_a_refused_truncate_leaves_a_running_program_whole():
+    """pjdfstest checks only the error."""
+    with cluster(s3="any", nodes=1) as c:
+        program = c.mount() / "sleep"
+        shutil.copy(shutil.which("sleep"), program)
+        code = program.read_bytes()
+
+        def truncate(mode):
+            os.close(os.open(program, mode | os.O_TRUNC))
+
+        def is_truncated():
+            # The mount may learn of the program's end a moment later than its parent.
+            with contextlib.suppress(OSError):
+                truncate(os.O_RDONLY)
+            return not program.read_bytes()
+
+        process = subprocess.Popen([program, "600"])
+        try:
+            for mode in os.O_WRONLY, os.O_RDWR, os.O_RDONLY:
+                expect(errno.ETXTBSY, lambda mode=mode: truncate(mode), f"mode {mode}")
+                check(program.read_bytes() == code, f"mode {mode} has truncated the program")
+        finally:
+            process.kill()
+            process.wait()
+        wait_for("a truncate after the program's end", is_truncated)
 
 
 @slow

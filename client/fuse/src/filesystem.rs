@@ -117,6 +117,13 @@ impl MountState {
             }
             Operation::Open { flags, clears_setid_bits } => {
                 self.start_request(RequestKind::Open, reply, async move |s, reply| {
+                    // The kernel protects a running program from an open for writing beforehand.
+                    // But it refuses this open only after the mount has truncated the file.
+                    if flags & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY | libc::O_TRUNC
+                        && s.kernel_cache.open_files.is_running(node)
+                    {
+                        return reply.send_errno(libc::ETXTBSY);
+                    }
                     let _truncate = (flags & libc::O_TRUNC != 0)
                         .then(|| s.truncates.begin(node, caller_thread_id));
                     let opened = s

@@ -24,6 +24,8 @@ const REFUSED_READS_PER_FILE_MAX: usize = 64;
 pub(crate) const KERNEL_DELAY_MAX: Duration = Duration::from_millis(100);
 /// The thread id that the kernel sends for a caller in another PID namespace.
 pub(crate) const UNKNOWN_THREAD: u32 = 0;
+/// The flag of the open with which execve(2) reads a program (`__FMODE_EXEC` in `linux/fs.h`).
+const FMODE_EXEC: i32 = 0x20;
 
 /// A read that has asked for a file's size, and may not have ended.
 #[derive(Clone, Copy, Debug)]
@@ -44,19 +46,31 @@ pub(crate) struct KernelOpen {
     pub(crate) may_write: bool,
     /// Whether read(2) and write(2) bypass the page cache. A mapping never does.
     pub(crate) is_direct: bool,
+    /// Whether execve(2) has made this open. It then lasts as long as the program runs.
+    pub(crate) is_exec: bool,
 }
 
 impl KernelOpen {
     /// An open with the open(2) `flags`.
     pub(crate) fn new(flags: i32, is_direct: bool) -> Self {
         let mode = flags & libc::O_ACCMODE;
-        Self { may_read: mode != libc::O_WRONLY, may_write: mode != libc::O_RDONLY, is_direct }
+        Self {
+            may_read: mode != libc::O_WRONLY,
+            may_write: mode != libc::O_RDONLY,
+            is_direct,
+            is_exec: flags & FMODE_EXEC != 0,
+        }
     }
 
     /// What must be assumed of an open that an earlier server process has answered, until a direct
     /// write shows more.
     pub(crate) fn inherited(handle: FileHandle) -> Self {
-        Self { may_read: true, may_write: handle.is_for_writing(), is_direct: false }
+        Self {
+            may_read: true,
+            may_write: handle.is_for_writing(),
+            is_direct: false,
+            is_exec: false,
+        }
     }
 }
 
@@ -227,6 +241,11 @@ impl KernelOpenFiles {
         let opens = &mut files.get_mut(&node)?.opens;
         opens.remove(&handle);
         if opens.is_empty() { files.remove(&node).map(|file| file.size) } else { None }
+    }
+
+    /// Whether the file is a program that runs on this machine.
+    pub(crate) fn is_running(&self, node: u64) -> bool {
+        self.with_file(node, |file| file.opens.values().any(|open| open.is_exec)).unwrap_or(false)
     }
 
     /// Whether a program may read or map pages of the file now.
@@ -569,8 +588,10 @@ mod tests {
     use super::*;
 
     const NODE: u64 = 7;
-    const READER: KernelOpen = KernelOpen { may_read: true, may_write: false, is_direct: false };
-    const APPENDER: KernelOpen = KernelOpen { may_read: false, may_write: true, is_direct: true };
+    const READER: KernelOpen =
+        KernelOpen { may_read: true, may_write: false, is_direct: false, is_exec: false };
+    const APPENDER: KernelOpen =
+        KernelOpen { may_read: false, may_write: true, is_direct: true, is_exec: false };
 
     #[test]
     fn a_file_needs_a_growth_only_while_a_program_may_use_its_pages() {
