@@ -6,11 +6,12 @@ import errno
 import json
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 
 import harness
-from harness import Failure, check, cluster, digest, same, slow, wait_for
+from harness import Failure, check, cluster, digest, same, server_of, slow, wait_for
 from semantics import expect
 from xattrs import number
 
@@ -162,11 +163,18 @@ def test_a_refused_truncate_leaves_a_running_program_whole():
                 truncate(os.O_RDONLY)
             return not program.read_bytes()
 
-        process = subprocess.Popen([program, "600"])
-        try:
-            for mode in os.O_WRONLY, os.O_RDWR, os.O_RDONLY:
+        def check_refusals():
+            for mode in os.O_WRONLY, os.O_RDWR, os.O_RDONLY, os.O_ACCMODE:
                 expect(errno.ETXTBSY, lambda mode=mode: truncate(mode), f"mode {mode}")
                 check(program.read_bytes() == code, f"mode {mode} has truncated the program")
+
+        process = subprocess.Popen([program, "600"])
+        try:
+            check_refusals()
+            server = server_of(program.parent)
+            os.kill(server, signal.SIGKILL)
+            wait_for("a new server process", lambda: server_of(program.parent) != server)
+            check_refusals()
         finally:
             process.kill()
             process.wait()

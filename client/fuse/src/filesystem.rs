@@ -118,8 +118,9 @@ impl MountState {
             Operation::Open { flags, clears_setid_bits } => {
                 self.start_request(RequestKind::Open, reply, async move |s, reply| {
                     // The kernel protects a running program from an open for writing beforehand.
-                    // But it refuses this open only after the mount has truncated the file.
-                    if flags & (libc::O_ACCMODE | libc::O_TRUNC) == libc::O_RDONLY | libc::O_TRUNC
+                    // But it refuses any other open only after the mount has truncated the file.
+                    if flags & libc::O_TRUNC != 0
+                        && !matches!(flags & libc::O_ACCMODE, libc::O_WRONLY | libc::O_RDWR)
                         && s.kernel_cache.open_files.is_running(node)
                     {
                         return reply.send_errno(libc::ETXTBSY);

@@ -46,7 +46,7 @@ pub(crate) struct KernelOpen {
     pub(crate) may_write: bool,
     /// Whether read(2) and write(2) bypass the page cache. A mapping never does.
     pub(crate) is_direct: bool,
-    /// Whether execve(2) has made this open. It then lasts as long as the program runs.
+    /// Whether execve(2) may have made this open. It then lasts as long as the program runs.
     pub(crate) is_exec: bool,
 }
 
@@ -65,12 +65,8 @@ impl KernelOpen {
     /// What must be assumed of an open that an earlier server process has answered, until a direct
     /// write shows more.
     pub(crate) fn inherited(handle: FileHandle) -> Self {
-        Self {
-            may_read: true,
-            may_write: handle.is_for_writing(),
-            is_direct: false,
-            is_exec: false,
-        }
+        let may_write = handle.is_for_writing();
+        Self { may_read: true, may_write, is_direct: false, is_exec: !may_write }
     }
 }
 
@@ -243,7 +239,7 @@ impl KernelOpenFiles {
         if opens.is_empty() { files.remove(&node).map(|file| file.size) } else { None }
     }
 
-    /// Whether the file is a program that runs on this machine.
+    /// Whether the file may be a program that runs on this machine.
     pub(crate) fn is_running(&self, node: u64) -> bool {
         self.with_file(node, |file| file.opens.values().any(|open| open.is_exec)).unwrap_or(false)
     }
