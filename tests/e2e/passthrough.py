@@ -79,6 +79,18 @@ def whole_files(c, files, **cache):
     return plain, m
 
 
+def wait_for_lease(m):
+    """Only an open under a lease is frozen. A new server process asks for its lease when the
+    kernel's attributes from the previous one have expired (R85)."""
+
+    def is_hit():
+        before = mount_stats(m)["metadata_hits"]
+        m.stat()
+        return mount_stats(m)["metadata_hits"] > before
+
+    wait_for("a lease", is_hit)
+
+
 def open_frozen(path, flags=0):
     before = stats(path.parent)["frozen_opens"]
     file = open(os.open(path, flags), "rb", 0)
@@ -380,6 +392,7 @@ def test_frozen_opens_outlive_the_server_in_each_state():
         check(head(m / "same") == b"old" and stats(m)["backing_ids"] == 4, stats(m))
         closed.close()
         open_frozen(m / "same").close()
+        wait_for_lease(m)
         open_frozen(m / "later").close()
         check(head(m / "changed") == b"new", "old bytes")
         writer.write(b"new")
