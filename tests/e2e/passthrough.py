@@ -240,6 +240,19 @@ def test_after_each_kind_of_change_a_frozen_reader_keeps_its_bytes_and_the_next_
         check_no_backing_id_is_left(m)
 
 
+def test_a_frozen_program_runs_on_after_a_truncate():
+    with cluster(nodes=1) as c:
+        plain = store(c, {"cat": Path(shutil.which("cat")).read_bytes() + bytes(MIB)})
+        (plain / "cat").chmod(0o755)
+        c.ebb("flush", "--wait")
+        c.ebb("warm", "--local", m := mount(c, "cached"))
+        program = subprocess.Popen([m / "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        check(stats(m)["frozen_opens"] == 1, stats(m))
+        os.close(os.open(m / "cat", os.O_RDONLY | os.O_TRUNC))
+        check((plain / "cat").read_bytes() == b"", "the file has bytes")
+        check(program.communicate(b"on")[0] == b"on" and program.returncode == 0, "it has died")
+
+
 def test_all_names_of_a_frozen_file_show_a_change_and_a_new_name_is_none():
     with cluster(nodes=1) as c:
         plain = store(c, {"f": OLD, "moved": OLD})

@@ -6,13 +6,13 @@ import errno
 import json
 import os
 import shutil
-import signal
 import subprocess
 import tempfile
 
 import harness
-from harness import Failure, check, cluster, digest, same, server_of, slow, wait_for
+from harness import Failure, calls_begun, check, cluster, digest, same, server_of, slow, wait_for
 from semantics import expect
+from supervisor import finish, python, replace_server
 from xattrs import number
 
 # A path has at most the 1,024 bytes of a key in S3, which is shorter than PATH_MAX: these make one
@@ -171,14 +171,46 @@ def test_a_refused_truncate_leaves_a_running_program_whole():
         process = subprocess.Popen([program, "600"])
         try:
             check_refusals()
-            server = server_of(program.parent)
-            os.kill(server, signal.SIGKILL)
-            wait_for("a new server process", lambda: server_of(program.parent) != server)
+            harness.need_linux_6_9("a takeover that loses no release")
+            replace_server(program.parent)
             check_refusals()
         finally:
             process.kill()
             process.wait()
         wait_for("a truncate after the program's end", is_truncated)
+
+
+# Keeps a file open for reading, and says how a read-only open that truncates it ends.
+TRUNCATE_BESIDE_READER = """
+reader = os.open(sys.argv[1], os.O_RDONLY)
+wait()
+try:
+    os.open(sys.argv[1], os.O_RDONLY | os.O_TRUNC)
+    print("truncated")
+except OSError as e:
+    print(e.strerror)
+"""
+
+
+def test_a_takeover_refuses_no_truncate_of_data_and_none_that_has_happened():
+    """A new server process doesn't know which of its inherited readers are programs."""
+    harness.need_linux_6_9("the repeat of an open")
+    with cluster(s3="any", nodes=1) as c:
+        m, other = c.mount(), c.mount("other")
+        for name, mode in ("data", 0o644), ("script", 0o755):
+            (other / name).write_bytes(b"old")
+            (other / name).chmod(mode)
+        data, script = (python(TRUNCATE_BESIDE_READER, m / name) for name in ("data", "script"))
+        (other / "script").stat()
+        opens = calls_begun(m, "open")
+        # The leader applies the truncate, but its reply waits for the other mount's lease.
+        with harness.paused_process(server_of(other)):
+            print(file=script.stdin, flush=True)
+            wait_for("the open", lambda: calls_begun(m, "open") > opens)
+            replace_server(m)
+        said, left = finish(script), (other / "script").read_bytes()
+        check(left == (b"" if said == "truncated" else b"old"), f"{said}, and the file has {left}")
+        check((said := finish(data)) == "truncated", f"a file that can't be run: {said}")
 
 
 @slow

@@ -122,6 +122,7 @@ impl MountState {
                     if flags & libc::O_TRUNC != 0
                         && !matches!(flags & libc::O_ACCMODE, libc::O_WRONLY | libc::O_RDWR)
                         && s.kernel_cache.open_files.is_running(node)
+                        && !reply.syscall.was_begun_before_takeover()
                     {
                         return reply.send_errno(libc::ETXTBSY);
                     }

@@ -63,10 +63,11 @@ impl KernelOpen {
     }
 
     /// What must be assumed of an open that an earlier server process has answered, until a direct
-    /// write shows more.
-    pub(crate) fn inherited(handle: FileHandle) -> Self {
+    /// write shows more. `mode` has the file's permission bits.
+    pub(crate) fn inherited(handle: FileHandle, mode: u32) -> Self {
         let may_write = handle.is_for_writing();
-        Self { may_read: true, may_write, is_direct: false, is_exec: !may_write }
+        let is_exec = !may_write && mode & 0o111 != 0;
+        Self { may_read: true, may_write, is_direct: false, is_exec }
     }
 }
 

@@ -136,7 +136,7 @@ impl MountState {
     /// Records an open that the mount's previous server process has answered.
     pub(crate) fn record_inherited_open(&self, handle: FileHandle, attr: &Attr) {
         let Some(node) = self.file_nodes.inherit(handle, attr) else { return };
-        let open = KernelOpen::inherited(handle);
+        let open = KernelOpen::inherited(handle, attr.mode);
         self.kernel_cache.open_files.record_open(node, handle, open, attr.size);
         self.kernel_cache.open_files.mark_size_as_inherited(node);
     }

@@ -124,6 +124,14 @@ impl Syscall {
         }
     }
 
+    /// Whether the mount's previous server process had opened a file for this call, or had made a
+    /// change at the leader. The call must then be completed, and not be refused.
+    pub fn was_begun_before_takeover(&self) -> bool {
+        self.with_resent_syscall_progress(|earlier| {
+            earlier.open.is_some() || !earlier.mutations.is_empty()
+        })
+    }
+
     pub(crate) fn current() -> Option<Arc<Self>> {
         CURRENT_SYSCALL.try_with(Arc::clone).ok()
     }
