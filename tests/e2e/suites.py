@@ -171,9 +171,10 @@ def test_a_refused_truncate_leaves_a_running_program_whole():
         process = subprocess.Popen([program, "600"])
         try:
             check_refusals()
-            harness.need_linux_6_9("a takeover that loses no release")
-            replace_server(program.parent)
-            check_refusals()
+            # Before Linux 6.9, a kill may lose the release of a reader.
+            if harness.KERNEL_VERSION >= (6, 9):
+                replace_server(program.parent)
+                check_refusals()
         finally:
             process.kill()
             process.wait()
@@ -185,7 +186,7 @@ TRUNCATE_BESIDE_READER = """
 reader = os.open(sys.argv[1], os.O_RDONLY)
 wait()
 try:
-    os.open(sys.argv[1], os.O_RDONLY | os.O_TRUNC)
+    os.open(f"/proc/self/fd/{reader}", os.O_RDONLY | os.O_TRUNC)
     print("truncated")
 except OSError as e:
     print(e.strerror)
@@ -193,23 +194,32 @@ except OSError as e:
 
 
 def test_a_takeover_refuses_no_truncate_of_data_and_none_that_has_happened():
-    """A new server process doesn't know which of its inherited readers are programs."""
+    """A new server process doesn't know which of its inherited readers are programs, nor that an
+    open of an unlinked file is the repeat after an ESTALE (R72)."""
     harness.need_linux_6_9("the repeat of an open")
     with cluster(s3="any", nodes=1) as c:
         m, other = c.mount(), c.mount("other")
-        for name, mode in ("data", 0o644), ("script", 0o755):
+
+        def start(name, mode):
             (other / name).write_bytes(b"old")
             (other / name).chmod(mode)
-        data, script = (python(TRUNCATE_BESIDE_READER, m / name) for name in ("data", "script"))
-        (other / "script").stat()
-        opens = calls_begun(m, "open")
-        # The leader applies the truncate, but its reply waits for the other mount's lease.
-        with harness.paused_process(server_of(other)):
-            print(file=script.stdin, flush=True)
-            wait_for("the open", lambda: calls_begun(m, "open") > opens)
-            replace_server(m)
-        said, left = finish(script), (other / "script").read_bytes()
-        check(left == (b"" if said == "truncated" else b"old"), f"{said}, and the file has {left}")
+            return python(TRUNCATE_BESIDE_READER, m / name)
+
+        data = start("data", 0o644)
+        for name, mode, requests in ("script", 0o755, 1), ("unlinked", 0o644, 2):
+            program = start(name, mode)
+            with open(other / name, "rb", 0) as file:
+                if name == "unlinked":
+                    (other / name).unlink()
+                os.fstat(file.fileno())
+                opens = calls_begun(m, "open") + requests
+                # The leader applies the truncate, but its reply waits for the other mount's lease.
+                with harness.paused_process(server_of(other)):
+                    print(file=program.stdin, flush=True)
+                    wait_for("the open", lambda opens=opens: calls_begun(m, "open") >= opens)
+                    replace_server(m)
+                said, size = finish(program), os.fstat(file.fileno()).st_size
+            check(size == (0 if said == "truncated" else 3), f"{name}: {said}, with {size} bytes")
         check((said := finish(data)) == "truncated", f"a file that can't be run: {said}")
 
 

@@ -4,8 +4,8 @@ use crate::file_nodes::{FileNodes, NewOpen};
 use crate::passthrough::Reservation;
 use crate::shim::MountState;
 use ebb_client::{
-    Attr, ClientError, FileKind, InodeId, OpenFlags, OpenResult, Result, SetAttr, TimeChange,
-    UnixNanos,
+    Attr, ClientError, FileKind, InodeId, OpenFlags, OpenResult, Result, SetAttr, Syscall,
+    TimeChange, UnixNanos,
 };
 use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -88,13 +88,15 @@ impl MountState {
     /// Fails once with ESTALE if the file has been unlinked, because data written to it would be
     /// lost (docs/change/PROTOCOL.md, R72). The kernel may have found the file by a cached name
     /// that another client has just removed. Also fails if the node can't serve a writer (R276).
+    /// A call that the previous server process has admitted and begun never fails here.
     async fn admit_change(
         &self,
         node: u64,
         thread: u32,
         is_repeat: bool,
     ) -> Result<Option<Reservation<'_>>> {
-        if is_repeat && !self.file_nodes.is_active() {
+        let is_admitted = Syscall::current().is_some_and(|call| call.was_begun_before_takeover());
+        if is_admitted || is_repeat && !self.file_nodes.is_active() {
             return Ok(None);
         }
         let attr = self.fs.getattr(InodeId::from_st_ino(node)).await?;

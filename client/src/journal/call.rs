@@ -132,7 +132,8 @@ impl Syscall {
         })
     }
 
-    pub(crate) fn current() -> Option<Arc<Self>> {
+    /// The system call that this task serves, if any.
+    pub fn current() -> Option<Arc<Self>> {
         CURRENT_SYSCALL.try_with(Arc::clone).ok()
     }
 
