@@ -65,7 +65,10 @@ impl Client {
     /// Makes files in a directory that this client has just made. Its names get delegated to the
     /// client, which then answers creates itself, while others read the directory.
     async fn fill(&mut self, recorder: &Recorder, tree: usize, parent: u64, names: u16) {
-        recorder.fills(tree, parent);
+        let is_public = !self.has_queued_changes();
+        if is_public {
+            recorder.fills(tree, parent);
+        }
         for _ in 0..self.rng.below(12) {
             let name = self.rng.name(names);
             let operation = Operation::Create { parent, name, exclusive: true };
@@ -75,7 +78,15 @@ impl Client {
             }
         }
         self.close_all(recorder).await;
-        recorder.filled(tree, parent);
+        if is_public {
+            recorder.filled(tree, parent);
+        }
+    }
+
+    /// Whether the leader may lack inodes that this client has made. Other clients would get ESTALE
+    /// for their numbers, and can find them only by name (R143).
+    fn has_queued_changes(&self) -> bool {
+        self.fs.stats().queued_batches > 0
     }
 
     async fn close_all(&mut self, recorder: &Recorder) {
@@ -111,8 +122,7 @@ impl Client {
             CallResult::Answer(answer) => Some(answer.clone()),
             CallResult::Refused | CallResult::Unclear(_) => None,
         };
-        let is_private =
-            self.fs.delegated_dir_count() > 0 || matches!(operation, Operation::Mkdir { .. });
+        let is_private = self.has_queued_changes() || matches!(operation, Operation::Mkdir { .. });
         recorder.record_maybe_private(
             ClientName { kind: KIND, label: &self.label },
             tree,
@@ -128,12 +138,13 @@ impl Client {
     pub(super) async fn reads(&self, recorder: &Recorder, tree: usize, operation: Operation) {
         let called = recorder.now();
         let result = self.call(operation).await;
-        recorder.record(
+        recorder.record_maybe_private(
             ClientName { kind: KIND, label: &self.label },
             tree,
             called,
             operation,
             result,
+            self.has_queued_changes(),
         );
     }
 
