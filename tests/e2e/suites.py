@@ -181,12 +181,16 @@ def test_a_refused_truncate_leaves_a_running_program_whole():
         wait_for("a truncate after the program's end", is_truncated)
 
 
-# Keeps a file open for reading, and says how a read-only open that truncates it ends.
+# Keeps a file open for reading, and says how a truncate by a read-only open, or by its path, ends.
 TRUNCATE_BESIDE_READER = """
 reader = os.open(sys.argv[1], os.O_RDONLY)
+path = f"/proc/self/fd/{reader}"
 wait()
 try:
-    os.open(f"/proc/self/fd/{reader}", os.O_RDONLY | os.O_TRUNC)
+    if sys.argv[2] == "open":
+        os.open(path, os.O_RDONLY | os.O_TRUNC)
+    else:
+        os.truncate(path, 0)
     print("truncated")
 except OSError as e:
     print(e.strerror)
@@ -200,26 +204,30 @@ def test_a_takeover_refuses_no_truncate_of_data_and_none_that_has_happened():
     with cluster(s3="any", nodes=1) as c:
         m, other = c.mount(), c.mount("other")
 
-        def start(name, mode):
+        def start(name, mode, call):
             (other / name).write_bytes(b"old")
             (other / name).chmod(mode)
-            return python(TRUNCATE_BESIDE_READER, m / name)
+            return python(TRUNCATE_BESIDE_READER, m / name, call)
 
-        data = start("data", 0o644)
-        for name, mode, requests in ("script", 0o755, 1), ("unlinked", 0o644, 2):
-            program = start(name, mode)
+        data = start("data", 0o644, "open")
+        for name, mode, call, requests in [
+            ("script", 0o755, "open", 1),
+            ("unlinked", 0o644, "open", 2),
+            ("unlinked", 0o644, "setattr", 2),
+        ]:
+            program = start(name, mode, call)
             with open(other / name, "rb", 0) as file:
                 if name == "unlinked":
                     (other / name).unlink()
                 os.fstat(file.fileno())
-                opens = calls_begun(m, "open") + requests
+                last = calls_begun(m, call) + requests
                 # The leader applies the truncate, but its reply waits for the other mount's lease.
                 with harness.paused_process(server_of(other)):
                     print(file=program.stdin, flush=True)
-                    wait_for("the open", lambda opens=opens: calls_begun(m, "open") >= opens)
+                    wait_for(call, lambda call=call, last=last: calls_begun(m, call) >= last)
                     replace_server(m)
                 said, size = finish(program), os.fstat(file.fileno()).st_size
-            check(size == (0 if said == "truncated" else 3), f"{name}: {said}, with {size} bytes")
+            check(size == (0 if said == "truncated" else 3), f"{call} {name}: {said}, size {size}")
         check((said := finish(data)) == "truncated", f"a file that can't be run: {said}")
 
 
