@@ -253,6 +253,34 @@ def test_a_frozen_program_runs_on_after_a_truncate():
         check(program.communicate(b"on")[0] == b"on" and program.returncode == 0, "it has died")
 
 
+TRUNCATE_BY_DESCRIPTOR = """
+path = f"/proc/self/fd/{os.open(sys.argv[1], os.O_RDONLY)}"
+wait()
+os.open(path, os.O_WRONLY | os.O_TRUNC)
+"""
+
+
+@slow
+def test_a_takeover_completes_the_truncate_of_a_replaced_object():
+    """The new server process doesn't know that the open is the repeat after an ESTALE (R134)."""
+    harness.need_linux_6_9("the repeat of an open")
+    with cluster(nodes=1) as c:
+        plain, m = store(c, {"f": b"old"}), mount(c, "cached")
+        program = python(TRUNCATE_BY_DESCRIPTOR, m / "f")
+        c.s5cmd("pipe", "s3://ebb/f", data="new")
+        wait_for("the new object", lambda: head(m / "f") == head(plain / "f") == b"new")
+        with open(plain / "f", "rb", 0) as file:
+            os.fstat(file.fileno())
+            repeat = calls_begun(m, "open") + 2
+            # The leader applies the truncate, but its reply waits for the other mount's lease.
+            with harness.paused_process(server_of(plain)):
+                print(file=program.stdin, flush=True)
+                wait_for("the repeat", lambda: calls_begun(m, "open") >= repeat)
+                replace_server(m)
+            finish(program)
+            check(os.fstat(file.fileno()).st_size == 0, "the file has bytes")
+
+
 def test_all_names_of_a_frozen_file_show_a_change_and_a_new_name_is_none():
     with cluster(nodes=1) as c:
         plain = store(c, {"f": OLD, "moved": OLD})

@@ -108,6 +108,7 @@ MODULES = [
     "xattrs",
     "nfs",
     "suites",
+    "open_races",
     "disaster",
     "checkpoints",
     "lost_nodes",

@@ -4,6 +4,7 @@ use crate::answer::estale_if_unlinked;
 use crate::coherence::wait_at_read_barrier;
 use crate::connection::Reply;
 use crate::convert::{is_append_mode, parse_open_flags, special_file_kind};
+use crate::create::CreateCall;
 use crate::kernel::{Operation, ReadWriteArgs, ReplyBody, Request};
 use crate::models::may_start_preload;
 use crate::shim::MountState;
@@ -117,6 +118,8 @@ impl MountState {
             }
             Operation::Open { flags, clears_setid_bits } => {
                 self.start_request(RequestKind::Open, reply, async move |s, reply| {
+                    let _truncate = (flags & libc::O_TRUNC != 0)
+                        .then(|| s.truncates.begin(node, caller_thread_id));
                     // The kernel protects a running program from an open for writing beforehand.
                     // But it refuses any other open only after the mount has truncated the file.
                     if flags & libc::O_TRUNC != 0
@@ -126,8 +129,6 @@ impl MountState {
                     {
                         return reply.send_errno(libc::ETXTBSY);
                     }
-                    let _truncate = (flags & libc::O_TRUNC != 0)
-                        .then(|| s.truncates.begin(node, caller_thread_id));
                     let opened = s
                         .open_file(
                             node,
@@ -166,28 +167,17 @@ impl MountState {
                 });
             }
             Operation::Create { flags, mode, clears_setid_bits, name: Some(name) } => {
-                let name = name.to_vec();
+                let call = CreateCall {
+                    dir: inode,
+                    name: name.to_vec(),
+                    mode,
+                    flags,
+                    caller: owner,
+                    thread: caller_thread_id,
+                    clears_setid_bits,
+                };
                 self.start_request(RequestKind::Create, reply, async move |s, reply| {
-                    if is_append_mode(flags) {
-                        s.fs.expect_log_in(inode);
-                    }
-                    let made =
-                        s.fs.create(inode, &name, mode, owner, parse_open_flags(flags)).await;
-                    let made = s
-                        .clear_setid_bits_after_open(
-                            s.fs.enoent_if_dir_removed(&[inode], made).await,
-                            clears_setid_bits,
-                        )
-                        .await;
-                    s.reply_with_created_file(
-                        "create",
-                        Some((inode, &name)),
-                        made,
-                        flags,
-                        caller_thread_id,
-                        reply,
-                    )
-                    .await;
+                    s.create(call, reply).await;
                 });
             }
             Operation::Create { flags, mode, name: None, .. } => {

@@ -29,6 +29,7 @@ mod backing;
 mod coherence;
 mod connection;
 mod convert;
+mod create;
 mod directory;
 mod drain;
 mod file_nodes;

@@ -56,6 +56,8 @@ pub(crate) struct MountState {
     pub(crate) runtime: Handle,
     /// Whether the kernel keeps all file locks by itself.
     pub(crate) has_local_locks: bool,
+    /// Whether the option `noperm` is in effect.
+    pub(crate) ignores_modes: bool,
 }
 
 impl MountState {
@@ -97,6 +99,7 @@ impl MountState {
             file_reopen_lock: tokio::sync::Mutex::default(),
             runtime: runtime.clone(),
             has_local_locks: config.local_locks,
+            ignores_modes: config.noperm,
         };
         state.restore_from_journal(other_records);
         state

@@ -20,6 +20,11 @@ fn is_missing_inode_error(e: &ClientError) -> bool {
     matches!(e.errno(), libc::ESTALE | libc::ENOENT)
 }
 
+/// [`Syscall::was_begun_before_takeover`] for the call that this task serves.
+pub(crate) fn was_begun_before_takeover() -> bool {
+    Syscall::current().is_some_and(|call| call.was_begun_before_takeover())
+}
+
 impl MountState {
     /// Registers the callback that drops the kernel's cached pages of an open file when another
     /// client changes the file (R153).
@@ -57,7 +62,9 @@ impl MountState {
         append: bool,
     ) -> Result<(OpenResult, Option<u32>)> {
         let inode = InodeId::from_st_ino(node);
-        let is_repeat = self.consume_pending_estale_retry(inode, thread);
+        // A takeover forgets who repeats a call. But a begun truncate has had its reservation.
+        let is_repeat = self.consume_pending_estale_retry(inode, thread)
+            || flags.truncate && self.file_nodes.is_active() && was_begun_before_takeover();
         let only_reads = !flags.write && !flags.truncate;
         let _reservation =
             if only_reads { None } else { self.admit_change(node, thread, is_repeat).await? };
@@ -95,8 +102,7 @@ impl MountState {
         thread: u32,
         is_repeat: bool,
     ) -> Result<Option<Reservation<'_>>> {
-        let is_admitted = Syscall::current().is_some_and(|call| call.was_begun_before_takeover());
-        if is_admitted || is_repeat && !self.file_nodes.is_active() {
+        if was_begun_before_takeover() || is_repeat && !self.file_nodes.is_active() {
             return Ok(None);
         }
         let attr = self.fs.getattr(InodeId::from_st_ino(node)).await?;
@@ -111,7 +117,7 @@ impl MountState {
     /// Also records `thread` and `inode`, so that a retry on the same inode doesn't fail again.
     /// Such a retry means that the program wants exactly this inode: its path names an open
     /// descriptor (`/proc/self/fd/N`).
-    fn force_relookup_with_estale(&self, inode: InodeId, thread: u32) -> ClientError {
+    pub(crate) fn force_relookup_with_estale(&self, inode: InodeId, thread: u32) -> ClientError {
         let mut refused_inode_by_thread = self.lock_last_estale_inodes();
         if refused_inode_by_thread.len() >= ESTALE_RETRY_THREADS_MAX {
             refused_inode_by_thread.clear();

@@ -38,7 +38,7 @@ impl FileSystem {
         owner: FileOwner,
         flags: OpenFlags,
     ) -> Result<OpenResult> {
-        let mut file = match self.take_open_result_of_resent_syscall() {
+        let file = match self.take_open_result_of_resent_syscall() {
             Some(file) => file,
             None if flags.write
                 && let Some(file) = self.queue_create(parent, name, mode, owner).await? =>
@@ -58,22 +58,27 @@ impl FileSystem {
             let _ = self.release(file.handle).await;
             return Err(e);
         }
-        if flags.truncate && !file.created && file.attr.size > 0 {
-            // O_TRUNC is a separate step, because the file's inode was unknown until the reply.
-            // `setattr` first sends this client's buffered writes to that inode, so that none of
-            // them lands after the truncate.
-            let set = SetAttr { size: Some(0), ..SetAttr::default() };
-            match self.setattr(file.attr.inode, set).await {
-                Ok(attr) => file.attr = attr,
-                Err(e) => {
-                    // The caller gets this error, and no handle. An error of the release doesn't
-                    // matter.
-                    let _ = self.release(file.handle).await;
-                    return Err(e);
-                }
+        if flags.truncate { self.truncate_found_file(file).await } else { Ok(file) }
+    }
+
+    /// Empties the file that [`Self::create`] has opened, unless it is new. This is a step of its
+    /// own, because the inode is unknown until the leader's reply. A failure closes the file.
+    pub async fn truncate_found_file(&self, file: OpenResult) -> Result<OpenResult> {
+        if file.created || file.attr.size == 0 {
+            return Ok(file);
+        }
+        // `setattr` first sends this client's buffered writes to that inode, so that none of them
+        // lands after the truncate.
+        let set = SetAttr { size: Some(0), ..SetAttr::default() };
+        match self.setattr(file.attr.inode, set).await {
+            Ok(attr) => Ok(OpenResult { attr, ..file }),
+            Err(e) => {
+                // The caller gets this error, and no handle. An error of the release doesn't
+                // matter.
+                let _ = self.release(file.handle).await;
+                Err(e)
             }
         }
-        Ok(file)
     }
 
     async fn create_file_at_leader(
