@@ -12,13 +12,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness import check, cluster
+from harness import calls_begun, check, cluster
 from suites import open_to_all
 from supervisor import finish, python
 
 ROUNDS = 80
 PAUSE_SECONDS_MAX = 0.002
-NOBODY = 65534
+NOBODY, TEAM = 65534, 50
 PROGRAM = Path(shutil.which("sleep")).read_bytes()
 
 
@@ -57,7 +57,7 @@ def write_program(path):
 
 # As another user, opens each name that it is given, and says whose file that is.
 OPEN_AS_NOBODY = f"""
-os.chdir(sys.argv[1]); os.setgroups([]); os.setgid({NOBODY}); os.setuid({NOBODY})
+os.chdir(sys.argv[1]); os.setgroups([{TEAM}]); os.setgid({NOBODY}); os.setuid({NOBODY})
 wait()
 while name := sys.stdin.readline().strip():
     try:
@@ -69,6 +69,18 @@ while name := sys.stdin.readline().strip():
 """
 
 
+def start_nobody(directory):
+    """Returns a function that opens a name in `directory` as another user, and its process."""
+    nobody = python(OPEN_AS_NOBODY, directory)
+    print(file=nobody.stdin, flush=True)
+
+    def open_as_nobody(name):
+        print(name, file=nobody.stdin, flush=True)
+        return nobody.stdout.readline().strip()
+
+    return open_as_nobody, nobody
+
+
 def test_a_create_opens_no_private_file_that_another_mount_has_just_named():
     with cluster(s3="any", nodes=1) as c:
         open_to_all(c)
@@ -77,12 +89,7 @@ def test_a_create_opens_no_private_file_that_another_mount_has_just_named():
         (other / "shared").mkdir()
         (other / "shared").chmod(0o777)
         (other / "private").mkdir(0o700)
-        nobody = python(OPEN_AS_NOBODY, m / "shared")
-        print(file=nobody.stdin, flush=True)
-
-        def open_as_nobody(name):
-            print(name, file=nobody.stdin, flush=True)
-            return nobody.stdout.readline().strip()
+        open_as_nobody, nobody = start_nobody(m / "shared")
 
         def one_round(seed):
             secret, shared = other / f"private/{seed}", other / f"shared/{seed}"
@@ -95,6 +102,39 @@ def test_a_create_opens_no_private_file_that_another_mount_has_just_named():
         said = check_outcomes("a private file", one_round, allowed)
         finish(nobody)
         return said
+
+
+def test_a_create_of_a_shared_file_needs_no_repeat():
+    """The kernel repeats a call only once, and a busy lock file may need that (R72)."""
+    with cluster(s3="any", nodes=1) as c:
+        open_to_all(c)
+        m, other = c.mount(), c.mount("other")
+        (other / "shared").mkdir()
+        (other / "shared").chmod(0o777)
+        open_as_nobody, nobody = start_nobody(m / "shared")
+
+        def open_as_root(name):
+            return try_open(m / f"shared/{name}", os.O_RDWR | os.O_CREAT)
+
+        def count_requests():
+            return calls_begun(m, "create") + calls_begun(m, "open")
+
+        def check_no_refusal(open_as):
+            def one_round(seed):
+                old, new = other / "shared/old", other / f"shared/{open_as.__name__}-{seed}"
+                old.touch()
+                os.chown(old, 1, TEAM)
+                old.chmod(0o660)
+                return race(seed, lambda: open_as(new.name), lambda: old.rename(new))[0]
+
+            before = count_requests()
+            check_outcomes(open_as.__name__, one_round, {"opened", "1", str(NOBODY)})
+            repeats = count_requests() - before - ROUNDS
+            check(repeats == 0, f"{open_as.__name__}: {repeats} opens were repeated")
+
+        for open_as in open_as_nobody, open_as_root:
+            check_no_refusal(open_as)
+        finish(nobody)
 
 
 def test_a_create_follows_a_link_and_spares_a_program_that_another_mount_has_just_named():

@@ -246,7 +246,7 @@ impl MountState {
         // A truncate either finds this program running, or has begun by now. The kernel would
         // refuse its open after the fact, if the program started first.
         if kernel_open.is_exec {
-            self.truncates.wait_for_new_size(node).await;
+            self.truncates.wait_until_ended(node).await;
         }
         // A reader's close only has to end its locks (R74).
         if !write && self.has_local_locks {

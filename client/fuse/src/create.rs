@@ -7,9 +7,11 @@
 
 use crate::connection::Reply;
 use crate::convert::{is_append_mode, parse_open_flags};
+use crate::credentials::Credentials;
 use crate::file_nodes::FileNodes;
 use crate::shim::MountState;
 use crate::stale::was_begun_before_takeover;
+use crate::threads::POLLING_THREADS;
 use crate::truncates::UnansweredTruncate;
 use ebb_client::{Attr, ClientError, FileKind, FileOwner, InodeId, OpenFlags, OpenResult, Result};
 use std::sync::Arc;
@@ -26,18 +28,9 @@ pub(crate) struct CreateCall {
     pub(crate) clears_setid_bits: bool,
 }
 
-/// Whether a file's `mode` certainly allows an open with `flags`. A request has neither the
-/// caller's other groups nor its capabilities.
-fn mode_allows(mode: u32, owner: FileOwner, caller: FileOwner, flags: i32) -> bool {
-    let reads = flags & libc::O_ACCMODE != libc::O_WRONLY;
-    let writes = flags & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY;
-    let wanted = if reads { libc::S_IROTH } else { 0 } | if writes { libc::S_IWOTH } else { 0 };
-    let granted = match (caller.uid == owner.uid, caller.gid == owner.gid) {
-        (true, _) => mode >> 6,
-        (false, true) => mode >> 3,
-        (false, false) => (mode >> 3) & mode,
-    };
-    granted & wanted == wanted
+/// Whether this machine may refuse O_CREAT on another user's file in a sticky directory.
+fn protects_regular_files() -> bool {
+    !std::fs::read("/proc/sys/fs/protected_regular").is_ok_and(|level| level == b"0\n")
 }
 
 impl MountState {
@@ -92,40 +85,21 @@ impl MountState {
         if self.ignores_modes {
             return true;
         }
+        let CreateCall { dir, flags, caller, thread, .. } = *call;
         let owner = FileOwner { uid: file.uid, gid: file.gid };
-        // O_NOATIME is only for the owner. So is O_CREAT in a sticky directory, if the sysctl
-        // `fs.protected_regular` is set.
-        mode_allows(file.mode, owner, call.caller, call.flags)
-            && (owner.uid == call.caller.uid
-                || call.flags & libc::O_NOATIME == 0
-                    && self.fs.getattr(call.dir).await.is_ok_and(|a| a.mode & libc::S_ISVTX == 0))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use libc::{O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
-
-    #[test]
-    fn a_mode_allows_an_open_only_if_it_does_for_any_other_groups() {
-        let owner = FileOwner { uid: 1, gid: 1 };
-        let [member, other] = [1, 2].map(|gid| FileOwner { uid: 2, gid });
-        for (mode, caller, flags, is_allowed) in [
-            (0o600, owner, O_RDWR | O_TRUNC, true),
-            (0o466, owner, O_WRONLY, false),
-            (0o444, owner, O_RDONLY | O_TRUNC, false),
-            (0o200, owner, O_WRONLY, true),
-            (0o200, owner, O_RDWR, false),
-            (0o660, member, O_RDWR, true),
-            (0o606, member, O_RDONLY, false),
-            (0o660, other, O_RDONLY, false),
-            (0o606, other, O_RDONLY, false),
-            (0o644, other, O_RDONLY, true),
-            (0o644, other, O_RDONLY | O_TRUNC, false),
-            (0o666, other, O_RDWR, true),
-        ] {
-            assert_eq!(mode_allows(mode, owner, caller, flags), is_allowed, "{mode:o} {flags:o}");
+        let may_open = |credentials: Credentials| credentials.may_open(file.mode, owner, flags);
+        if !may_open(Credentials::of_request(caller)) {
+            let credentials = POLLING_THREADS.run(move || Credentials::of_thread(thread, caller));
+            if !credentials.await.flatten().is_some_and(may_open) {
+                return false;
+            }
         }
+        if owner.uid == caller.uid {
+            return true;
+        }
+        let is_not_sticky = |dir: Attr| dir.mode & libc::S_ISVTX == 0;
+        // O_NOATIME is only for the owner.
+        flags & libc::O_NOATIME == 0
+            && (!protects_regular_files() || self.fs.getattr(dir).await.is_ok_and(is_not_sticky))
     }
 }

@@ -30,6 +30,7 @@ mod coherence;
 mod connection;
 mod convert;
 mod create;
+mod credentials;
 mod directory;
 mod drain;
 mod file_nodes;

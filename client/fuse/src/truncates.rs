@@ -253,10 +253,22 @@ impl RecentTruncates {
         UnansweredTruncate(truncate)
     }
 
+    fn last(&self, node: u64) -> Option<Arc<Truncate>> {
+        self.lock().last.get(&node).filter(|last| !last.is_over()).cloned()
+    }
+
     /// Waits until the kernel has the size from the last truncate of the file `node`.
     pub(crate) async fn wait_for_new_size(&self, node: u64) {
-        let truncate = self.lock().last.get(&node).filter(|last| !last.is_over()).cloned();
-        if let Some(truncate) = truncate {
+        if let Some(truncate) = self.last(node) {
+            Box::pin(truncate.wait_for_kernel()).await;
+        }
+    }
+
+    /// Like [`Self::wait_for_new_size`], however long the truncate takes. A read must not call
+    /// this: see [`TRUNCATE_REPLY_TIMEOUT`].
+    pub(crate) async fn wait_until_ended(&self, node: u64) {
+        if let Some(truncate) = self.last(node) {
+            truncate.replied_at.wait().await;
             Box::pin(truncate.wait_for_kernel()).await;
         }
     }

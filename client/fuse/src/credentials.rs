@@ -1,0 +1,111 @@
+//! Decides whether a file's mode lets a caller open it, where the kernel doesn't (`create.rs`).
+//!
+//! A request has only the caller's user and group. Its other groups and its capabilities come from
+//! /proc. If the mount can't see the thread, as in a pod, it allows only what any caller may do.
+
+use ebb_client::FileOwner;
+use std::fs::read_to_string;
+
+/// The capability to ignore modes, as a bit of `CapEff` (`linux/capability.h`).
+const CAP_DAC_OVERRIDE: u64 = 1 << 1;
+
+/// Who makes a call.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Credentials {
+    ids: FileOwner,
+    /// The supplementary groups, if they are known.
+    groups: Option<Vec<u32>>,
+    overrides_modes: bool,
+}
+
+impl Credentials {
+    /// Only what a request says.
+    pub(crate) fn of_request(ids: FileOwner) -> Self {
+        Self { ids, groups: None, overrides_modes: false }
+    }
+
+    /// The credentials of `thread`, which waits for the reply to a request with these `ids`.
+    pub(crate) fn of_thread(thread: u32, ids: FileOwner) -> Option<Self> {
+        let read = |name| read_to_string(format!("/proc/{thread}/{name}")).ok();
+        let mut credentials = Self::parse(&read("status")?, ids)?;
+        // A capability counts only for files whose ids exist in the thread's user namespace.
+        let has_all_ids = |map: String| map.split_whitespace().eq(["0", "0", "4294967295"]);
+        credentials.overrides_modes &=
+            ["uid_map", "gid_map"].into_iter().all(|map| read(map).is_some_and(has_all_ids));
+        Some(credentials)
+    }
+
+    /// Parses proc_pid_status(5). Returns `None` if the thread's own ids for files aren't `ids`.
+    /// It then acts for somebody else, as in overlayfs.
+    fn parse(status: &str, ids: FileOwner) -> Option<Self> {
+        let field = |name| status.lines().find_map(|line| line.strip_prefix(name));
+        let numbers = |name| -> Option<Vec<u32>> {
+            field(name)?.split_whitespace().map(|number| number.parse().ok()).collect()
+        };
+        let own = FileOwner { uid: *numbers("Uid:")?.get(3)?, gid: *numbers("Gid:")?.get(3)? };
+        let capabilities = u64::from_str_radix(field("CapEff:")?.trim(), 16).ok()?;
+        let overrides_modes = capabilities & CAP_DAC_OVERRIDE != 0;
+        (own == ids).then_some(Self { ids, groups: Some(numbers("Groups:")?), overrides_modes })
+    }
+
+    /// Whether a file with this `mode` and `owner` can certainly be opened with `flags`.
+    pub(crate) fn may_open(&self, mode: u32, owner: FileOwner, flags: i32) -> bool {
+        let reads = flags & libc::O_ACCMODE != libc::O_WRONLY;
+        let writes = flags & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY;
+        let wanted = if reads { libc::S_IROTH } else { 0 } | if writes { libc::S_IWOTH } else { 0 };
+        let granted = match &self.groups {
+            _ if self.ids.uid == owner.uid => mode >> 6,
+            _ if self.ids.gid == owner.gid => mode >> 3,
+            Some(groups) if groups.contains(&owner.gid) => mode >> 3,
+            Some(_) => mode,
+            None => (mode >> 3) & mode,
+        };
+        self.overrides_modes || granted & wanted == wanted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use libc::{O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
+
+    const OWNER: FileOwner = FileOwner { uid: 1, gid: 1 };
+    const OTHER: FileOwner = FileOwner { uid: 2, gid: 3 };
+
+    fn status(groups: &str, capabilities: &str) -> String {
+        format!("Uid:\t0\t0\t0\t2\nGid:\t0\t0\t0\t3\nGroups:\t{groups} \nCapEff:\t{capabilities}\n")
+    }
+
+    #[test]
+    fn a_mode_allows_an_open_only_if_that_is_certain() {
+        let parse = |groups, bits| Credentials::parse(&status(groups, bits), OTHER).expect("parse");
+        let (member, stranger, root) = (parse("7 1", "0"), parse("", "fd"), parse("", "02"));
+        let [owner, in_group, unknown] =
+            [OWNER, FileOwner { gid: 1, ..OTHER }, OTHER].map(Credentials::of_request);
+        for (mode, caller, flags, is_allowed) in [
+            (0o600, &owner, O_RDWR | O_TRUNC, true),
+            (0o466, &owner, O_WRONLY, false),
+            (0o444, &owner, O_RDONLY | O_TRUNC, false),
+            (0o200, &owner, O_WRONLY, true),
+            (0o200, &owner, O_RDWR, false),
+            (0o660, &in_group, O_RDWR, true),
+            (0o606, &in_group, O_RDONLY, false),
+            (0o660, &member, O_RDWR, true),
+            (0o606, &member, O_RDONLY, false),
+            (0o660, &stranger, O_RDONLY, false),
+            (0o606, &stranger, O_RDWR, true),
+            (0o660, &unknown, O_RDONLY, false),
+            (0o606, &unknown, O_RDONLY, false),
+            (0o644, &unknown, O_RDONLY, true),
+            (0o000, &root, O_RDWR, true),
+        ] {
+            let is_open = caller.may_open(mode, OWNER, flags);
+            assert_eq!(is_open, is_allowed, "mode {mode:o}, flags {flags:o}, {caller:?}");
+        }
+    }
+
+    #[test]
+    fn a_thread_that_acts_for_another_user_lends_it_no_rights() {
+        assert_eq!(Credentials::parse(&status("1", "02"), OWNER), None);
+    }
+}
