@@ -156,8 +156,9 @@ def kill_mount(mount):
     """Kills a mount's supervisor and its server, so that neither replaces the other."""
     both = supervisor_of(mount), server_of(mount)
     pause_process(both[0])
-    for pid in reversed(both):
-        os.kill(pid, signal.SIGKILL)
+    # `map` lets no other thread run between the kills. That thread could wait for the dead server
+    # while it holds Python's lock, as `mmap.flush` does, and the supervisor would live on.
+    list(map(os.kill, reversed(both), [signal.SIGKILL] * 2))
     wait_for("the mount to die", lambda: not any(map(is_running, both)), pause=0.001)
 
 
