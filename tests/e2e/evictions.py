@@ -27,6 +27,8 @@ MOUNT_NAMES, FILES_PER_STAT = 2_500, 37
 NO_FILES = 1
 # The number of listed names that the leader imports at once.
 NAMES_AT_ONCE = 2_000
+# The most walks after which a voter has written its state to disk for the first time.
+EARLY_WALKS_MAX = 3
 # The time of all synthetic objects, in seconds.
 SYNTHETIC_MTIME = 1_767_323_045
 
@@ -112,12 +114,15 @@ def check_walks(objects, limit, per_folder):
         c.s3.front.set_synthetic_objects(sizes)
         python.install(c)
         mnt, first = c.mount(), next(iter(sizes))
-        state_bytes, digest = [], 0
+        digest = 0
         for path, size in sizes.items():
             digest = zlib.crc32(f"{path} {size} {SYNTHETIC_MTIME:.3f};".encode(), digest)
 
+        state_file = next(c.dir.glob("meta*/state.redb"))
+        empty_bytes = state_file.stat().st_size
+
         def check_walk(which):
-            """Also notes the size of the state's file at the end."""
+            """Returns the size of the state's file at the end."""
             before = imported_and_listed(c)
             begun, found = time.monotonic(), python.run(c, "-c", LIBRARY_WALK).strip()
             seconds = time.monotonic() - begun
@@ -127,7 +132,7 @@ def check_walks(objects, limit, per_folder):
             # The status may lack an eviction that is under way.
             check(imported <= objects * 1.1 + NAMES_AT_ONCE, f"names came twice: {said}")
             check(found == f"{objects} {digest}", f"files and digest: {found}, not {digest}")
-            state_bytes.append(next(c.dir.glob("meta*/state.redb")).stat().st_size)
+            return state_file.stat().st_size
 
         with inode_counts(c) as counts, open(mnt / first, "rb", buffering=0) as held:
             number, begun = os.fstat(held.fileno()).st_ino, time.monotonic()
@@ -136,8 +141,11 @@ def check_walks(objects, limit, per_folder):
             print(f"count: {objects} objects in {time.monotonic() - begun:.1f} s", flush=True)
             right = (1 + folders + objects, sum(sizes.values()), True)
             check(volume(c) == right, f"the volume has {volume(c)}, not {right}")
-            check_walk("first")
-            check_walk("second")
+            # A small state stays in memory at first, and an empty file is no measure of growth.
+            for _ in range(EARLY_WALKS_MAX):
+                if state_file.stat().st_size == empty_bytes:
+                    check_walk("early")
+            state_bytes = [check_walk("first"), check_walk("second")]
             heads = len(c.s3.front.seen("HEAD", under="set/"))
             sample = [*itertools.islice(walk(mnt / "set", "set/"), MOUNT_NAMES)]
             paths = [path for path, _ in sample]
