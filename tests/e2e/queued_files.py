@@ -35,8 +35,8 @@ def leader_requests(mount):
     return stats["leader_queries"]["count"] + stats["leader_changes"]["count"]
 
 
-@large
-def test_files_of_200_kib_share_round_trips_and_syncs_and_stay_out_of_the_log():
+def synced_writes_of_200_kib():
+    """Writes 1,000 such files to a new cluster. Returns the synced writes for each."""
     files, size = 1000, 200 << 10
     with cluster(s3="any", nodes=1, size="1GiB") as c:
         m, second = c.mount(), c.mount("second")
@@ -47,13 +47,24 @@ def test_files_of_200_kib_share_round_trips_and_syncs_and_stay_out_of_the_log():
             (m / f"d/{n}").write_bytes(content(n, size))
         subprocess.run(["sync", m / "d"], check=True)
         after, trips = c.settle(), (leader_requests(m) - trips) / files
-        syncs = (synced_writes(after) - synced_writes(before)) / files
         logged = dict(after["counters"])["log_bytes"] - dict(before["counters"])["log_bytes"]
-        said = f"{trips:.2f} round trips, {syncs:.2f} synced writes, {logged // files} bytes of log"
-        check(trips <= 0.3 and syncs <= 0.3 and logged < files * 2048, said)
+        said = f"for a file: {trips:.2f} round trips, {logged // files} bytes of log"
+        check(trips <= 0.3 and logged < files * 2048, said)
+        print(said, flush=True)
         for n in range(files):
             check((second / f"d/{n}").read_bytes() == content(n, size), f"the bytes of {n}")
-    return f"for a file: {said}"
+        return (synced_writes(after) - synced_writes(before)) / files
+
+
+@large
+def test_files_of_200_kib_share_round_trips_and_syncs_and_stay_out_of_the_log():
+    """A node's batch has the writes that arrive during its previous sync. So the count follows the
+    disk's speed, and short runs differ by a factor of two. The limit is for their mean."""
+    runs = [synced_writes_of_200_kib() for _ in range(5)]
+    syncs = sum(runs) / len(runs)
+    said = f"{syncs:.2f} synced writes for a file ({min(runs):.2f} to {max(runs):.2f})"
+    check(syncs <= 0.3, said)
+    return said
 
 
 def test_each_size_at_a_limit_is_whole_for_another_mount():
