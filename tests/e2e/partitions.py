@@ -12,6 +12,7 @@ import subprocess
 import threading
 import time
 import tomllib
+from pathlib import Path
 
 import cloud
 import harness
@@ -55,15 +56,17 @@ class Machines(Cluster):
         )
 
     def start_node(self, name):
+        """Returns when the node has written its ready file. The map names a node before that."""
         identity = re.search(r'^cluster = "(\w+)"', (self.dir / "cluster.toml").read_text(), re.M)[
             1
         ]
         meta = json.loads((self.dir / "run" / "endpoints.json").read_text())["meta"]
-        config = self.dir / "run" / f"{name}.toml"
+        config, ready = self.dir / "run" / f"{name}.toml", self.dir / "run" / f"{name}.ready"
+        ready.unlink(missing_ok=True)  # A killed node leaves it.
         config.write_text(
             f'dir = "{self.dir.parent / name}"\nlisten = "{self.net.address(name)}"\ncapacity_bytes = {512 << 20}\n'
             f'cluster = "{identity}"\nkey_file = "{self.dir / "key"}"\nmeta = {json.dumps(meta)}\n'
-            f'ready_file = "{self.dir / "run" / name}.ready"\n{self.node_settings}'
+            f'ready_file = "{ready}"\n{self.node_settings}'
         )
         with open(self.dir / "log" / f"{name}.log", "a") as log:
             command = [
@@ -74,9 +77,11 @@ class Machines(Cluster):
                 "--config",
                 str(config),
             ]
-            self.nodes[name] = subprocess.Popen(
+            node = self.nodes[name] = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=self.env()
             )
+        wait_for(f"{name} to be ready", lambda: ready.exists() or node.poll() is not None)
+        check(node.poll() is None, f"{name} has ended: {Path(log.name).read_text()}")
 
     def id_of(self, name):
         return json.loads((self.dir / "run" / f"{name}.ready").read_text())["node"]
