@@ -31,7 +31,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, SetOnce};
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
 /// How long a read waits for the reply to a truncate. That reply may wait for a model's preload,
 /// which may wait for the read's page.
@@ -201,9 +201,7 @@ impl Truncate {
     }
 
     async fn wait_for_kernel(&self) {
-        let reply = timeout(TRUNCATE_REPLY_TIMEOUT, self.replied_at.wait());
-        let Ok(&replied_at) = reply.await else { return };
-        let thread = self.thread;
+        let (thread, replied_at) = (self.thread, *self.replied_at.wait().await);
         let wait = || async move {
             if thread == UNKNOWN_THREAD {
                 return sleep_until((replied_at + REPLY_DELIVERY_DELAY_MAX).into()).await;
@@ -227,11 +225,12 @@ impl Drop for UnansweredTruncate {
 
 #[derive(Default)]
 struct TruncatesByNode {
-    last: HashMap<u64, Arc<Truncate>>,
+    recent: HashMap<u64, Vec<Arc<Truncate>>>,
     pruned_at: Option<Instant>,
 }
 
-/// The last truncate of each FUSE node, while it runs and for a moment afterwards.
+/// The truncates of each FUSE node, while they run and for a moment afterwards. The kernel doesn't
+/// lock a file for an open with O_TRUNC, so several may run at once.
 #[derive(Default)]
 pub(crate) struct RecentTruncates(Mutex<TruncatesByNode>);
 
@@ -246,30 +245,61 @@ impl RecentTruncates {
             Arc::new(Truncate { thread, replied_at: SetOnce::new(), applied: OnceCell::new() });
         let mut all = self.lock();
         if all.pruned_at.is_none_or(|at| at.elapsed() >= STARVED_THREAD_TIMEOUT) {
-            all.last.retain(|_, truncate| !truncate.is_over());
+            all.recent.retain(|_, truncates| {
+                truncates.retain(|truncate| !truncate.is_over());
+                !truncates.is_empty()
+            });
             all.pruned_at = Some(Instant::now());
         }
-        all.last.insert(node, Arc::clone(&truncate));
+        // The wait for this truncate covers the answered ones of the same thread.
+        let truncates = all.recent.entry(node).or_default();
+        truncates.retain(|earlier| earlier.thread != thread || !earlier.replied_at.initialized());
+        truncates.push(Arc::clone(&truncate));
         UnansweredTruncate(truncate)
     }
 
-    fn last(&self, node: u64) -> Option<Arc<Truncate>> {
-        self.lock().last.get(&node).filter(|last| !last.is_over()).cloned()
+    fn of_node(&self, node: u64) -> Vec<Arc<Truncate>> {
+        let all = self.lock();
+        let truncates = all.recent.get(&node).into_iter().flatten();
+        truncates.filter(|truncate| !truncate.is_over()).cloned().collect()
     }
 
-    /// Waits until the kernel has the size from the last truncate of the file `node`.
+    /// Waits until the kernel has the size from each truncate of the file `node` so far.
     pub(crate) async fn wait_for_new_size(&self, node: u64) {
-        if let Some(truncate) = self.last(node) {
-            Box::pin(truncate.wait_for_kernel()).await;
+        let deadline = Instant::now() + TRUNCATE_REPLY_TIMEOUT;
+        for truncate in self.of_node(node) {
+            if timeout_at(deadline.into(), truncate.replied_at.wait()).await.is_ok() {
+                Box::pin(truncate.wait_for_kernel()).await;
+            }
         }
     }
 
     /// Like [`Self::wait_for_new_size`], however long the truncate takes. A read must not call
     /// this: see [`TRUNCATE_REPLY_TIMEOUT`].
     pub(crate) async fn wait_until_ended(&self, node: u64) {
-        if let Some(truncate) = self.last(node) {
-            truncate.replied_at.wait().await;
+        for truncate in self.of_node(node) {
             Box::pin(truncate.wait_for_kernel()).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::pin::pin;
+
+    const NODE: u64 = 7;
+
+    #[tokio::test]
+    async fn a_truncate_is_waited_for_although_a_later_one_has_ended() {
+        let truncates = RecentTruncates::default();
+        let first = truncates.begin(NODE, UNKNOWN_THREAD);
+        (0..100).for_each(|_| drop(truncates.begin(NODE, UNKNOWN_THREAD)));
+        let mut wait = pin!(truncates.wait_until_ended(NODE));
+        let early = timeout(REPLY_DELIVERY_DELAY_MAX * 4, &mut wait).await;
+        assert!(early.is_err(), "the first truncate has no reply yet");
+        assert_eq!(truncates.of_node(NODE).len(), 2);
+        drop(first);
+        wait.await;
     }
 }
