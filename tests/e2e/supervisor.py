@@ -55,11 +55,11 @@ def replace_server(m):
     return time.monotonic() - began
 
 
-def python(code, *arguments):
+def python(code, *arguments, inside=()):
     """Starts a program, which prints a line when it is ready, and goes on after `finish`. A file
     that this process had open would be closed, and so synced, by each of its children."""
     start = "import os, sys\ndef wait(): print(flush=True); sys.stdin.readline()\n"
-    command = [sys.executable, "-c", start + code, *map(str, arguments)]
+    command = [*inside, sys.executable, "-c", start + code, *map(str, arguments)]
     p = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     check(p.stdout.readline() == "\n", "the program is ready")
     return p

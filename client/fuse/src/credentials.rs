@@ -3,8 +3,8 @@
 //! A request has only the caller's user and group. Its other groups and its capabilities come from
 //! /proc. If the mount can't see the thread, as in a pod, it allows only what any caller may do.
 
+use crate::processes::{is_kernel_worker, read_proc_file};
 use ebb_client::FileOwner;
-use std::fs::read_to_string;
 
 /// The capability to ignore modes, as a bit of `CapEff` (`linux/capability.h`).
 const CAP_DAC_OVERRIDE: u64 = 1 << 1;
@@ -25,13 +25,20 @@ impl Credentials {
     }
 
     /// The credentials of `thread`, which waits for the reply to a request with these `ids`.
+    /// `None`: /proc doesn't show the ones with which it has made the call.
     pub(crate) fn of_thread(thread: u32, ids: FileOwner) -> Option<Self> {
-        let read = |name| read_to_string(format!("/proc/{thread}/{name}")).ok();
-        let mut credentials = Self::parse(&read("status")?, ids)?;
+        let has_all_ids = |map: Option<String>| {
+            map.is_some_and(|map| map.split_whitespace().eq(["0", "0", "4294967295"]))
+        };
+        // A worker borrows the credentials of each call. And /proc shows each group that the
+        // mount's user namespace lacks as 65534, which may be a real group, too.
+        if is_kernel_worker(thread)? || !has_all_ids(read_proc_file("self", "gid_map")) {
+            return None;
+        }
+        let mut credentials = Self::parse(&read_proc_file(thread, "status")?, ids)?;
         // A capability counts only for files whose ids exist in the thread's user namespace.
-        let has_all_ids = |map: String| map.split_whitespace().eq(["0", "0", "4294967295"]);
         credentials.overrides_modes &=
-            ["uid_map", "gid_map"].into_iter().all(|map| read(map).is_some_and(has_all_ids));
+            ["uid_map", "gid_map"].into_iter().all(|map| has_all_ids(read_proc_file(thread, map)));
         Some(credentials)
     }
 
@@ -79,7 +86,7 @@ mod tests {
     #[test]
     fn a_mode_allows_an_open_only_if_that_is_certain() {
         let parse = |groups, bits| Credentials::parse(&status(groups, bits), OTHER).expect("parse");
-        let (member, stranger, root) = (parse("7 1", "0"), parse("", "fd"), parse("", "02"));
+        let (member, non_member, root) = (parse("7 1", "0"), parse("", "fd"), parse("", "02"));
         let [owner, in_group, unknown] =
             [OWNER, FileOwner { gid: 1, ..OTHER }, OTHER].map(Credentials::of_request);
         for (mode, caller, flags, is_allowed) in [
@@ -92,8 +99,8 @@ mod tests {
             (0o606, &in_group, O_RDONLY, false),
             (0o660, &member, O_RDWR, true),
             (0o606, &member, O_RDONLY, false),
-            (0o660, &stranger, O_RDONLY, false),
-            (0o606, &stranger, O_RDWR, true),
+            (0o660, &non_member, O_RDONLY, false),
+            (0o606, &non_member, O_RDWR, true),
             (0o660, &unknown, O_RDONLY, false),
             (0o606, &unknown, O_RDONLY, false),
             (0o644, &unknown, O_RDONLY, true),

@@ -5,11 +5,13 @@ use crate::link::SeqpacketSocket;
 use crate::mountinfo;
 use nix::unistd::{Pid, geteuid};
 use rustix::net::SocketAddrUnix;
+use std::fmt::Display;
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::LazyLock;
 
 /// Whether a process has exited, or will never run code again. The second case is a killed process
 /// with a thread that is still blocked in the kernel, on a FUSE request that only the mount's next
@@ -22,6 +24,34 @@ pub(crate) fn has_process_died(pid: Pid) -> bool {
     let dir = Path::new("/proc").join(pid.to_string());
     let threads = || std::fs::read_dir(dir.join("task")).into_iter().flatten().flatten();
     "ZX".contains(state(&dir)) && threads().all(|thread| "ZXD".contains(state(&thread.path())))
+}
+
+/// `PF_IO_WORKER` and `PF_KTHREAD` (`linux/sched.h`).
+const KERNEL_WORKER_FLAGS: u32 = 0x10 | 0x20_0000;
+
+/// Whether /proc knows threads by the ids that the kernel's requests have. It doesn't if it belongs
+/// to an outer PID namespace, as after `unshare --pid`. This process then has several ids there.
+pub(crate) fn proc_has_own_thread_ids() -> bool {
+    static HAS_OWN_IDS: LazyLock<bool> = LazyLock::new(|| {
+        read_proc_file("self", "status").is_some_and(|status| {
+            let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
+            ids.is_none_or(|ids| ids.split_whitespace().count() == 1)
+        })
+    });
+    *HAS_OWN_IDS
+}
+
+/// The text of `/proc/THREAD/NAME`. It may have the thread's name, which needn't be UTF-8.
+pub(crate) fn read_proc_file(thread: impl Display, name: &str) -> Option<String> {
+    let bytes = std::fs::read(format!("/proc/{thread}/{name}")).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Whether a thread works for others in the kernel, as io_uring's do (field 9 of proc_pid_stat(5)).
+pub(crate) fn is_kernel_worker(thread: u32) -> Option<bool> {
+    let stat = read_proc_file(thread, "stat")?;
+    let flags: u32 = stat.rsplit_once(") ")?.1.split(' ').nth(6)?.parse().ok()?;
+    Some(flags & KERNEL_WORKER_FLAGS != 0)
 }
 
 /// What the scheduler knows of a thread.
