@@ -9,6 +9,7 @@ import os
 import random
 import shutil
 import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -75,11 +76,16 @@ while name := sys.stdin.readline().strip():
 MEMBER = f"os.setgroups([{TEAM}]); os.setgid({NOBODY}); os.setuid({NOBODY})"
 # Takes the id `sys.argv[2]` in its own PID namespace.
 NAMESAKE = f"""
-while os.getpid() != int(sys.argv[2]):
-    with open("/proc/sys/kernel/ns_last_pid", "w") as last: last.write(str(int(sys.argv[2]) - 1))
-    if os.fork(): os.wait(); os._exit(0)
+wanted = int(sys.argv[2])
+for _ in range(100):
+    with open("/proc/sys/kernel/ns_last_pid", "w") as last: last.write(str(wanted - 1))
+    if (child := os.fork()) == 0: break
+    status = os.wait()[1]
+    if child == wanted: sys.exit(status != 0)
+if os.getpid() != wanted: sys.exit("that id is taken")
 os.setgroups([]); os.setgid({NOBODY}); os.setuid({NOBODY})
 """
+HAS_IO_URING = "from ctypes import *; exit(CDLL(None).syscall(425, 1, (c_uint32 * 30)()) < 0)"
 # Opens through io_uring(7), and leaves the team after the ring's worker has started.
 FORMER_MEMBER = f"""
 import ctypes, mmap, struct
@@ -151,6 +157,8 @@ def test_a_create_opens_no_private_file_that_another_mount_has_just_named():
 
 
 def test_a_create_gets_no_rights_from_a_worker_of_io_uring():
+    if subprocess.run([sys.executable, "-c", HAS_IO_URING]).returncode:
+        raise harness.Skipped("io_uring is forbidden here")
     with cluster(s3="any", nodes=1) as c:
         other = mount_with_shared_directory(c)
         return check_stays_private(other, *start_opener(c.mount() / "shared", FORMER_MEMBER))

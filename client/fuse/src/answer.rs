@@ -4,7 +4,8 @@
 use crate::connection::Reply;
 use crate::convert::{fopen_reply_flags, parse_open_flags};
 use crate::kernel::{FuseEntryOut, ReplyBody, open};
-use crate::open_files::{KernelOpen, UNKNOWN_THREAD};
+use crate::open_files::KernelOpen;
+use crate::processes::is_thread_visible;
 use crate::shim::MountState;
 use ebb_client::{Attr, ClientError, FileHandle, FileKind, InodeId, OpenResult, Result};
 use std::sync::Arc;
@@ -221,7 +222,7 @@ impl MountState {
         // write must wait for the file's readers, which is slow for unknown threads (R256).
         if opened.created
             && mode == libc::O_WRONLY
-            && thread != UNKNOWN_THREAD
+            && is_thread_visible(thread)
             && self.kernel_cache.connection.has_coherent_direct_io.load(Relaxed)
         {
             reply_flags |= open::DIRECT_IO;

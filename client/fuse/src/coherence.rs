@@ -17,7 +17,7 @@
 use crate::kernel::{Device, ReadWriteArgs};
 use crate::kernel_cache::REPLY_DELIVERY_DELAY_MAX;
 use crate::open_files::{DirectOverwrite, ReadAtEnd, UNKNOWN_THREAD};
-use crate::processes::{ThreadActivity, ThreadWatch, finished_read_count};
+use crate::processes::{ThreadActivity, ThreadWatch, finished_read_count, is_thread_visible};
 use crate::shim::MountState;
 use crate::threads::{PAGE_THREADS, POLLING_THREADS};
 use crate::truncates::{
@@ -252,6 +252,7 @@ impl MountState {
     /// Records that `thread` is about to get a file's size, for a read through `handle`.
     pub(crate) fn record_read_at_end(&self, node: u64, handle: FileHandle, thread: u32) {
         let files = &self.kernel_cache.open_files;
+        let thread = if is_thread_visible(thread) { thread } else { UNKNOWN_THREAD };
         // Most files never grow, and their reads shouldn't pay for a look into /proc.
         let earlier_read_count =
             files.has_grown(node).then(|| finished_read_count(thread)).flatten();

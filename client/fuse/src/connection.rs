@@ -11,7 +11,7 @@
 
 use crate::convert::{fopen_reply_flags, log_and_get_errno};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
-use crate::processes::read_proc_file;
+use crate::processes::read_thread_file;
 use ebb_client::{ClientError, Syscall};
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
@@ -232,7 +232,7 @@ impl Connection {
 /// A thread's pending signals that are not blocked, as a mask: bit 0 is signal 1. `None` if they
 /// can't be read from /proc, as when the thread is in another PID namespace.
 fn pending_signals(thread: u32) -> Option<u64> {
-    let status = read_proc_file(thread, "status")?;
+    let status = read_thread_file(thread, "status")?;
     let mask = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
         u64::from_str_radix(line.trim(), 16).ok()

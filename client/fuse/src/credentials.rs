@@ -3,7 +3,7 @@
 //! A request has only the caller's user and group. Its other groups and its capabilities come from
 //! /proc. If the mount can't see the thread, as in a pod, it allows only what any caller may do.
 
-use crate::processes::{is_kernel_worker, read_proc_file};
+use crate::processes::{is_kernel_worker, read_text, read_thread_file};
 use ebb_client::FileOwner;
 
 /// The capability to ignore modes, as a bit of `CapEff` (`linux/capability.h`).
@@ -32,13 +32,14 @@ impl Credentials {
         };
         // A worker borrows the credentials of each call. And /proc shows each group that the
         // mount's user namespace lacks as 65534, which may be a real group, too.
-        if is_kernel_worker(thread)? || !has_all_ids(read_proc_file("self", "gid_map")) {
+        if is_kernel_worker(thread)? || !has_all_ids(read_text("/proc/self/gid_map")) {
             return None;
         }
-        let mut credentials = Self::parse(&read_proc_file(thread, "status")?, ids)?;
+        let mut credentials = Self::parse(&read_thread_file(thread, "status")?, ids)?;
         // A capability counts only for files whose ids exist in the thread's user namespace.
-        credentials.overrides_modes &=
-            ["uid_map", "gid_map"].into_iter().all(|map| has_all_ids(read_proc_file(thread, map)));
+        credentials.overrides_modes &= ["uid_map", "gid_map"]
+            .into_iter()
+            .all(|map| has_all_ids(read_thread_file(thread, map)));
         Some(credentials)
     }
 

@@ -13,6 +13,7 @@
 //! S3.
 
 use crate::connection::Connection;
+use crate::processes::read_thread_file;
 use crate::shim::MountState;
 use crate::threads::PRELOAD_THREAD_PERMITS;
 use bytes::Bytes;
@@ -525,10 +526,8 @@ fn has_ml_model_header(head: &[u8]) -> bool {
 /// Whether a thread's process has mapped a file with this inode number (proc_pid_maps(5)).
 /// `None`: the mount can't see that.
 pub(crate) fn is_mmapped_by_thread(thread: u32, inode: InodeId) -> Option<bool> {
-    let (maps, number) =
-        (std::fs::read(format!("/proc/{thread}/maps")), inode.to_st_ino().to_string());
-    let names_it = |line: &[u8]| line.split(|b| *b == b' ').nth(4) == Some(number.as_bytes());
-    maps.ok().map(|maps| maps.split(|b| *b == b'\n').any(names_it))
+    let (maps, number) = (read_thread_file(thread, "maps")?, inode.to_st_ino().to_string());
+    Some(maps.lines().any(|line| line.split(' ').nth(4) == Some(&number)))
 }
 
 /// The name of a split model's next file, given a name such as `model-00001-of-00004.safetensors`.

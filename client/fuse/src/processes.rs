@@ -3,15 +3,15 @@
 
 use crate::link::SeqpacketSocket;
 use crate::mountinfo;
+use crate::open_files::UNKNOWN_THREAD;
 use nix::unistd::{Pid, geteuid};
 use rustix::net::SocketAddrUnix;
-use std::fmt::Display;
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 
 /// Whether a process has exited, or will never run code again. The second case is a killed process
 /// with a thread that is still blocked in the kernel, on a FUSE request that only the mount's next
@@ -29,27 +29,38 @@ pub(crate) fn has_process_died(pid: Pid) -> bool {
 /// `PF_IO_WORKER` and `PF_KTHREAD` (`linux/sched.h`).
 const KERNEL_WORKER_FLAGS: u32 = 0x10 | 0x20_0000;
 
-/// Whether /proc knows threads by the ids that the kernel's requests have. It doesn't if it belongs
-/// to an outer PID namespace, as after `unshare --pid`. This process then has several ids there.
-pub(crate) fn proc_has_own_thread_ids() -> bool {
-    static HAS_OWN_IDS: LazyLock<bool> = LazyLock::new(|| {
-        read_proc_file("self", "status").is_some_and(|status| {
-            let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
-            ids.is_none_or(|ids| ids.split_whitespace().count() == 1)
-        })
-    });
-    *HAS_OWN_IDS
+/// Whether /proc shows the thread of a request under the id that the request has. It doesn't if the
+/// thread is in another PID namespace than the mount, or if /proc is, as after `unshare --pid`.
+pub(crate) fn is_thread_visible(thread: u32) -> bool {
+    static IS_OWN_PROC: OnceLock<bool> = OnceLock::new();
+    if IS_OWN_PROC.get().is_none()
+        && let Some(status) = read_text("/proc/self/status")
+    {
+        // An outer namespace's /proc has several ids for this process.
+        let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
+        let _ = IS_OWN_PROC.set(ids.is_none_or(|ids| ids.split_whitespace().count() == 1));
+    }
+    thread != UNKNOWN_THREAD && IS_OWN_PROC.get() == Some(&true)
 }
 
-/// The text of `/proc/THREAD/NAME`. It may have the thread's name, which needn't be UTF-8.
-pub(crate) fn read_proc_file(thread: impl Display, name: &str) -> Option<String> {
-    let bytes = std::fs::read(format!("/proc/{thread}/{name}")).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+/// The path of a thread's file `name` in /proc. `None`: the thread isn't visible.
+fn thread_file(thread: u32, name: &str) -> Option<String> {
+    is_thread_visible(thread).then(|| format!("/proc/{thread}/task/{thread}/{name}"))
+}
+
+/// The text of a thread's file `name` in /proc.
+pub(crate) fn read_thread_file(thread: u32, name: &str) -> Option<String> {
+    read_text(&thread_file(thread, name)?)
+}
+
+/// Reads a file of /proc. The names of threads and files in it needn't be UTF-8.
+pub(crate) fn read_text(path: &str) -> Option<String> {
+    Some(String::from_utf8_lossy(&std::fs::read(path).ok()?).into_owned())
 }
 
 /// Whether a thread works for others in the kernel, as io_uring's do (field 9 of proc_pid_stat(5)).
 pub(crate) fn is_kernel_worker(thread: u32) -> Option<bool> {
-    let stat = read_proc_file(thread, "stat")?;
+    let stat = read_thread_file(thread, "stat")?;
     let flags: u32 = stat.rsplit_once(") ")?.1.split(' ').nth(6)?.parse().ok()?;
     Some(flags & KERNEL_WORKER_FLAGS != 0)
 }
@@ -71,7 +82,7 @@ pub(crate) struct ThreadWatch(File);
 impl ThreadWatch {
     /// `None`: /proc doesn't show the thread with this id.
     pub(crate) fn of_thread(thread: u32) -> Option<Self> {
-        File::open(format!("/proc/{thread}/task/{thread}/stat")).ok().map(Self)
+        File::open(thread_file(thread, "stat")?).ok().map(Self)
     }
 
     pub(crate) fn of_this_thread() -> Option<Self> {
@@ -97,7 +108,7 @@ impl ThreadWatch {
 /// The number of read system calls that a thread has finished (`syscr` in proc_pid_io(5)). `None`:
 /// /proc doesn't show that.
 pub(crate) fn finished_read_count(thread: u32) -> Option<u64> {
-    let counters = std::fs::read_to_string(format!("/proc/{thread}/task/{thread}/io")).ok()?;
+    let counters = read_thread_file(thread, "io")?;
     counters.lines().find_map(|line| line.strip_prefix("syscr: "))?.parse().ok()
 }
 

@@ -10,9 +10,7 @@ use crate::connection::{Connection, Reply};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use crate::mount::{MountConfig, REQUEST_THREADS_MAX};
 use crate::notes::{MountJournalRecord, MountJournalWriter};
-use crate::open_files::UNKNOWN_THREAD;
 use crate::passthrough;
-use crate::processes::proc_has_own_thread_ids;
 use crate::readers::DeviceReaders;
 use crate::shim::MountState;
 use ebb_client::{FileSystem, InodeId, Syscall, TakeoverNote};
@@ -202,14 +200,8 @@ fn fail_unanswered_requests(device: &Device, requests: Option<MountJournalRecord
     }
 }
 
-/// Parses a request. Its thread counts as unknown if /proc would show another one under that id.
 fn parse_request(bytes: &[u8]) -> io::Result<Request<'_>> {
-    let mut request = Request::parse(bytes)
-        .ok_or_else(|| io::Error::other("the descriptor is not one of /dev/fuse"))?;
-    if !proc_has_own_thread_ids() {
-        request.caller_thread_id = UNKNOWN_THREAD;
-    }
-    Ok(request)
+    Request::parse(bytes).ok_or_else(|| io::Error::other("the descriptor is not one of /dev/fuse"))
 }
 
 impl RequestDispatcher {
@@ -353,7 +345,7 @@ impl RequestDispatcher {
     /// Waits until this process is connected to the cluster. If the request uses an open file that
     /// could not be restored from the previous process's journal, reopens the file first.
     async fn dispatch_after_recovery(self: Arc<Self>, bytes: Vec<u8>, mut reply: Reply) {
-        let Ok(request) = parse_request(&bytes) else { return };
+        let Some(request) = Request::parse(&bytes) else { return };
         // Resent requests, closes and releases are carried out even after an interrupt or a
         // timeout, because they have state to clean up.
         let must_run = request.is_resent()

@@ -22,16 +22,18 @@ use crate::connection::Reply;
 use crate::kernel::ReadWriteArgs;
 use crate::kernel_cache::REPLY_DELIVERY_DELAY_MAX;
 use crate::models::is_mmapped_by_thread;
-use crate::open_files::{KERNEL_DELAY_MAX, KernelOpenFiles, ShortRead, UNKNOWN_THREAD};
+use crate::open_files::{KERNEL_DELAY_MAX, KernelOpenFiles, ShortRead};
+use crate::processes::is_thread_visible;
 use crate::shim::MountState;
 use crate::threads::{PAGE_THREADS, POLLING_THREADS};
 use bytes::Bytes;
 use ebb_client::InodeId;
+use futures::future::join_all;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, SetOnce};
-use tokio::time::{sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{sleep, sleep_until, timeout};
 
 /// How long a read waits for the reply to a truncate. That reply may wait for a model's preload,
 /// which may wait for the read's page.
@@ -203,7 +205,7 @@ impl Truncate {
     async fn wait_for_kernel(&self) {
         let (thread, replied_at) = (self.thread, *self.replied_at.wait().await);
         let wait = || async move {
-            if thread == UNKNOWN_THREAD {
+            if !is_thread_visible(thread) {
                 return sleep_until((replied_at + REPLY_DELIVERY_DELAY_MAX).into()).await;
             }
             let deadline = replied_at + STARVED_THREAD_TIMEOUT;
@@ -266,26 +268,26 @@ impl RecentTruncates {
 
     /// Waits until the kernel has the size from each truncate of the file `node` so far.
     pub(crate) async fn wait_for_new_size(&self, node: u64) {
-        let deadline = Instant::now() + TRUNCATE_REPLY_TIMEOUT;
-        for truncate in self.of_node(node) {
-            if timeout_at(deadline.into(), truncate.replied_at.wait()).await.is_ok() {
-                Box::pin(truncate.wait_for_kernel()).await;
+        let wait = |truncate: Arc<Truncate>| async move {
+            if timeout(TRUNCATE_REPLY_TIMEOUT, truncate.replied_at.wait()).await.is_ok() {
+                truncate.wait_for_kernel().await;
             }
-        }
+        };
+        join_all(self.of_node(node).into_iter().map(wait)).await;
     }
 
     /// Like [`Self::wait_for_new_size`], however long the truncate takes. A read must not call
     /// this: see [`TRUNCATE_REPLY_TIMEOUT`].
     pub(crate) async fn wait_until_ended(&self, node: u64) {
-        for truncate in self.of_node(node) {
-            Box::pin(truncate.wait_for_kernel()).await;
-        }
+        let truncates = self.of_node(node);
+        join_all(truncates.iter().map(|truncate| truncate.wait_for_kernel())).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::open_files::UNKNOWN_THREAD;
     use std::pin::pin;
 
     const NODE: u64 = 7;
