@@ -142,6 +142,8 @@ def test_restarted_nodes_keep_their_caches_and_a_stopped_one_can_be_removed():
         p.start("data-0")
         p.serve("data-1", "data-2", idle=[("data-0", False)])
         p.stop("data-1")
+        # If it came back before the planner's next round, it could take its own place.
+        p.serve("data-0", "data-2", idle=[("data-1", True)])
         p.start("data-1")
         p.serve("data-0", "data-2", idle=[("data-1", False)])
         check([n["node"] for n in p.list("node")][:2] == ids, "they are the same nodes")
