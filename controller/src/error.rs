@@ -16,12 +16,16 @@ pub enum ControllerError {
         source: std::io::Error,
     },
     /// The directory given for a new cluster already contains unrelated files.
-    #[error("{} is not empty and holds no Ebbtide cluster: choose another --dir, or empty it", .0.display())]
+    #[error("{} is not empty and holds no Ebbtide cluster: choose another --dir", .0.display())]
     NotACluster(PathBuf),
     /// One of the cluster's own files, such as `cluster.toml`, can't be parsed.
-    #[error("{} is damaged ({reason}): restore it, or remove the directory after saving its s3/ folder", path.display())]
+    #[error(
+        "cannot read {} ({reason}): correct or restore it, or run the release that wrote it. Keep \
+         the cluster's directory, which may have the only copy of some files",
+        path.display()
+    )]
     BadConfig {
-        /// The damaged file.
+        /// The file.
         path: PathBuf,
         /// The parser's error message.
         reason: String,

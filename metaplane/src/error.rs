@@ -137,8 +137,8 @@ pub enum MetaError {
     },
     /// Another cluster has taken the bucket, and its owner object was deleted since.
     #[error(
-        "another cluster took the bucket: remove this server's directory to start from the bucket \
-         (files that were not in S3 are lost with it)"
+        "another cluster took the bucket. To start from the bucket, move this server's directory \
+         away. Keep it and the nodes' directories: they may have the only copy of files that S3 lacks"
     )]
     BucketLost,
     /// The voter didn't start, or failed.

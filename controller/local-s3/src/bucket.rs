@@ -147,7 +147,7 @@ fn scan_object_subdir(objects: &Path, folder: usize) -> io::Result<SubdirScan> {
                 found.damaged_object_files.insert(name);
             }
             Err(error) => {
-                tracing::error!(path = %path.display(), %error, "damaged object file, not served");
+                tracing::error!(path = %path.display(), %error, "unreadable object file, not served");
                 found.damaged_object_files.insert(name);
             }
         }
@@ -362,7 +362,7 @@ impl BucketStore {
         })
         .await;
         opened.map_err(|e| {
-            tracing::error!(bucket = self.name, key, error = %e, "damaged object, not served");
+            tracing::error!(bucket = self.name, key, error = %e, "unreadable object, not served");
             damaged_object_error(key)
         })
     }
@@ -373,7 +373,7 @@ impl BucketStore {
 }
 
 fn damaged_object_error(key: &str) -> S3Error {
-    s3_error!(InternalError, "the object of '{key}' is damaged on disk; see the server's log")
+    s3_error!(InternalError, "the object of '{key}' can't be read from disk; see the server's log")
 }
 
 /// Runs a change in a task of its own, so that it completes even if the client disconnects.

@@ -58,6 +58,8 @@ pub(super) enum ObjectFileHeaderError {
     Io(#[from] io::Error),
     #[error("not an object file: {0}")]
     Foreign(&'static str),
+    #[error("a header of an unknown form: {0}")]
+    UnknownHeader(serde_json::Error),
     #[error("damaged: {0}")]
     Damaged(String),
 }
@@ -132,8 +134,8 @@ pub(super) fn read_header_and_body_offset(
     if checksum(fixed, json) != crc {
         return Err(ObjectFileHeaderError::Damaged("checksum of the header".into()));
     }
-    let head: ObjectFileHeader = serde_json::from_slice(json)
-        .map_err(|e| ObjectFileHeaderError::Damaged(format!("header does not parse: {e}")))?;
+    let head: ObjectFileHeader =
+        serde_json::from_slice(json).map_err(ObjectFileHeaderError::UnknownHeader)?;
     let offset = offset as u64;
     if offset.checked_add(head.size) != Some(length) {
         let text = format!("{length} bytes on disk, header says {offset} + {}", head.size);

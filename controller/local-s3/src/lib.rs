@@ -152,7 +152,7 @@ impl EmbeddedServer {
         if server.damaged_object_count() > 0 {
             tracing::error!(
                 damaged = server.damaged_object_count(),
-                "objects are damaged and not served"
+                "objects are unreadable and not served"
             );
         }
         Ok(server)

@@ -190,7 +190,7 @@ impl Billing {
         };
         serde_json::from_slice(&bytes).map_err(|e| {
             FsError::Io(format!(
-                "{key} in the bucket is unreadable ({e}): restore it, or remove it"
+                "{key} in the bucket is unreadable ({e}): restore it, or rename it"
             ))
         })
     }

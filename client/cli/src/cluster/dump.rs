@@ -245,9 +245,9 @@ impl DumpReader {
         };
         dump.read_line()?;
         let head: DumpHeader = serde_json::from_slice(&dump.current_line)
-            .map_err(|_| dump.damaged_dump_error("this is not a file from `ebb meta dump`"))?;
+            .map_err(|_| dump.error_in_line("this is not a file from `ebb meta dump`"))?;
         if head.ebb_dump != DUMP_VERSION {
-            return Err(dump.damaged_dump_error(&format!(
+            return Err(dump.error_in_line(&format!(
                 "the dump has version {}, but this ebb reads version {DUMP_VERSION}",
                 head.ebb_dump
             )));
@@ -256,7 +256,7 @@ impl DumpReader {
         Ok((dump, head))
     }
 
-    fn damaged_dump_error(&self, why: &str) -> CliError {
+    fn error_in_line(&self, why: &str) -> CliError {
         CliError::new(format!("{}, line {}: {why}", self.path.display(), self.line_number))
     }
 
@@ -274,8 +274,8 @@ impl DumpReader {
         read.map_err(|e| file_error("read", &self.path, e))?;
         match self.current_line.last() {
             Some(b'\n') => Ok(()),
-            None => Err(self.damaged_dump_error("the file ends here: the dump is incomplete")),
-            Some(_) => Err(self.damaged_dump_error("the line is cut off or too long")),
+            None => Err(self.error_in_line("the file ends here: the dump is incomplete")),
+            Some(_) => Err(self.error_in_line("the line is cut off or too long")),
         }
     }
 
@@ -284,12 +284,12 @@ impl DumpReader {
         self.read_line()?;
         if let Ok(trailer) = serde_json::from_slice::<DumpTrailer>(&self.current_line) {
             if trailer.crc32c != self.running_crc32c || trailer.end != self.line_number - 2 {
-                return Err(self.damaged_dump_error("the lines before do not match their checksum"));
+                return Err(self.error_in_line("the lines before do not match their checksum"));
             }
             return Ok(None);
         }
         let record = serde_json::from_slice(&self.current_line)
-            .map_err(|e| self.damaged_dump_error(&e.to_string()))?;
+            .map_err(|e| self.error_in_line(&e.to_string()))?;
         self.add_line_to_checksum();
         Ok(Some(record))
     }
