@@ -1,5 +1,5 @@
 # The image of `scripts/image`, for those who have Docker:
-#   docker build -f deploy/Dockerfile -t ebbtide:0.2.0 .
+#   docker build -f deploy/Dockerfile -t ebbtide:0.3.0 .
 FROM golang:1.26 AS go
 
 FROM rust:1.95 AS build

@@ -5,7 +5,7 @@ name: ebbtide
 
 services:
   ebb:
-    image: ebbtide:0.2.0
+    image: ebbtide:0.3.0
     build: {context: .., dockerfile: deploy/Dockerfile}
     command:
     - ebb

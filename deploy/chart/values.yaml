@@ -33,7 +33,7 @@ credentials:
   name: ""
 
 # The image that `scripts/image` or the Dockerfile has made.
-image: ebbtide:0.2.0
+image: ebbtide:0.3.0
 imagePullSecrets: []
 # A Secret with the cluster's key as its entry `key`, 64 hexadecimal digits. Without it the chart
 # makes one. Set it, and driver.secret, if Helm can't read the cluster, as under Argo CD: else each

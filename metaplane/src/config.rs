@@ -97,17 +97,14 @@ pub struct MetaConfig {
     pub zone: String,
     /// The protocol version with which a new cluster starts, for example so that data nodes of the
     /// previous release can join it. Default: the version of the bucket's last cluster, or else the
-    /// newest that all metadata servers support.
+    /// newest that all metadata servers support. An older version than the previous release's
+    /// counts as that one.
     #[serde(default)]
     pub initial_cluster_version: Option<ProtocolVersion>,
     /// Whether a new cluster starts as after `ebb upgrade hold`. It also does so if the bucket's
     /// last cluster had a hold.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub initial_upgrade_hold: bool,
-    /// The oldest cluster version whose log the server applies. This is no setting: only tests
-    /// change it, to act as a later release.
-    #[serde(skip, default = "oldest_log_version_default")]
-    pub oldest_log_version: ProtocolVersion,
     /// The number of members of each placement group. Each member is on a different data node, and
     /// has a copy of the group's dirty data.
     #[serde(default = "replica_count_default")]
@@ -251,9 +248,6 @@ impl MetaServerTimings {
 fn node_id_default() -> u64 {
     1
 }
-fn oldest_log_version_default() -> ProtocolVersion {
-    ProtocolVersion::OLDEST
-}
 fn replica_count_default() -> u8 {
     1
 }
@@ -299,7 +293,6 @@ impl MetaConfig {
             zone: String::new(),
             initial_cluster_version: None,
             initial_upgrade_hold: false,
-            oldest_log_version: oldest_log_version_default(),
             replicas: replica_count_default(),
             min_in_sync: replica_count_default(),
             nodes: 0,
@@ -333,7 +326,6 @@ impl MetaConfig {
             zone: self.zone.clone(),
             state_db_cache_bytes: self.cache_bytes,
             log_bytes_between_snapshots_min: self.snapshot_log_bytes,
-            oldest_log_version: self.oldest_log_version,
         }
     }
 
@@ -445,7 +437,7 @@ impl MetaConfig {
     pub fn validate(&self) -> Result<(), MetaError> {
         self.cluster_id()?;
         self.bucket.validate().map_err(MetaError::Config)?;
-        if let Some(Err(e)) = self.initial_cluster_version.map(ProtocolVersion::check_supported) {
+        if let Some(Err(e)) = self.initial_cluster_version.map(ProtocolVersion::check_stored) {
             return Err(MetaError::Config(format!(
                 "initial_cluster_version is {}, but this program supports {}",
                 e.0,

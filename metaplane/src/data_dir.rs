@@ -1,45 +1,28 @@
 //! Checks the protocol versions of a metadata server's directory, before the server changes any of
-//! its files (docs/change/PROTOCOL-VERSIONS.md, V5 and V6).
+//! its files (docs/change/PROTOCOL-VERSIONS.md, V5).
 //!
 //! The voters of all shards are checked together. Otherwise the first shard would run while a later
 //! one is refused.
 
 use crate::config::OTHER_SHARDS_DIR_NAME;
 use crate::error::MetaError;
-use ebb_dataplane_protocol::ProtocolVersion;
-use ebb_voter::VoterError;
 use ebb_voter::raft::disk::{Disk, HostDisk};
 use ebb_voter::raft::identity::VoterIdentity;
-use ebb_voter::raft::retire::find_too_old_log;
 use std::io;
 use std::path::{Path, PathBuf};
 
 /// Checks that this program supports the protocol versions of a metadata server's directory. Writes
 /// nothing, so the server may be running. A missing or empty directory passes.
 pub fn check_data_dir_version(dir: &Path) -> Result<(), MetaError> {
-    check_versions(&HostDisk, dir, ProtocolVersion::OLDEST)
+    check_versions(&HostDisk, dir)
 }
 
-/// Like [`check_data_dir_version`], for a program that applies no log before the version `oldest`.
-pub(crate) fn check_versions(
-    disk: &dyn Disk,
-    dir: &Path,
-    oldest: ProtocolVersion,
-) -> Result<(), MetaError> {
-    let mut dirs = Vec::new();
-    let mut voters = Vec::new();
+/// Like [`check_data_dir_version`], on any disk.
+pub(crate) fn check_versions(disk: &dyn Disk, dir: &Path) -> Result<(), MetaError> {
     for dir in shard_dirs(disk, dir).map_err(|e| MetaError::io(dir, e))? {
-        if let Some(voter) = VoterIdentity::load(disk, &dir).map_err(|e| MetaError::io(&dir, e))? {
-            voters.push(voter);
-            dirs.push(dir);
-        }
+        VoterIdentity::load(disk, &dir).map_err(|e| MetaError::io(&dir, e))?;
     }
-    match find_too_old_log(&voters, oldest) {
-        Some((position, why)) => {
-            Err(VoterError::LogTooOld { dir: dirs.swap_remove(position), why }.into())
-        }
-        None => Ok(()),
-    }
+    Ok(())
 }
 
 /// Lists the directories of all shards. The configuration may be of another release, so it isn't

@@ -43,7 +43,6 @@ use ebb_rpc::awake::Instant;
 use ebb_rpc::host::Listener;
 use ebb_voter::raft::disk::{Disk, HostDisk};
 use ebb_voter::raft::environment::{RaftTuning, VoterEnvironment};
-use ebb_voter::raft::retire::SnapshotTurns;
 use ebb_voter::{Voter, VoterError};
 use futures::future::{join_all, select_all};
 use nix::fcntl::{Flock, FlockArg};
@@ -123,7 +122,7 @@ async fn run_on_this_machine(
     config.fit_clients_max(ebb_http::metrics::usable_memory_bytes(), open_files);
     let cluster_key = config.read_cluster_key()?;
     // The versions are checked again under the lock. But taking the lock changes a file already.
-    data_dir::check_versions(&HostDisk, &config.dir, config.oldest_log_version)?;
+    data_dir::check_versions(&HostDisk, &config.dir)?;
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
     let _lock = lock_data_dir(&config.dir)?;
     let background_runtime = BackgroundRuntime::start().map_err(MetaError::Threads)?;
@@ -142,7 +141,7 @@ async fn run_server_until_shutdown(
     mut config: MetaConfig,
     shutdown: BoxedFuture<()>,
 ) -> Result<(), MetaError> {
-    data_dir::check_versions(&*environment.disk, &config.dir, config.oldest_log_version)?;
+    data_dir::check_versions(&*environment.disk, &config.dir)?;
     let cluster_id = config.cluster_id()?;
     let rpc_identity = CallerIdentity {
         cluster: cluster_id,
@@ -183,7 +182,6 @@ async fn run_server_until_shutdown(
         bucket,
         fair_queue,
         rpc_counters,
-        snapshot_turns: SnapshotTurns::default(),
     };
     let mut shards = Vec::new();
     for shard in 0..config.shards {
@@ -206,7 +204,6 @@ struct ProcessResources {
     network_faults: Arc<Mutex<NetworkFaults>>,
     fair_queue: Arc<S3RequestFairQueue>,
     rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,
-    snapshot_turns: SnapshotTurns,
 }
 
 impl ProcessResources {
@@ -231,7 +228,6 @@ impl ProcessResources {
             VoterEnvironment {
                 disk: Arc::clone(disk),
                 raft_tuning: raft_tuning.clone(),
-                snapshot_turns: self.snapshot_turns.clone(),
                 ..VoterEnvironment::production(identity.clone())
             },
         )

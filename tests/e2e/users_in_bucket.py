@@ -169,7 +169,7 @@ def test_a_forged_or_removed_user_table_changes_no_right():
             c.down()
             forged["version"] = version + version_step
             c.s3.put(".ebb/users", json.dumps(forged).encode())
-            refused(c.up(ok=False), 1, "wasn't signed", "remove that object")
+            refused(c.up(ok=False), 1, "wasn't signed", "rename that object")
             check(json.loads(c.s3.get(".ebb/users")) == forged, "the table is overwritten")
             c.s3.boto.delete_object(Bucket=c.s3.bucket, Key=".ebb/users")
             c.up()

@@ -13,6 +13,8 @@ mod messages;
 mod output;
 #[path = "tidy/rules.rs"]
 mod rules;
+#[path = "tidy/versions.rs"]
+mod versions;
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};

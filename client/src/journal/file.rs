@@ -183,7 +183,7 @@ impl Journal {
     pub fn read_version(file: &File) -> io::Result<ProtocolVersion> {
         let mut head = [0; JOURNAL_MAGIC.len() + 1];
         if file.read_at(&mut head, 0)? == 0 {
-            return Ok(ProtocolVersion::OLDEST);
+            return Ok(ProtocolVersion::OLDEST_PEER);
         }
         let Some(&[version]) = head.strip_prefix(JOURNAL_MAGIC) else {
             return Err(io::Error::other("the file is neither empty nor a mount's journal"));
@@ -604,7 +604,7 @@ pub(crate) mod tests {
         let version_at = JOURNAL_MAGIC.len() as u64;
         for (at, bytes, says) in [
             (version_at, &[ProtocolVersion::NEWEST.0 + 1][..], "run the newer release"),
-            (version_at, &[ProtocolVersion::OLDEST.0 - 1], "one release at a time"),
+            (version_at, &[ProtocolVersion::OLDEST_PEER.0 - 1], "one release at a time"),
             (0, b"a letter", "nor a mount's journal"),
         ] {
             journal.file.write_all_at(bytes, at).expect("a write");
@@ -612,7 +612,7 @@ pub(crate) mod tests {
             let refusal = Journal::open(file).expect_err("unsupported").to_string();
             assert!(refusal.contains(says), "{refusal}");
         }
-        let head = [JOURNAL_MAGIC, &[ProtocolVersion::OLDEST.0]].concat();
+        let head = [JOURNAL_MAGIC, &[ProtocolVersion::OLDEST_PEER.0]].concat();
         journal.file.write_all_at(&head, 0).expect("a write");
         assert_eq!(notes(&journal), [b"kept"]);
     }
@@ -620,7 +620,9 @@ pub(crate) mod tests {
     #[test]
     fn a_journal_has_the_cluster_version_but_never_a_newer_one_than_its_program() {
         let journal = empty();
-        for (cluster, expected) in [(0, ProtocolVersion::OLDEST), (99, ProtocolVersion::NEWEST)] {
+        for (cluster, expected) in
+            [(0, ProtocolVersion::OLDEST_PEER), (99, ProtocolVersion::NEWEST)]
+        {
             journal.follow_cluster_version(ProtocolVersion(cluster));
             assert_eq!(Journal::check_version(&journal.file).ok(), Some(expected));
         }

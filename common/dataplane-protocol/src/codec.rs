@@ -11,6 +11,9 @@
 //! tail             for each marked field, in the order of the archive's serialisation:
 //!                  u8 version that added it | u32 bytes | the value, encoded like a whole message
 //! ```
+//!
+//! Version 2 has an *early form* with the same number (V9). Of the fields of that version, its tail
+//! has only those that are marked with [`SinceEarly2`].
 
 use crate::version::{Program, ProtocolVersion, UnsupportedVersion};
 use rkyv::api::high::HighValidator;
@@ -52,6 +55,31 @@ pub struct VersionTooLow {
     pub in_use: ProtocolVersion,
 }
 
+/// Says which marked fields an encoding has.
+#[derive(Clone, Copy, Debug)]
+struct Form {
+    version: ProtocolVersion,
+    /// Whether this is the early form of version 2.
+    is_early: bool,
+}
+
+impl Form {
+    fn has_field(self, added_in: u8, is_in_early_form: bool) -> bool {
+        self.version.0 >= added_in && (is_in_early_form || !self.is_early)
+    }
+}
+
+/// The forms in which bytes of version 2 are a valid value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Forms {
+    /// The value has no field in which the forms differ.
+    Both,
+    /// The value lacks fields that release 0.2.0 always writes.
+    OnlyEarly,
+    /// The value has fields that the early form lacks, or is of another version.
+    OnlyReleased,
+}
+
 /// The highest alignment of any archived type.
 const ARCHIVE_ALIGNMENT_BYTES: usize = 16;
 /// Extra capacity for names and similar fields, so that most records need no reallocation.
@@ -89,10 +117,15 @@ pub fn try_encode<T: Encode>(
     value: &T,
     version: ProtocolVersion,
 ) -> Result<Vec<u8>, VersionTooLow> {
+    encode_in(value, Form { version, is_early: false })
+}
+
+fn encode_in<T: Encode>(value: &T, form: Form) -> Result<Vec<u8>, VersionTooLow> {
+    let version = form.version;
     debug_assert!((1..HAS_TAIL_BIT).contains(&version.0), "there is no version {version}");
     let (mut out, tail) = with_arena(|arena| {
         let out = Vec::with_capacity(size_of::<T::Archived>() + ENCODE_BUFFER_HEADROOM_BYTES);
-        let tail = TailWriter { version, bytes: Vec::new(), refusal: None };
+        let tail = TailWriter { form, bytes: Vec::new(), refusal: None };
         let mut serializer = Serializer::new(out, arena.acquire(), tail);
         rkyv::api::serialize_using::<_, Rancor>(value, &mut serializer)
             .expect("serialising to memory cannot fail");
@@ -117,7 +150,16 @@ pub fn try_encode<T: Encode>(
 /// The value has a variant that a later version has added. That is a bug: such a value must not be
 /// made before the cluster has its version (V6).
 pub fn encode<T: Encode>(value: &T, version: ProtocolVersion) -> Vec<u8> {
-    try_encode(value, version).unwrap_or_else(|e| panic!("{}: {e}", std::any::type_name::<T>()))
+    encode_or_panic(value, Form { version, is_early: false })
+}
+
+/// Like [`encode`], in the early form of version 2. Only the replay of a stored log needs this.
+pub fn encode_early<T: Encode>(value: &T) -> Vec<u8> {
+    encode_or_panic(value, Form { version: ProtocolVersion::WITH_EARLY_FORM, is_early: true })
+}
+
+fn encode_or_panic<T: Encode>(value: &T, form: Form) -> Vec<u8> {
+    encode_in(value, form).unwrap_or_else(|e| panic!("{}: {e}", std::any::type_name::<T>()))
 }
 
 /// Returns the length of a value's encoding in this program's own version, which is the longest.
@@ -154,12 +196,33 @@ pub fn version_of(bytes: &[u8]) -> ProtocolVersion {
     ProtocolVersion(bytes.last().map_or(0, |last| last & !HAS_TAIL_BIT))
 }
 
+/// Returns the forms of `bytes`, which [`decode`] must have accepted as a `T`.
+pub fn forms_of<T: Decode>(bytes: &[u8]) -> Forms {
+    let is_valid = |is_early| decode_in::<T>(bytes, ProtocolVersion::NEWEST, is_early).is_ok();
+    if version_of(bytes) != ProtocolVersion::WITH_EARLY_FORM || !is_valid(true) {
+        return Forms::OnlyReleased;
+    }
+    if is_valid(false) { Forms::Both } else { Forms::OnlyEarly }
+}
+
 fn malformed(why: &'static str) -> Rancor {
     Rancor::new(std::io::Error::other(why))
 }
 
 /// Decodes as a program does whose own version is `newest_known`.
 fn decode_as_program<T: Decode>(bytes: &[u8], newest_known: ProtocolVersion) -> Result<T, Rancor> {
+    // A tail must have exactly the fields of its form. So if both forms fit, they give one value.
+    decode_in(bytes, newest_known, false).or_else(|error| match version_of(bytes) {
+        ProtocolVersion::WITH_EARLY_FORM => decode_in(bytes, newest_known, true).map_err(|_| error),
+        _ => Err(error),
+    })
+}
+
+fn decode_in<T: Decode>(
+    bytes: &[u8],
+    newest_known: ProtocolVersion,
+    is_early: bool,
+) -> Result<T, Rancor> {
     let (archive, tail) = split_archive_and_tail(bytes).ok_or_else(|| malformed("a bad end"))?;
     // rkyv needs an aligned archive, but bytes from sockets and disks may be unaligned.
     let mut aligned = AlignedVec::<ARCHIVE_ALIGNMENT_BYTES>::new();
@@ -169,7 +232,8 @@ fn decode_as_program<T: Decode>(bytes: &[u8], newest_known: ProtocolVersion) -> 
         aligned.extend_from_slice(archive);
         &aligned
     };
-    let mut reader = TailReader { version: version_of(bytes), newest_known, rest: tail };
+    let form = Form { version: version_of(bytes), is_early };
+    let mut reader = TailReader { form, newest_known, rest: tail };
     let archived = rkyv::access::<T::Archived, Rancor>(archive)?;
     let value = rkyv::api::deserialize_using(archived, &mut reader)?;
     match reader.next_known_field()? {
@@ -192,14 +256,14 @@ fn split_archive_and_tail(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct TailWriter {
-    version: ProtocolVersion,
+    form: Form,
     bytes: Vec<u8>,
     refusal: Option<VersionTooLow>,
 }
 
 impl TailWriter {
     fn append<F: Encode>(&mut self, added_in: u8, field: &F) {
-        match try_encode(field, self.version) {
+        match encode_in(field, self.form) {
             Ok(encoded) => {
                 self.bytes.push(added_in);
                 self.bytes.extend_from_slice(&(encoded.len() as u32).to_le_bytes());
@@ -214,7 +278,7 @@ impl TailWriter {
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct TailReader<'a> {
-    version: ProtocolVersion,
+    form: Form,
     newest_known: ProtocolVersion,
     rest: &'a [u8],
 }
@@ -227,7 +291,7 @@ impl<'a> TailReader<'a> {
                 rest.split_at_checked(u32::from_le_bytes(*length) as usize)
             });
             let (field, rest) = field.ok_or_else(|| malformed("the tail is cut off"))?;
-            if added_in > self.version.0 || version_of(field) != self.version {
+            if added_in > self.form.version.0 || version_of(field) != self.form.version {
                 return Err(malformed("a field has another version than its value"));
             }
             self.rest = rest;
@@ -241,26 +305,29 @@ impl<'a> TailReader<'a> {
     fn take<F: Decode>(&mut self, added_in: u8) -> Result<F, Rancor> {
         match self.next_known_field()? {
             Some((found, field)) if found == added_in => {
-                decode_as_program(field, self.newest_known)
+                decode_in(field, self.newest_known, self.form.is_early)
             }
             _ => Err(malformed("the tail lacks a field")),
         }
     }
 }
 
-/// Marks a field that protocol version `VERSION` has added: `#[rkyv(with = Since<2>)]`. An earlier
+/// Marks a field that protocol version `VERSION` has added: `#[rkyv(with = Since<3>)]`. An earlier
 /// version leaves the field out, and it is decoded as its default. So the default must mean "as
 /// before that version".
 #[derive(Debug)]
-pub struct Since<const VERSION: u8>;
+pub struct Since<const VERSION: u8, const IS_EARLY: bool = false>;
+
+/// Like `Since<2>`, for a stored field that the early form of version 2 has, too.
+pub type SinceEarly2 = Since<2, true>;
 
 /// Marks each field of a variant that protocol version `VERSION` has added:
-/// `#[rkyv(with = Needs<2>)]`. The variant must be the last one, and needs at least one field, such
+/// `#[rkyv(with = Needs<3>)]`. The variant must be the last one, and needs at least one field, such
 /// as `()`. Encoding it in an earlier version fails with [`VersionTooLow`].
 #[derive(Debug)]
 pub struct Needs<const VERSION: u8>;
 
-impl<F, const VERSION: u8> ArchiveWith<F> for Since<VERSION> {
+impl<F, const VERSION: u8, const IS_EARLY: bool> ArchiveWith<F> for Since<VERSION, IS_EARLY> {
     type Archived = ();
     type Resolver = ();
     fn resolve_with(_: &F, (): (), _: Place<()>) {}
@@ -272,9 +339,11 @@ impl<F, const VERSION: u8> ArchiveWith<F> for Needs<VERSION> {
     fn resolve_with(_: &F, (): (), _: Place<()>) {}
 }
 
-impl<F: Encode, const VERSION: u8> SerializeWith<F, Encoder<'_>> for Since<VERSION> {
+impl<F: Encode, const VERSION: u8, const IS_EARLY: bool> SerializeWith<F, Encoder<'_>>
+    for Since<VERSION, IS_EARLY>
+{
     fn serialize_with(field: &F, encoder: &mut Encoder<'_>) -> Result<(), Rancor> {
-        if encoder.sharing.version.0 >= VERSION {
+        if encoder.sharing.form.has_field(VERSION, IS_EARLY) {
             encoder.sharing.append(VERSION, field);
         }
         Ok(())
@@ -284,19 +353,22 @@ impl<F: Encode, const VERSION: u8> SerializeWith<F, Encoder<'_>> for Since<VERSI
 impl<F: Encode, const VERSION: u8> SerializeWith<F, Encoder<'_>> for Needs<VERSION> {
     fn serialize_with(field: &F, encoder: &mut Encoder<'_>) -> Result<(), Rancor> {
         let (tail, needed) = (&mut encoder.sharing, ProtocolVersion(VERSION));
-        match tail.version >= needed {
+        match tail.form.version >= needed {
             true => tail.append(VERSION, field),
-            false => tail.refusal = Some(VersionTooLow { needed, in_use: tail.version }),
+            false => tail.refusal = Some(VersionTooLow { needed, in_use: tail.form.version }),
         }
         Ok(())
     }
 }
 
-impl<F: Decode + Default, const VERSION: u8> DeserializeWith<(), F, Decoder<'_>>
-    for Since<VERSION>
+impl<F: Decode + Default, const VERSION: u8, const IS_EARLY: bool>
+    DeserializeWith<(), F, Decoder<'_>> for Since<VERSION, IS_EARLY>
 {
     fn deserialize_with((): &(), decoder: &mut Decoder<'_>) -> Result<F, Rancor> {
-        if decoder.version.0 >= VERSION { decoder.take(VERSION) } else { Ok(F::default()) }
+        match decoder.form.has_field(VERSION, IS_EARLY) {
+            true => decoder.take(VERSION),
+            false => Ok(F::default()),
+        }
     }
 }
 

@@ -73,7 +73,7 @@ enum Call {
 struct Message {
     state: State,
     calls: Vec<(u8, Option<Box<Call>>)>,
-    #[rkyv(with = Since<2>)]
+    #[rkyv(with = SinceEarly2)]
     note: String,
     id: u128,
 }
@@ -158,6 +158,24 @@ proptest! {
             let read: Message = decode_as_program(&unaligned[shift..], V3).expect("valid");
             prop_assert_eq!(read, message.clone().with_fields_of(version));
         }
+    }
+
+    #[test]
+    fn a_value_of_the_early_form_keeps_only_the_early_fields(message in any_message()) {
+        let released = encode(&message, V2);
+        let early = encode_early(&message);
+        let mut expected = Message { note: message.note.clone(), ..message.with_fields_of(V1) };
+        for call in expected.calls.iter_mut().filter_map(|(_, call)| call.as_deref_mut()) {
+            if let Call::Move(_, sizes) = call {
+                sizes.iter_mut().for_each(|size| size.1 = 0);
+            }
+        }
+        prop_assert_eq!(decode::<Message>(&early).ok(), Some(expected));
+        let forms = match early == released {
+            true => [Forms::Both; 2],
+            false => [Forms::OnlyEarly, Forms::OnlyReleased],
+        };
+        prop_assert_eq!([&early, &released].map(|bytes| forms_of::<Message>(bytes)), forms);
     }
 
     #[test]

@@ -22,6 +22,7 @@
 
 pub mod auth;
 pub mod bucket_key;
+pub mod changes;
 pub mod checksum;
 pub mod codec;
 pub mod control;
@@ -35,6 +36,8 @@ pub mod hostile;
 pub mod ids;
 pub mod io;
 pub mod map;
+#[cfg(feature = "testing")]
+pub mod not_run;
 pub mod read_many;
 #[cfg(feature = "testing")]
 pub mod released;
@@ -47,6 +50,7 @@ pub mod status;
 pub mod token;
 pub mod version;
 
+pub use changes::ProtocolChange;
 pub use checksum::{crc32c, crc32c_append};
 pub use grant::{
     AccessGrantMode, BackingObject, ByteRange, FileAccessGrant, FileLayout, GrantVersion,

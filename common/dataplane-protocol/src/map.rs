@@ -3,7 +3,7 @@
 //! metadata plane commits the map with a version, and all others only read it. They keep their copy
 //! current with a [`ClusterMapUpdate`], which has only what has changed.
 
-use crate::codec::Since;
+use crate::codec::SinceEarly2;
 use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -73,7 +73,7 @@ pub struct NodeInfo {
     pub capacity_bytes: u64,
     /// The node's zone, or empty if that is not known. A placement group's members are in different
     /// zones, as far as there are enough.
-    #[rkyv(with = Since<2>)]
+    #[rkyv(with = SinceEarly2)]
     #[serde(default)]
     pub zone: String,
 }

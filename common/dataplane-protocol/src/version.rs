@@ -2,8 +2,9 @@
 //! (docs/change/PROTOCOL-VERSIONS.md).
 //!
 //! One number covers messages, stored records and the state machine's behaviour (V1). A program
-//! supports a [`VersionRange`]. A connection has the highest version that both ends support. Data
-//! that is stored or passed on has the *cluster version*, which the Raft log sets (V4, V5).
+//! talks to peers in a [`VersionRange`], and a connection has the highest version that both ends
+//! support. Data that is stored or passed on has the *cluster version*, which the Raft log sets
+//! (V4, V5). Stored data of each earlier version stays readable (V7).
 
 use rkyv::{Archive, Deserialize, Serialize};
 use std::fmt;
@@ -30,26 +31,26 @@ use std::sync::atomic::{AtomicU8, Ordering};
 pub struct ProtocolVersion(pub u8);
 
 impl ProtocolVersion {
-    /// The version of release 0.1.0. Handshakes have it for ever.
+    /// The oldest version of stored data that this program opens: that of release 0.1.0, for ever.
+    /// Handshakes have it, too.
     pub const FIRST: Self = Self(1);
-    /// The version of the previous release: the oldest that this program works with.
-    pub const OLDEST: Self = Self(1);
+    /// The oldest version of peers that this program works with: that of the previous release.
+    pub const OLDEST_PEER: Self = Self(2);
     /// This program's own version.
-    pub const NEWEST: Self = Self(2);
+    pub const NEWEST: Self = Self(3);
 
-    /// The release that has introduced each version, from [`Self::FIRST`] on.
-    const FIRST_RELEASES: [&'static str; Self::NEWEST.0 as usize] = ["0.1.0", "0.2.0"];
-
-    /// Names the release that has introduced this version, for a message.
-    pub fn first_release(self) -> &'static str {
-        let position = usize::from(self.0).checked_sub(1);
-        position.and_then(|at| Self::FIRST_RELEASES.get(at).copied()).unwrap_or("unknown")
-    }
-
-    /// Checks that this program supports this version.
+    /// Checks that this program opens stored data of this version.
     ///
     /// # Errors
-    /// The version is newer than [`Self::NEWEST`], or older than [`Self::OLDEST`].
+    /// The version is newer than [`Self::NEWEST`].
+    pub fn check_stored(self) -> Result<Self, UnsupportedVersion> {
+        if self <= Self::NEWEST { Ok(self) } else { Err(UnsupportedVersion(self)) }
+    }
+
+    /// Checks that this program works with a running program that uses this version.
+    ///
+    /// # Errors
+    /// The version is newer than [`Self::NEWEST`], or older than [`Self::OLDEST_PEER`].
     pub fn check_supported(self) -> Result<Self, UnsupportedVersion> {
         if VersionRange::OWN.contains(self) { Ok(self) } else { Err(UnsupportedVersion(self)) }
     }
@@ -61,7 +62,7 @@ impl fmt::Display for ProtocolVersion {
     }
 }
 
-/// The protocol versions that a program supports, including both ends.
+/// The protocol versions in which a program talks to its peers, including both ends.
 #[derive(
     Clone,
     Copy,
@@ -83,7 +84,8 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// The range of this program.
-    pub const OWN: Self = Self { oldest: ProtocolVersion::OLDEST, newest: ProtocolVersion::NEWEST };
+    pub const OWN: Self =
+        Self { oldest: ProtocolVersion::OLDEST_PEER, newest: ProtocolVersion::NEWEST };
 
     /// Whether a program with this range supports `version`.
     pub fn contains(self, version: ProtocolVersion) -> bool {

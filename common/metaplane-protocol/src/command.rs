@@ -29,18 +29,6 @@ pub struct LogEntry {
     pub commands: Vec<Command>,
 }
 
-impl LogEntry {
-    /// Whether the entry's effect may depend on the cluster version (V6). It doesn't for the two
-    /// commands with which a new cluster gets its version: each program applies those to an empty
-    /// state, which has version 1.
-    pub fn depends_on_cluster_version(&self) -> bool {
-        let sets_version = |command: &Command| {
-            matches!(command, Command::RaiseClusterVersion(_) | Command::HoldUpgrade(_))
-        };
-        !self.commands.iter().all(sets_version)
-    }
-}
-
 /// The settings of a cluster that say what clients may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FsAccessSettings {

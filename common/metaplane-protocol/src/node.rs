@@ -4,7 +4,7 @@
 use crate::admin::{ClusterStatus, NodeStatus};
 use crate::attr::UnixNanos;
 use ebb_dataplane_protocol::auth::{SessionListUpdate, SessionListVersion};
-use ebb_dataplane_protocol::codec::Since;
+use ebb_dataplane_protocol::codec::{Since, SinceEarly2};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::stats::{BucketReach, S3Requests};
@@ -66,7 +66,7 @@ pub enum NodeCall {
         /// program supports the cluster version.
         program: Program,
         /// The zone in the node's configuration, or empty.
-        #[rkyv(with = Since<2>)]
+        #[rkyv(with = SinceEarly2)]
         zone: String,
     },
     /// A data node's periodic heartbeat. Renews the lease that allows the node to serve its

@@ -87,7 +87,7 @@ impl ClusterMapView {
 
     /// The protocol version of messages to other nodes.
     pub(crate) fn cluster_version(&self) -> ProtocolVersion {
-        self.reported_cluster_version.max(ProtocolVersion::OLDEST)
+        self.reported_cluster_version.max(ProtocolVersion::OLDEST_PEER)
     }
 
     /// Returns the newest cluster map that this core has, if any.

@@ -21,7 +21,16 @@ impl NamespaceStateMachine {
     /// Applies the commands of a Raft log entry in order, and returns one reply per command. It is
     /// deterministic: the same entries produce the same bytes in every voter's store.
     pub fn apply_log_entry(kv: &mut dyn Kv, entry: &LogEntry) -> Vec<CommandReply> {
-        let mut cache = CachingKv::new(kv);
+        Self::apply_commands(CachingKv::new(kv, false), entry)
+    }
+
+    /// Like [`Self::apply_log_entry`], with the rules of the early form of version 2
+    /// (docs/change/PROTOCOL-VERSIONS.md, V9).
+    pub fn apply_early_log_entry(kv: &mut dyn Kv, entry: &LogEntry) -> Vec<CommandReply> {
+        Self::apply_commands(CachingKv::new(kv, true), entry)
+    }
+
+    fn apply_commands(mut cache: CachingKv<'_>, entry: &LogEntry) -> Vec<CommandReply> {
         let apply = |command| {
             let reply = match new_command_context(&mut cache, entry.leader_time) {
                 Ok(mut ctx) => ctx.apply_command(command),

@@ -1,11 +1,11 @@
-//! The logs of each supported version give the same replies and the same state as in its release
-//! (docs/change/PROTOCOL-VERSIONS.md, V6, V8). Otherwise voters of two releases would diverge. The
-//! logs of versions before [`ProtocolVersion::OLDEST`] have retired, and aren't replayed.
+//! The logs of each version give the same replies and the same state as in its release
+//! (docs/change/PROTOCOL-VERSIONS.md, V6, V8). Otherwise voters of two releases would diverge,
+//! and so would a voter that replays a stored log.
 //!
 //! `scripts/freeze` makes `tests/released/N/logs.bin`. It runs this crate's other tests, which
 //! record their log entries ([`crate::common::record`]). Of those logs it keeps a few that together
 //! have each command and operation, with each kind of reply that any test has seen. It keeps
-//! only what runs in version N, so that the file still replays when N−1 has retired.
+//! only what runs in version N.
 
 use ebb_dataplane_protocol::released::released_files;
 use ebb_dataplane_protocol::{ProtocolVersion, codec, crc32c, crc32c_append};
@@ -17,11 +17,18 @@ use std::collections::BTreeSet;
 /// its replies and of the whole state after it.
 type Log = (String, Vec<(Vec<u8>, u32)>);
 
-/// Applies an encoded entry. Returns its digest, and the [`kind_of`] each of its commands.
-fn apply(kv: &mut MemKv, encoded: &[u8]) -> (u32, Vec<String>) {
+/// Applies an encoded entry, in the early form of version 2 if `is_early`. Returns its digest, and
+/// the [`kind_of`] each of its commands.
+fn apply(kv: &mut MemKv, encoded: &[u8], is_early: bool) -> (u32, Vec<String>) {
     let entry: LogEntry = codec::decode(encoded).expect("a released entry");
-    let replies = NamespaceStateMachine::apply_log_entry(kv, &entry);
-    let digest = crc32c(&codec::encode(&replies, StateReader(kv).cluster_version()));
+    let replies = match is_early {
+        true => NamespaceStateMachine::apply_early_log_entry(kv, &entry),
+        false => NamespaceStateMachine::apply_log_entry(kv, &entry),
+    };
+    let digest = crc32c(&match StateReader(kv).cluster_version() {
+        ProtocolVersion::WITH_EARLY_FORM if is_early => codec::encode_early(&replies),
+        version => codec::encode(&replies, version),
+    });
     let parts = kv.0.iter().flat_map(|(key, value)| [key, value]);
     let add = |digest, part: &Vec<u8>| crc32c_append(digest ^ part.len() as u32, part);
     let kinds = entry.commands.iter().zip(&replies).map(|(command, reply)| kind_of(command, reply));
@@ -49,13 +56,22 @@ fn kind_of(command: &Command, reply: &CommandReply) -> String {
     format!(" {} ", names.join(" "))
 }
 
+/// Whether the entry's effect may depend on the cluster version. It doesn't for the two commands
+/// with which a new cluster gets its version.
+fn depends_on_cluster_version(entry: &LogEntry) -> bool {
+    let sets_version = |command: &Command| {
+        matches!(command, Command::RaiseClusterVersion(_) | Command::HoldUpgrade(_))
+    };
+    !entry.commands.iter().all(sets_version)
+}
+
 /// Whether `entry` needs a branch of `apply` for an earlier version than this program's own. The
 /// tests format a state before they raise its version, so that step doesn't count.
 fn needs_earlier_version(kv: &MemKv, entry: &LogEntry) -> bool {
     let state = StateReader(kv);
     state.cluster_version() < ProtocolVersion::NEWEST
         && state.is_formatted() == Ok(true)
-        && entry.depends_on_cluster_version()
+        && depends_on_cluster_version(entry)
 }
 
 /// Chooses logs from the directory that `EBB_RECORD_LOGS` names. Takes the log with the most new
@@ -76,7 +92,7 @@ fn choose_logs() -> Vec<Log> {
             let version = codec::try_encode(&entry, StateReader(&kv).cluster_version());
             let encoded =
                 version.unwrap_or_else(|_| codec::encode(&entry, ProtocolVersion::NEWEST));
-            let (digest, kinds) = apply(&mut kv, &encoded);
+            let (digest, kinds) = apply(&mut kv, &encoded, false);
             Some(((encoded, digest), kinds))
         };
         let entries = Vec::from_iter(text.lines().map_while(entry));
@@ -107,26 +123,42 @@ fn choose_logs() -> Vec<Log> {
     }
 }
 
+/// Replays the logs of a released file, and returns the kinds of their commands.
+///
+/// # Errors
+/// Describes the first entry whose replies or state differ from those in the release.
+fn replay(file: &[u8], is_early: bool) -> Result<String, String> {
+    let mut kinds = String::new();
+    for (name, entries) in codec::decode::<Vec<Log>>(file).expect("a released file") {
+        let mut kv = MemKv::default();
+        for (index, (encoded, released)) in entries.into_iter().enumerate() {
+            let (digest, kind) = apply(&mut kv, &encoded, is_early);
+            if digest != released {
+                return Err(format!("did something else at entry {index} of {name}: {kind:?}"));
+            }
+            kinds.extend(kind);
+        }
+    }
+    Ok(kinds)
+}
+
 #[test]
-fn the_logs_of_each_supported_release_replay_to_the_same_replies_and_state() {
+fn the_logs_of_the_early_form_replay_only_with_its_own_rules() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/2-early/logs.bin");
+    let file = std::fs::read(path).expect("a released file");
+    assert_eq!(replay(&file, true).map(|kinds| kinds.contains(" AssignZone ")), Ok(true));
+    assert!(replay(&file, false).is_err(), "the forms have the same rules");
+}
+
+#[test]
+fn the_logs_of_each_release_replay_to_the_same_replies_and_state() {
     let layouts = released_files_of_layouts();
     let freeze = || codec::encode(&choose_logs(), ProtocolVersion::FIRST);
     let released = released_files("logs.bin", freeze).into_iter().zip(layouts);
-    let supported = released.filter(|((version, _), _)| *version >= ProtocolVersion::OLDEST);
-    for ((version, file), layouts) in supported {
-        let mut kinds = String::new();
-        for (name, entries) in codec::decode::<Vec<Log>>(&file).expect("a released file") {
-            let mut kv = MemKv::default();
-            for (index, (encoded, released)) in entries.into_iter().enumerate() {
-                let (digest, kind) = apply(&mut kv, &encoded);
-                assert!(
-                    digest == released,
-                    "version {version} did something else at entry {index} of {name}: {kind:?}. Put \
-                     the change behind a test of the cluster version"
-                );
-                kinds.extend(kind);
-            }
-        }
+    for ((version, file), layouts) in released {
+        let kinds = replay(&file, false).unwrap_or_else(|difference| {
+            panic!("version {version} {difference}. Put the change behind a `ProtocolChange`")
+        });
         let enums = ["Command", "ShardCommand", "BucketCommand", "Op"];
         let variants = enums.iter().flat_map(|name| {
             let start = format!("common/metaplane-protocol {name}: ");

@@ -62,7 +62,7 @@ pub(super) fn refuse_newer_object(key: &str, json: &[u8]) -> Result<(), String> 
         cluster_version: ProtocolVersion,
     }
     match serde_json::from_slice(json) {
-        Ok(Versioned { cluster_version }) if cluster_version > ProtocolVersion::NEWEST => {
+        Ok(Versioned { cluster_version }) if cluster_version.check_stored().is_err() => {
             Err(format!("{key} in the bucket {}", UnsupportedVersion(cluster_version)))
         }
         _ => Ok(()),

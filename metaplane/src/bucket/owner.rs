@@ -16,7 +16,7 @@ use crate::base::StopSignal;
 use crate::config::MetaConfig;
 use crate::error::{MetaError, endpoint_for_display};
 use ebb_bucket::{ErrorKind, Etag, S3Error};
-use ebb_dataplane_protocol::{ClusterId, Incarnation, ProtocolVersion};
+use ebb_dataplane_protocol::{ClusterId, Incarnation, ProtocolChange, ProtocolVersion};
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
@@ -198,7 +198,7 @@ impl BucketManager {
     /// out, because the new owner may have changed the bucket's keys.
     pub(crate) async fn record_bucket_loss(&self, is_lost: bool) {
         self.ownership.is_lost.store(is_lost, Ordering::Relaxed);
-        if self.voter.cluster_version() >= ProtocolVersion(2)
+        if self.voter.cluster_version().has(ProtocolChange::BucketLossIsLogged)
             && self.read_state(|r| r.is_bucket_lost()) != Ok(is_lost)
             && let Err(error) = self.submit_server_command(Command::SetBucketLost(is_lost)).await
         {
@@ -207,7 +207,8 @@ impl BucketManager {
     }
 
     /// Returns the protocol version for a new cluster. `last_version` is that of the bucket's last
-    /// cluster. Keeping it lets an operator return to the release that ran there.
+    /// cluster. Keeping it lets an operator return to the release that ran there, if that is the
+    /// previous one.
     fn choose_initial_cluster_version(
         &self,
         last_version: Option<ProtocolVersion>,
@@ -215,7 +216,8 @@ impl BucketManager {
         let programs = self.voter.voters().into_iter().filter_map(|voter| voter.program);
         let of_voters = programs.map(|p| p.versions.newest).fold(ProtocolVersion::NEWEST, Ord::min);
         let version = self.config.initial_cluster_version.max(last_version).unwrap_or(of_voters);
-        version.check_supported().map_err(|e| MetaError::Config(format!("the bucket {e}")))
+        let version = version.max(ProtocolVersion::OLDEST_PEER);
+        version.check_stored().map_err(|e| MetaError::Config(format!("the bucket {e}")))
     }
 
     async fn try_acquire_bucket_ownership(
@@ -272,9 +274,9 @@ impl BucketManager {
                             dir: self.config.dir.clone(),
                             found: format!("{cluster} (incarnation {i})"),
                             wanted: format!(
-                                "{} (incarnation {}), which owned the bucket last; remove the \
-                                 directory to start from the bucket (files that were not in S3 \
-                                 are lost with it)",
+                                "{} (incarnation {}), which owned the bucket last. To start from \
+                                 the bucket, move the directory away. Keep it and the nodes' \
+                                 directories: they may have the only copy of files that S3 lacks",
                                 owner.cluster, owner.incarnation
                             ),
                         }));

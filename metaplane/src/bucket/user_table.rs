@@ -18,8 +18,8 @@ use super::open::OpenBucket;
 use super::own_objects::{first_version, refuse_newer_object};
 use crate::base::fs_error;
 use crate::error::MetaError;
-use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::auth::ClusterKey;
+use ebb_dataplane_protocol::{ProtocolChange, ProtocolVersion};
 use ebb_metaplane_protocol::user_table::{USER_TABLE_BYTES_MAX, UserTable};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::io::Write;
@@ -75,11 +75,11 @@ impl FoundUserTable {
         ours == theirs
     }
 
-    /// Whether this local copy counts in place of the bucket's table. From cluster version 2 on,
-    /// no cluster with this key writes a table without its signature.
+    /// Whether this local copy counts in place of the bucket's table. If the cluster with this
+    /// key signs its tables, it hasn't written one without a signature.
     fn overrules(&self, in_bucket: &Self) -> bool {
         self.table.version > in_bucket.table.version
-            || !in_bucket.is_signed && self.cluster_version >= ProtocolVersion(2)
+            || !in_bucket.is_signed && self.cluster_version.has(ProtocolChange::UserTableIsSigned)
     }
 }
 
@@ -157,7 +157,7 @@ impl BucketManager {
             Some(local) if !local.has_same_entries(found) => Err(format!(
                 "{USER_TABLE_KEY} in the bucket has changed, and wasn't signed with this \
                  cluster's key. If release 0.1.0 or a cluster of yours with another key has \
-                 changed it, check it, remove {}, and add --trust-users. Otherwise remove that \
+                 changed it, check it, rename {}, and add --trust-users. Otherwise rename that \
                  object to go on with this cluster's own users",
                 self.local_user_table_path().unwrap_or_default().display()
             )),
@@ -165,7 +165,7 @@ impl BucketManager {
                 "the bucket has a list of users, {USER_TABLE_KEY}, that wasn't signed with this \
                  cluster's key. Usually an earlier cluster or release 0.1.0 has written it, but it \
                  may be forged. Check its users and volumes, and start with --trust-users (in \
-                 meta.toml: trust_users = true). Or remove that object to begin without users"
+                 meta.toml: trust_users = true). Or rename that object to begin without users"
             )),
             _ => Ok(()),
         }
@@ -230,7 +230,7 @@ impl BucketManager {
         refuse_newer_object(USER_TABLE_KEY, &bytes).map_err(MetaError::Config)?;
         parse_user_table(&bytes, &self.cluster_key).map(Some).map_err(|why| {
             MetaError::Config(format!(
-                "{USER_TABLE_KEY} in the bucket is unreadable ({why}): restore it, or remove it to begin \
+                "{USER_TABLE_KEY} in the bucket is unreadable ({why}): restore it, or rename it to begin \
                  with its local copy, or else without users and volumes"
             ))
         })

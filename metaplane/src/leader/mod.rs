@@ -237,8 +237,8 @@ impl MetadataShardService {
         self.voter.stop_serving_clients();
     }
 
-    /// Whether this leader can serve clients: a majority confirms it, and the state machine is
-    /// initialised.
+    /// Whether this leader can serve clients: a majority confirms it, the state machine is
+    /// initialised, and its cluster version is one that this program's peers support.
     ///
     /// If the state machine is still empty, tries to initialise it, and returns `false`. That
     /// happens when a new cluster's first leader has died before initialising it.
@@ -247,7 +247,11 @@ impl MetadataShardService {
         // first.
         let formatted = self.voter.read(|_, r| r.is_formatted());
         match tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, formatted).await {
-            Ok(Ok(Ok(true))) => return true,
+            Ok(Ok(Ok(true))) => {
+                let raised = self.voter.raise_cluster_version_to_serve();
+                let raised = tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, raised).await;
+                return matches!(raised, Ok(Ok(())));
+            }
             Ok(Ok(Ok(false))) => {}
             // The linearizable read of `is_formatted` failed or timed out. This voter either isn't
             // the leader after all, or reaches no majority.

@@ -318,13 +318,6 @@ impl Device {
         self.lock().used_bytes()
     }
 
-    /// Returns the content of each file, as reads see it.
-    pub fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
-        let platter = self.lock();
-        let content = |file| platter.files.get(file).map(|f| f.now.clone()).unwrap_or_default();
-        platter.names.iter().map(|(path, file)| (path.clone(), content(file))).collect()
-    }
-
     /// Returns how many writes have failed because the device was full.
     pub fn refused_write_count(&self) -> u64 {
         self.lock().space.refused_write_count

@@ -4,6 +4,7 @@ use crate::leases::{PendingInvalidationIds, SharedCacheLeases};
 use crate::raft::catch_up::CatchUpTracker;
 use crate::raft::compaction::Compaction;
 use crate::raft::disk::{self, Disk};
+use crate::raft::early;
 use crate::raft::environment::VoterEnvironment;
 use crate::raft::identity::{IdentityFile, VoterIdentity};
 use crate::raft::kv::{PointInTimeStateView, StateKvReader as View};
@@ -11,7 +12,6 @@ use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::network::{Network, PeerClientFactory, send_heartbeats};
 use crate::raft::pieces::MessageReassembler;
 use crate::raft::propose::{LeadershipConfirmer, ProposeError, Proposer};
-use crate::raft::retire::LogRetirement;
 use crate::raft::snapshot::{Installation, SnapshotFragment, SnapshotReceiver};
 use crate::raft::state::{StateStore, StateStoreHandle};
 use crate::raft::wire::{self, IdentityHandshakeReply, Message};
@@ -87,7 +87,6 @@ impl Voter {
         let (log_dir, dir, cache) =
             (config.dir.join("log"), config.dir.clone(), config.state_db_cache_bytes);
         let id = config.node_id;
-        let oldest = config.oldest_log_version;
         let request_count = Arc::new(AtomicUsize::new(0));
         // The log can skip its writer thread, and write to disk directly on openraft's task. That
         // is enabled only if the configuration makes this the sole initial voter, and stays enabled
@@ -104,16 +103,18 @@ impl Voter {
         };
         let disk = Arc::clone(&env.disk);
         let open = move || -> Result<(VoterIdentity, LogStore, StateStore), VoterError> {
-            let own = VoterIdentity::load_or_create(&*disk, &dir, id, random_u128())
+            let mut own = VoterIdentity::load_or_create(&*disk, &dir, id, random_u128())
                 .map_err(|e| VoterError::io(&dir, e))?;
             // A directory that doesn't exist counts as empty.
             let is_empty = |dir: &Path| disk.list(dir).map_or_else(is_not_found, |l| l.is_empty());
             if own.joined && is_empty(&log_dir) {
                 return Err(VoterError::LostDirectory { id, dir });
             }
-            let log = LogStore::open(&disk, &log_dir, options)
+            let mut log = LogStore::open(&disk, &log_dir, options)
                 .map_err(|e| VoterError::io(&log_dir, e))?;
-            let state = StateStore::open(&disk, &dir, cache, oldest)
+            let state =
+                StateStore::open(&disk, &dir, cache).map_err(|e| VoterError::io(&dir, e))?;
+            early::settle_form(&mut own, &mut log, &*disk, &dir)
                 .map_err(|e| VoterError::io(&dir, e))?;
             state
                 .build_snapshot_if_ahead_of_log(log.last_log_id())
@@ -129,10 +130,7 @@ impl Voter {
         }
         let state = store.handle();
         // `voter.json` has been checked, but somebody may have deleted it.
-        let version = state.cluster_version().get();
-        if version > ProtocolVersion::NEWEST {
-            version.check_supported().map_err(VoterError::ClusterVersion)?;
-        }
+        state.cluster_version().get().check_stored().map_err(VoterError::ClusterVersion)?;
         let incoming =
             Arc::new(Mutex::new(SnapshotReceiver::new(&env.disk, &store.snapshot_dir())));
         let settings = Config {
@@ -185,12 +183,6 @@ impl Voter {
             log.clone(),
             state.clone(),
             catch_ups.clone(),
-            LogRetirement::new(
-                Arc::clone(&identity_file),
-                log.clone(),
-                own.log_version.min(version),
-                env.snapshot_turns,
-            ),
             least,
             tuning.clone(),
         );
@@ -280,6 +272,14 @@ impl Voter {
             self.submit(Command::RaiseClusterVersion(version)).await?;
         }
         Ok(())
+    }
+
+    /// Raises the cluster version as far as a leader must before it serves, despite a hold (V5).
+    /// This program's peers need [`ProtocolVersion::OLDEST_PEER`]. And a version in `voter.json`
+    /// has closed the way back already.
+    pub async fn raise_cluster_version_to_serve(&self) -> Result<(), ProposeError> {
+        let version = self.recorded_cluster_version().max(ProtocolVersion::OLDEST_PEER);
+        self.raise_cluster_version(version).await
     }
 
     /// Waits until another server names a cluster version that this program doesn't support. The

@@ -35,7 +35,7 @@ impl SavedUpgradeState {
     pub(super) fn load(cluster_dir: &ClusterDir) -> Self {
         let text = std::fs::read(Self::path(cluster_dir)).unwrap_or_default();
         // The `ebb down` of 0.1.0 saves nothing.
-        let oldest = Self { cluster_version: ProtocolVersion::OLDEST, is_held: false };
+        let oldest = Self { cluster_version: ProtocolVersion::OLDEST_PEER, is_held: false };
         serde_json::from_slice(&text).unwrap_or(oldest)
     }
 

@@ -88,6 +88,8 @@ fn layouts_in(text: &str, version: u8) -> Vec<(String, String)> {
     let code = Vec::from_iter(code_only(text).split_whitespace().map(str::to_owned)).join(" ");
     // Where rustfmt breaks a line must make no difference.
     let code = code.replace("< ", "<").replace(", >", ">").replace("( ", "(").replace(", )", ")");
+    // The files have the released form of version 2, in which both marks mean the same.
+    let code = code.replace("with = SinceEarly2", "with = Since<2>");
     let after = |start: &'static str| code.match_indices(start).map(|(at, _)| &code[at..]);
     let is_archived = |item: &&str| inside_brackets(&item[1..]).contains("Archive");
     let types = after("#[derive(").filter(is_archived);

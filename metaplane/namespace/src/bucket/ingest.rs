@@ -14,7 +14,7 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
-    BackingObject, ContentId, InodeId, LayoutVersion, Lineage, ProtocolVersion,
+    BackingObject, ContentId, InodeId, LayoutVersion, Lineage, ProtocolChange,
 };
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::S3ListingPageRange;
@@ -466,7 +466,7 @@ impl CommandContext<'_> {
                 let linked = n.has_hard_links();
                 // A read-only bucket takes no new copies, so the other names keep their objects.
                 let must_detach = self.reader().is_bucket_read_only(n.bucket)?
-                    && self.reader().cluster_version() >= ProtocolVersion(2);
+                    && self.reader().has_change(ProtocolChange::ReadOnlyObjectLeavesHardLink);
                 self.save_inode(n)?;
                 if linked && must_detach {
                     self.detach_hard_links_of_lost_file(a.inode)?;

@@ -6,7 +6,7 @@ use crate::StateReader;
 use crate::bucket::key_state::{S3KeyState, S3ObjectMutation};
 use crate::state::dirtiness::{FlushPhase, is_reserved_key};
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{BucketId, InodeId, ProtocolVersion, codec};
+use ebb_dataplane_protocol::{BucketId, InodeId, ProtocolChange, codec};
 use ebb_metaplane_protocol::FsResult;
 
 /// The progress of a scan over the records of S3 keys.
@@ -57,7 +57,7 @@ impl StateReader<'_> {
         limit: usize,
     ) -> FsResult<Vec<String>> {
         // Version 1 doesn't record whose old key a key is, so each that may be one counts.
-        let is_recorded = self.cluster_version() >= ProtocolVersion(2);
+        let is_recorded = self.has_change(ProtocolChange::OldKeyNamesItsInode);
         let prefix = if is_recorded { None } else { self.s3_prefix_of_volume_or_bucket(top).ok() };
         let mut found = Vec::new();
         for (k, v) in scan.next_page(self, &[S3_KEY_STATE_TABLE], limit) {
@@ -157,8 +157,8 @@ impl StateReader<'_> {
 impl CommandContext<'_> {
     /// Records that the object of `inode` has moved away from `s3_key`, if that is to be deleted.
     pub(crate) fn record_old_key_of_inode(&mut self, s3_key: &str, inode: InodeId) -> FsResult<()> {
-        let is_recorded =
-            self.reader().cluster_version() >= ProtocolVersion(2) && !is_reserved_key(s3_key);
+        let is_recorded = self.reader().has_change(ProtocolChange::OldKeyNamesItsInode)
+            && !is_reserved_key(s3_key);
         match self.reader().stored_s3_key_state(s3_key)? {
             Some(state) if is_recorded => {
                 self.save_s3_key_state(s3_key, &S3KeyState { left_by: Some(inode), ..state })

@@ -17,7 +17,7 @@ use crate::state::inode::{Inode, InodeUpdate, LoadedInode};
 use crate::state::tables::CommandContext;
 use crate::users::quota::limiting_quota_account_id;
 use ebb_dataplane_protocol::{
-    Incarnation, InlineData, InodeId, LayoutVersion, Lineage, ProtocolVersion, SessionId,
+    Incarnation, InlineData, InodeId, LayoutVersion, Lineage, ProtocolChange, SessionId,
 };
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{
@@ -535,7 +535,8 @@ impl CommandContext<'_> {
             };
             // In a live session, the file has got its replacement because its node is silent.
             let may_replace = pending.ended_session_state.is_some()
-                || is_unused && self.reader().cluster_version() >= ProtocolVersion(2);
+                || is_unused
+                    && self.reader().has_change(ProtocolChange::LiveSessionReplacesStagedFile);
             if !may_replace
                 || !self.name_staged_file_in_place_of(pending, n.id, staged, &name, stat)?
             {

@@ -66,7 +66,7 @@ impl StateReader<'_> {
             );
         }
         let has_volume =
-            mode == AccessGrantMode::Write && self.cluster_version() >= ProtocolVersion(2);
+            mode == AccessGrantMode::Write && self.has_change(ProtocolChange::GrantNamesVolume);
         Ok(FileAccessGrant {
             cluster: self.cluster_id()?,
             inode: n.id,

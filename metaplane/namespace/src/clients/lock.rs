@@ -17,7 +17,7 @@
 use crate::StateReader;
 use crate::limits::LOCKS_PER_INODE_MAX;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{HandleId, InodeId, ProtocolVersion, SessionId, codec};
+use ebb_dataplane_protocol::{HandleId, InodeId, ProtocolChange, SessionId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::lock::{
     APPEND_LOCK_OPEN_FILE_ID, APPEND_LOCK_OWNER, ConflictingLock, LockMode, RangeLockRequest,
@@ -304,7 +304,7 @@ impl CommandContext<'_> {
             }
         }
         // The append would land on an ended session's last writes (R71).
-        if self.reader().cluster_version() >= ProtocolVersion(2)
+        if self.reader().has_change(ProtocolChange::AppendWaitsForFence)
             && self.reader().may_grow_by_fence(inode)?
         {
             let why = "data nodes have yet to say where an ended session's writes end";

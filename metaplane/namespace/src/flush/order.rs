@@ -17,7 +17,7 @@ use crate::state::dirtiness::is_reserved_key;
 use crate::state::inode::{Inode, InodeUpdate};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::bucket_key::object_key;
-use ebb_dataplane_protocol::{InodeId, ProtocolVersion};
+use ebb_dataplane_protocol::{InodeId, ProtocolChange};
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -162,10 +162,6 @@ fn needs_new_object(n: &Inode, s3_key: &str) -> bool {
 }
 
 impl StateReader<'_> {
-    fn is_order_recorded(&self) -> bool {
-        self.cluster_version() >= ProtocolVersion(2)
-    }
-
     /// A further name of a file has that file's size.
     fn is_marker(&self, n: &Inode) -> FsResult<bool> {
         let is_tiny = |file: &Inode| !file.is_file() || file.size <= MARKER_BYTES_MAX;
@@ -241,7 +237,7 @@ impl CommandContext<'_> {
     pub(crate) fn update_order_of_inode(&mut self, n: &Inode, update: InodeUpdate) -> FsResult<()> {
         let is_dirty = n.has_s3_key() && n.dirty_queue_time_and_phase().is_some();
         let is_same = is_dirty == update.was_dirty && !update.is_changed && !update.ends_flush;
-        if is_same || n.is_dir() || !self.reader().is_order_recorded() {
+        if is_same || n.is_dir() || !self.reader().has_change(ProtocolChange::OrderIsRecorded) {
             return Ok(());
         }
         let id = ChangeId::Store(n.id);
@@ -394,7 +390,7 @@ impl CommandContext<'_> {
     }
 
     fn set_change(&mut self, id: &ChangeId, key_and_rank: Option<(String, Rank)>) -> FsResult<()> {
-        if !self.reader().is_order_recorded() {
+        if !self.reader().has_change(ProtocolChange::OrderIsRecorded) {
             return Ok(());
         }
         let new = key_and_rank.map(|(s3_key, rank)| self.new_change(s3_key, rank)).transpose()?;

@@ -10,7 +10,7 @@ use crate::nodes::abandon::SmallFileBytes;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::tables::CommandContext;
-use ebb_dataplane_protocol::{BucketId, InodeId, ProtocolVersion, VolumeId};
+use ebb_dataplane_protocol::{BucketId, InodeId, ProtocolChange, VolumeId};
 use ebb_metaplane_protocol::flush::OutsideChangeToS3Object;
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 
@@ -145,7 +145,7 @@ impl CommandContext<'_> {
 
     fn revert_unflushed_inode_change(&mut self, inode: InodeId) -> FsResult<()> {
         let Some(mut n) = self.reader().find_inode(inode)? else { return Ok(()) };
-        let can_revert = match self.reader().cluster_version() >= ProtocolVersion(2) {
+        let can_revert = match self.reader().has_change(ProtocolChange::RevertKeepsSpilledFile) {
             true => can_revert_change_without_loss(&n),
             false => is_whole_in_s3(&n),
         };

@@ -29,7 +29,7 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
     HandleId, InlineData, InodeId, LayoutVersion, Lineage, MapVersion, NodeId, PgEpoch, PgId,
-    ProtocolVersion, SessionId,
+    ProtocolChange, SessionId,
 };
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
@@ -127,7 +127,7 @@ impl StateReader<'_> {
     /// Whether the new file `n` is known to have no byte on a node: its writers have closed it, and
     /// none was fenced, so they have reported all their writes.
     fn is_empty_and_closed(&self, n: &Inode) -> bool {
-        self.cluster_version() >= ProtocolVersion(2)
+        self.has_change(ProtocolChange::AbandonKeepsEmptyFile)
             && n.size == 0
             && n.layout.backing_object.is_none()
             && n.nlink > 0
@@ -234,8 +234,8 @@ impl CommandContext<'_> {
         let owner = Permissions { mode: n.mode(), uid: n.uid, gid: n.gid };
         let (size, atime, mtime) = (n.size, n.atime, n.mtime);
         // The content changes, maybe at the same size. Tools such as rsync must notice that.
-        let is_version_2 = self.reader().cluster_version() >= ProtocolVersion(2);
-        let new_mtime = if is_version_2 && !is_empty { self.now } else { mtime };
+        let is_paired = self.reader().has_change(ProtocolChange::AbandonPairsOldAndNewInode);
+        let new_mtime = if is_paired && !is_empty { self.now } else { mtime };
         let (attrs, xattrs) = (provisional_attrs(&n, new_mtime), self.reader().xattrs(&n)?);
         let object_to_restore = object_to_revert_to(&n).cloned();
         let keeps_inline_data = keeps_small_file && can_revert_to_inline_data(&n);
@@ -293,7 +293,7 @@ impl CommandContext<'_> {
             n.command_sequences.last_modification_sequence = sequences.last_modification_sequence;
             n.command_sequences.last_write_or_lock_sequence = sequences.last_write_or_lock_sequence;
         })?;
-        if is_version_2 {
+        if is_paired {
             self.pair_abandoned_file(id, new, mtime);
             self.kv.put(&pair_key(new), &be_bytes(id.0));
             // A queued change makes all provisional attributes final but the mtime.

@@ -11,10 +11,10 @@ use crate::nodes::map_records::MapVersionChange;
 use crate::nodes::zones::check_zone_name;
 use crate::state::counters::StateCounter;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::codec::Since;
+use ebb_dataplane_protocol::codec::SinceEarly2;
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEpoch, PgId, Program,
-    ProtocolVersion, codec,
+    ProtocolChange, codec,
 };
 use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 
@@ -33,7 +33,7 @@ pub struct NodeProcessRecord {
     /// The program that the process runs.
     pub program: Program,
     /// The zone in the process's configuration, or empty.
-    #[rkyv(with = Since<2>)]
+    #[rkyv(with = SinceEarly2)]
     pub configured_zone: String,
 }
 
@@ -116,7 +116,7 @@ impl ClusterMapEditor<'_> {
             )));
         }
         // Version 1 accepts a node that has lost cores, and then its groups have no address.
-        if self.reader().cluster_version() >= ProtocolVersion(2)
+        if self.reader().has_change(ProtocolChange::NodeWithLostCoreIsRefused)
             && let Some(id) = found
             && let Some(lost) = (map.pgs.iter().flat_map(|pg| pg.in_sync_and_syncing_members()))
                 .find(|member| member.node == id && usize::from(member.core.0) >= ports.len())
@@ -170,7 +170,9 @@ impl ClusterMapEditor<'_> {
             // activated again when needed. Normally a node can't return from `Leaving`, but that
             // state was meant for the previous process (R136).
             // Without groups it joins again, so that it isn't removed if it is one too many (R285).
-            if self.reader().cluster_version() >= ProtocolVersion(2) && map.may_node_return(id) {
+            if self.reader().has_change(ProtocolChange::RestartedNodeRejoins)
+                && map.may_node_return(id)
+            {
                 self.change_node_state(id, NodeState::Joining)?;
             } else if map.node(id).is_some_and(|n| n.state == NodeState::Leaving) {
                 self.change_node_state(id, NodeState::Draining)?;

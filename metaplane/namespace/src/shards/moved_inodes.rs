@@ -8,7 +8,7 @@ use crate::shards::history::{InodeShardHistory, S3ObjectInOtherShard};
 use crate::state::client_records::OpenFileHandle;
 use crate::state::inode::{Inode, InodeUpdate, LoadedInode};
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{BackingObject, HandleId, InodeId, MapVersion, SessionId, codec};
+use ebb_dataplane_protocol::{BackingObject, HandleId, InodeId, MapVersion, SessionId};
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
 use ebb_metaplane_protocol::shards::shard_of_s3_key;
 use ebb_metaplane_protocol::touches::NameInDir;
@@ -103,7 +103,7 @@ impl StateReader<'_> {
             inode.layout = self.layout_of(&n)?;
             payload.moved_inodes.push(MovedInode { inode, xattrs, handles, locks, shard_history });
         }
-        let payload = codec::encode(&payload, self.cluster_version());
+        let payload = self.encode_in_cluster_version(&payload);
         if payload.len() > CROSS_SHARD_RENAME_BYTES_MAX {
             Err(FsError::CrossDevice)
         } else {

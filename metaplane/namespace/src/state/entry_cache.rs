@@ -44,6 +44,8 @@ pub struct DecodedRecordCache {
     inodes: RefCell<Vec<Inode>>,
     inodes_max: usize,
     session: RefCell<Option<(SessionId, Session)>>,
+    /// Whether the log entry that is being applied has the early form of version 2.
+    pub(crate) is_for_early_entry: bool,
 }
 
 impl DecodedRecordCache {
@@ -53,6 +55,7 @@ impl DecodedRecordCache {
             inodes: RefCell::default(),
             inodes_max,
             session: RefCell::default(),
+            is_for_early_entry: false,
         }
     }
 
@@ -154,8 +157,9 @@ pub(crate) struct CachingKv<'k> {
 }
 
 impl<'k> CachingKv<'k> {
-    pub(crate) fn new(kv: &'k mut dyn Kv) -> Self {
-        Self { kv, decoded_record_cache: DecodedRecordCache::new(CACHED_INODES_MAX) }
+    pub(crate) fn new(kv: &'k mut dyn Kv, is_for_early_entry: bool) -> Self {
+        let cache = DecodedRecordCache::new(CACHED_INODES_MAX);
+        Self { kv, decoded_record_cache: DecodedRecordCache { is_for_early_entry, ..cache } }
     }
 
     /// Writes the changed counters to the store. Call this after the last command of the log entry.

@@ -16,7 +16,7 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, InodeUpdate, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
-    BackingObject, ContentId, InodeId, LayoutVersion, NAME_BYTES_MAX, ProtocolVersion,
+    BackingObject, ContentId, InodeId, LayoutVersion, NAME_BYTES_MAX, ProtocolChange,
 };
 use ebb_metaplane_protocol::attr::{HARD_LINKS_PER_INODE_MAX, Permissions};
 use ebb_metaplane_protocol::command::OpOutcome;
@@ -338,9 +338,9 @@ impl CommandContext<'_> {
         {
             return Ok(());
         }
-        // Of the read-only buckets, only views have tags. Version 1 doesn't link their objects.
+        // Of the read-only buckets, only views have tags.
         let is_read_only = self.reader().is_bucket_read_only(n.bucket)?;
-        if is_read_only && self.reader().cluster_version() < ProtocolVersion(2) {
+        if is_read_only && !self.reader().has_change(ProtocolChange::ViewHasHardLinks) {
             return Ok(());
         }
         let place = key(INODE_BY_HARD_LINK_TAG_TABLE, &[&tag.0]);

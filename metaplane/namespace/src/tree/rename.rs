@@ -10,7 +10,7 @@ use crate::limits::DELEGATED_DIR_SPARE_KEY_BYTES;
 use crate::state::inode::Inode;
 use crate::state::inode_parts::S3ListingState;
 use crate::state::tables::CommandContext;
-use ebb_dataplane_protocol::{InodeId, ProtocolVersion, SessionId};
+use ebb_dataplane_protocol::{InodeId, ProtocolChange, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_KEEP_WRITTEN, RENAME_NOREPLACE};
 use ebb_metaplane_protocol::touches::NameInDir;
@@ -49,7 +49,8 @@ impl StateReader<'_> {
     /// Fails if the loss of this name could lose writes that S3 lacks, or later ones (R261).
     pub(crate) fn check_is_not_written(&self, name: &Inode) -> FsResult<()> {
         let file = self.inode(name.client_visible_inode_id())?;
-        let is_spilled = file.is_spilled() && self.cluster_version() >= ProtocolVersion(2);
+        let is_spilled =
+            file.is_spilled() && self.has_change(ProtocolChange::SpilledFileIsUnflushed);
         let has_unflushed_data = is_spilled || file.may_hold_dirty_data() || file.has_inline_data();
         if has_unflushed_data || self.is_open_for_writing(file.id)? {
             return Err(FsError::Busy);
@@ -59,7 +60,8 @@ impl StateReader<'_> {
 
     /// Whether a rename's flags have [`RENAME_KEEP_WRITTEN`], and the cluster version allows that.
     pub(crate) fn keeps_written_target(&self, flags: u32) -> bool {
-        flags & RENAME_KEEP_WRITTEN != 0 && self.cluster_version() >= ProtocolVersion(2)
+        flags & RENAME_KEEP_WRITTEN != 0
+            && self.has_change(ProtocolChange::RenameKeepsWrittenTarget)
     }
 
     /// The S3 key of `source`, if it has one, and the key that it would have under the name `to`.

@@ -16,14 +16,10 @@
 //!
 //! When the disk's free space is at or near its reserve, the log must stop growing. Then a snapshot
 //! is due as soon as it frees enough space, and a mostly empty state database file is rewritten.
-//!
-//! When the cluster version has risen, a snapshot is due at once, and no entry from before the
-//! raise is kept for anybody (`retire.rs`).
 
 use super::Raft;
 use super::catch_up::CatchUpTracker;
 use super::log::{LogSize, LogStore};
-use super::retire::{LogRetirement, SnapshotTurn};
 use super::state::{StateSize, StateStoreHandle};
 use crate::raft::environment::RaftTuning;
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
@@ -166,10 +162,9 @@ impl DiskSpace {
     }
 }
 
-/// How far the purge, the last snapshot, the state machine and the followers have come in the Raft
-/// log. Each field is the index of the first entry that isn't covered yet.
+/// How far the last snapshot, the state machine and the followers have come in the Raft log. Each
+/// field is the index of the first entry that isn't covered yet.
 struct RaftLogProgress {
-    first_unpurged_index: u64,
     first_index_after_snapshot: u64,
     first_unapplied_index: u64,
     /// The first log index that each follower isn't known to have. Empty unless this voter leads.
@@ -182,9 +177,6 @@ pub(crate) struct Compaction {
     log: LogStore,
     state: StateStoreHandle,
     catch_ups: CatchUpTracker,
-    retirement: LogRetirement,
-    /// Held from the request of a snapshot for `retirement` until that snapshot is built.
-    snapshot_turn: Option<SnapshotTurn>,
     /// Minimum number of bytes of Raft log between two snapshots.
     log_bytes_between_snapshots_min: u64,
     tuning: RaftTuning,
@@ -209,7 +201,6 @@ impl Compaction {
         log: LogStore,
         state: StateStoreHandle,
         catch_ups: CatchUpTracker,
-        retirement: LogRetirement,
         interval_bytes_min: u64,
         tuning: RaftTuning,
     ) -> Self {
@@ -219,8 +210,6 @@ impl Compaction {
             log,
             state,
             catch_ups,
-            retirement,
-            snapshot_turn: None,
             log_bytes_between_snapshots_min: interval_bytes_min,
             tuning,
             applied_index_at_snapshot_request: requested,
@@ -250,7 +239,7 @@ impl Compaction {
                 continue;
             }
             (seen, next) = (appended, Instant::now() + COMPACTION_CHECK_INTERVAL);
-            if let Err(error) = self.compact_and_retire().await {
+            if let Err(error) = self.compact_if_due().await {
                 if state.is_closed() || self.raft.is_initialized().await.is_err() {
                     return;
                 }
@@ -277,7 +266,6 @@ impl Compaction {
         let metrics = metrics.borrow_watched();
         let followers = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
         RaftLogProgress {
-            first_unpurged_index: metrics.purged.next_index(),
             first_index_after_snapshot: metrics.snapshot.next_index(),
             first_unapplied_index: metrics.last_applied.next_index(),
             next_index_by_follower: followers.map(|(id, has)| (*id, has.next_index())).collect(),
@@ -305,24 +293,6 @@ impl Compaction {
         }
     }
 
-    async fn compact_and_retire(&mut self) -> io::Result<()> {
-        // Compaction comes first, because on a full disk `voter.json` can't be written before it.
-        self.compact_if_due().await?;
-        let first_unpurged_index = self.progress().first_unpurged_index;
-        self.retirement.record_if_purged(self.state.version_start(), first_unpurged_index).await
-    }
-
-    /// Whether the entries before `end` can be purged only after another snapshot.
-    fn needs_snapshot_to_purge(&self, progress: &RaftLogProgress, end: u64) -> bool {
-        // openraft postpones a leader's purge while it sends these entries. If the leadership ends
-        // meanwhile, it takes that purge up again only after a newer snapshot.
-        let is_purge_forgotten = self.log.is_purge_waiting()
-            && !self.raft.is_leader()
-            && progress.first_index_after_snapshot < progress.first_unapplied_index;
-        progress.first_unpurged_index < end
-            && (progress.first_index_after_snapshot < end || is_purge_forgotten)
-    }
-
     async fn compact_if_due(&mut self) -> io::Result<()> {
         let (free, total) = self.state.disk_free_and_total_bytes()?;
         let space =
@@ -330,24 +300,17 @@ impl Compaction {
         let (snapshot_bytes, is_building) = self.state.snapshot_size_and_is_building();
         let progress = self.progress();
         let limits = self.log_limits(snapshot_bytes, space, &progress);
-        let old_entries_end = self.retirement.old_entries_end(self.state.version_start());
-        let held_turn = self.snapshot_turn.take();
-        let turn = match self.needs_snapshot_to_purge(&progress, old_entries_end) {
-            true => held_turn.or_else(|| self.retirement.snapshot_turns.try_take()),
-            false => None,
-        };
-        self.purge_snapshotted_log(&progress, limits.for_followers, old_entries_end).await?;
+        self.purge_snapshotted_log(&progress, limits.for_followers).await?;
         if is_building {
-            self.snapshot_turn = turn;
             return Ok(());
         }
         let grown = self.log.size_between(
             progress.first_index_after_snapshot.max(self.applied_index_at_snapshot_request),
             progress.first_unapplied_index,
         );
-        let is_due = limits.is_snapshot_due(grown) || turn.is_some();
+        let is_due = limits.is_snapshot_due(grown);
         if is_due && space.has_room_for_file(self.state.snapshot_bytes_upper_bound()) {
-            return self.request_snapshot(&progress, turn).await;
+            return self.request_snapshot(&progress).await;
         }
         if !(is_due || space.is_low()) || Instant::now() < self.next_state_size_scan_at {
             return Ok(());
@@ -374,7 +337,7 @@ impl Compaction {
             return Ok(());
         }
         if space.has_room_for_file(size.snapshot_bytes) {
-            return self.request_snapshot(&progress, turn).await;
+            return self.request_snapshot(&progress).await;
         }
         tracing::error!(
             free,
@@ -387,13 +350,11 @@ impl Compaction {
     }
 
     /// Purges the Raft log entries that the last snapshot includes. Keeps up to
-    /// `for_followers` of the log if a follower still needs these entries, but none before
-    /// `old_entries_end`.
+    /// `for_followers` of the log if a follower still needs these entries.
     async fn purge_snapshotted_log(
         &self,
         progress: &RaftLogProgress,
         for_followers: LogSize,
-        old_entries_end: u64,
     ) -> io::Result<()> {
         let start_of_newest =
             |bytes| self.log.first_index_of_newest_entries(LogSize { bytes, ..for_followers });
@@ -402,14 +363,11 @@ impl Compaction {
             .min(slowest)
             .max(start_of_newest(for_followers.bytes.max(self.retained_log_bytes_min())))
             .min(progress.first_index_after_snapshot);
-        let must_purge_old_entries = self.log.first_kept_index() < old_entries_end
-            && old_entries_end <= progress.first_index_after_snapshot;
-        let until = if must_purge_old_entries { until.max(old_entries_end) } else { until };
         let freed = self.log.size_between(self.log.first_kept_index(), until);
-        let can_wait = freed.bytes < self.log_bytes_between_compaction_checks()
-            && until < progress.first_index_after_snapshot
-            && !must_purge_old_entries;
-        if freed.entry_count == 0 || can_wait {
+        if freed.entry_count == 0
+            || freed.bytes < self.log_bytes_between_compaction_checks()
+                && until < progress.first_index_after_snapshot
+        {
             return Ok(());
         }
         self.raft.trigger().purge_log(until - 1).await.map_err(io::Error::other)?;
@@ -420,12 +378,7 @@ impl Compaction {
         Ok(())
     }
 
-    async fn request_snapshot(
-        &mut self,
-        progress: &RaftLogProgress,
-        turn: Option<SnapshotTurn>,
-    ) -> io::Result<()> {
-        self.snapshot_turn = turn;
+    async fn request_snapshot(&mut self, progress: &RaftLogProgress) -> io::Result<()> {
         self.applied_index_at_snapshot_request = progress.first_unapplied_index;
         self.raft.trigger().snapshot().await.map_err(io::Error::other)
     }

@@ -6,7 +6,6 @@ use crate::raft::clock;
 use crate::raft::dial::Dialer;
 use crate::raft::disk::{Disk, HostDisk};
 use crate::raft::propose::Clock;
-use crate::raft::retire::SnapshotTurns;
 use ebb_rpc::CallerIdentity;
 use std::sync::Arc;
 
@@ -69,8 +68,6 @@ pub struct VoterEnvironment {
     pub dialer: Arc<dyn Dialer>,
     pub clock: Clock,
     pub raft_tuning: RaftTuning,
-    /// Shared by all voters on `disk`.
-    pub snapshot_turns: SnapshotTurns,
 }
 
 impl VoterEnvironment {
@@ -82,7 +79,6 @@ impl VoterEnvironment {
             dialer: Arc::new(identity),
             clock: Arc::new(clock::now),
             raft_tuning: RaftTuning::default(),
-            snapshot_turns: SnapshotTurns::default(),
         }
     }
 }

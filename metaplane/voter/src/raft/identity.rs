@@ -1,5 +1,5 @@
 //! The file `voter.json`, which has the voter's id, a random name that identifies its data
-//! directory, and the protocol versions of that directory.
+//! directory, and the protocol version of that directory.
 //!
 //! A voter that loses its data directory forgets its votes and the entries that it acknowledged. It
 //! must not come back under the same id. Otherwise it could vote for two leaders in one term, and a
@@ -11,7 +11,6 @@
 //!
 //! The file gets a new cluster version before the log or the state can have data of that version.
 //! So a program that doesn't support the version finds that out before it opens anything else (V5).
-//! The file gets a new log version only after the older entries are purged ([`super::retire`]).
 
 use super::disk::{self, Disk};
 use super::setup::{VoterConfig, VoterError};
@@ -37,17 +36,19 @@ pub struct VoterIdentity {
     pub joined: bool,
     /// The highest cluster version that the voter has heard of. 0: none yet.
     pub cluster_version: ProtocolVersion,
-    /// The voter needs no older version than this to apply its log.
-    #[serde(default = "first_version", skip_serializing_if = "is_first_version")]
-    pub log_version: ProtocolVersion,
+    /// The form of the log's entries of version 2. `None`: [`super::early`] has yet to find it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version_2_form: Option<VersionTwoForm>,
 }
 
-fn first_version() -> ProtocolVersion {
-    ProtocolVersion::FIRST
-}
-
-fn is_first_version(version: &ProtocolVersion) -> bool {
-    *version == ProtocolVersion::FIRST
+/// The two forms of protocol version 2 (docs/change/PROTOCOL-VERSIONS.md, V9).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum VersionTwoForm {
+    /// The rules of version 1, and zones.
+    Early,
+    /// The form of release 0.2.0.
+    Released,
 }
 
 const IDENTITY_FILE_NAME: &str = "voter.json";
@@ -58,8 +59,7 @@ impl VoterIdentity {
     /// I/O, and writes nothing.
     ///
     /// # Errors
-    /// The file is unreadable, or has a newer protocol version than this program. For older ones,
-    /// see [`super::retire::find_too_old_log`].
+    /// The file is unreadable, or has a newer protocol version than this program.
     pub fn load(disk: &dyn Disk, dir: &Path) -> io::Result<Option<Self>> {
         let json: serde_json::Value = match disk::read(disk, &dir.join(IDENTITY_FILE_NAME)) {
             Ok(json) => serde_json::from_slice(&json).map_err(io::Error::other)?,
@@ -75,12 +75,20 @@ impl VoterIdentity {
             Ok(_) => {}
             Err(_) => {
                 return Err(io::Error::other(
-                    "the metadata is from a build before 0.1.0: run `ebb down` with that build, and \
-                     start the cluster anew from the bucket",
+                    "the metadata is from a build before 0.1.0, and is left as it is. Run `ebb up` and \
+                     then `ebb down` with that build, which stores all files in the bucket. Then \
+                     this program starts from the bucket",
                 ));
             }
         }
-        Self::deserialize(json).map(Some).map_err(io::Error::other)
+        let mut own = Self::deserialize(&json).map_err(io::Error::other)?;
+        // Only release 0.2.0 writes this field.
+        if json.get("log_version").is_some()
+            || own.cluster_version < ProtocolVersion::WITH_EARLY_FORM
+        {
+            own.version_2_form.get_or_insert(VersionTwoForm::Released);
+        }
+        Ok(Some(own))
     }
 
     /// Like [`Self::load`]. If there is no identity, creates and saves one with the voter id `id`.
@@ -95,7 +103,7 @@ impl VoterIdentity {
             store: format!("{random:032x}"),
             joined: false,
             cluster_version: ProtocolVersion::default(),
-            log_version: ProtocolVersion::FIRST,
+            version_2_form: Some(VersionTwoForm::Released),
         };
         new.save(disk, dir)?;
         Ok(new)
@@ -112,7 +120,6 @@ impl VoterIdentity {
 pub(crate) struct IdentityFile {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    oldest_log_version: ProtocolVersion,
     /// The file's content. Locked while the file is written.
     saved: Mutex<VoterIdentity>,
     /// Copies of two durable fields, which each message needs.
@@ -129,7 +136,6 @@ impl IdentityFile {
         Self {
             disk,
             dir: config.dir.clone(),
-            oldest_log_version: config.oldest_log_version,
             has_joined: AtomicBool::new(saved.joined),
             saved: Mutex::new(saved),
             cluster_version,
@@ -157,27 +163,11 @@ impl IdentityFile {
         if version <= self.cluster_version.get() {
             return Ok(());
         }
-        if let Err(unsupported) = version.check_supported() {
+        if let Err(unsupported) = version.check_stored() {
             self.unsupported_version.send_replace(Some(unsupported));
             return Err(VoterError::ClusterVersion(unsupported));
         }
-        self.update(|own| {
-            if own.cluster_version < self.oldest_log_version {
-                // The directory is new, or was left behind. It begins to count for the start's
-                // check now, and this program applies none of its older entries.
-                own.log_version = self.oldest_log_version.min(version);
-            }
-            own.cluster_version = own.cluster_version.max(version);
-        })
-        .await
-    }
-
-    /// Raises [`VoterIdentity::log_version`] durably.
-    pub(crate) async fn raise_log_version(
-        &self,
-        version: ProtocolVersion,
-    ) -> Result<(), VoterError> {
-        self.update(|own| own.log_version = own.log_version.max(version)).await
+        self.update(|own| own.cluster_version = own.cluster_version.max(version)).await
     }
 
     /// Waits until [`Self::raise_cluster_version`] has met an unsupported version.
@@ -220,7 +210,8 @@ mod tests {
             VoterIdentity::load_or_create(&disk::HostDisk, dir.path(), 1, 2)
         };
         let released = r#"{"id":3,"store":"ab","joined":true,"cluster_version":1}"#;
-        assert_eq!(serde_json::to_string(&load(released).expect("valid")).expect("JSON"), released);
+        let saved = serde_json::to_string(&load(released).expect("valid")).expect("JSON");
+        assert_eq!(saved, released.replace('}', r#","version_2_form":"released"}"#));
         for (json, says) in [
             (r#"{"cluster_version":99}"#, "has protocol version 99, but this program is"),
             (r#"{"id":3,"store":"ab","joined":true}"#, "a build before 0.1.0"),

@@ -5,12 +5,13 @@
 //! is kept. Before using or sending any result, the caller must check for that error with
 //! [`StateKvReader::take_storage_error`] or [`StateKvWriter::finish`].
 
+use super::Proposal;
 use super::layers::{KeyValuePair, LayeredKvStore};
 use super::state::redb_to_io_error;
 use crate::leases::{CommandId, PendingInvalidationIds, SharedCacheLeases};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::{PrepareCrossShardRename, ShardCommand};
-use ebb_metaplane_protocol::{Command, CommandReply, LogEntry};
+use ebb_metaplane_protocol::{Command, CommandReply};
 use ebb_namespace::{Kv, KvRead, NamespaceStateMachine, footprint};
 use redb::{ReadOnlyTable, StorageError};
 use std::cell::RefCell;
@@ -175,12 +176,16 @@ impl<'s> StateKvWriter<'s> {
     /// list is empty if no client has a cache lease.
     pub(super) fn apply(
         &mut self,
-        entry: &LogEntry,
+        proposal: &Proposal,
     ) -> (Vec<CommandReply>, Vec<PendingInvalidationIds>) {
+        let entry = proposal.entry();
         if self.accessed_inodes.is_some() {
             self.request_id_per_command = entry.commands.iter().map(client_request_of).collect();
         }
-        let replies = NamespaceStateMachine::apply_log_entry(self, entry);
+        let replies = match proposal.is_early {
+            true => NamespaceStateMachine::apply_early_log_entry(self, entry),
+            false => NamespaceStateMachine::apply_log_entry(self, entry),
+        };
         (replies, std::mem::take(&mut self.invalidation_ids_per_command))
     }
 

@@ -16,7 +16,6 @@
 //!    to redb (`state_file.rs`). `rows.rs` and `skips.rs` speed up reads.
 //! 5. Later `compaction.rs` has `snapshot.rs` write the whole state, and purges the log. It
 //!    keeps more log while `catch_up.rs` says that a follower is catching up from a snapshot.
-//! 6. When the cluster version has risen, `retire.rs` has the older entries purged at once.
 
 pub(crate) mod catch_up;
 mod changes;
@@ -24,6 +23,7 @@ pub mod clock;
 pub(crate) mod compaction;
 pub mod dial;
 pub mod disk;
+pub(crate) mod early;
 pub mod environment;
 pub mod identity;
 pub mod kv;
@@ -32,13 +32,13 @@ pub mod log;
 pub mod network;
 pub(crate) mod pieces;
 pub mod propose;
-pub mod retire;
 mod rows;
 pub(crate) mod setup;
 mod skips;
 pub mod snapshot;
 pub mod state;
 mod state_file;
+mod unreadable;
 pub mod wire;
 pub mod write_gate;
 
@@ -58,6 +58,8 @@ use std::sync::Arc;
 pub struct Proposal {
     entry: Arc<LogEntry>,
     encoded: Bytes,
+    /// Whether the entry has the early form of version 2 ([`early`]).
+    is_early: bool,
 }
 
 impl Proposal {
@@ -77,7 +79,7 @@ impl Proposal {
             // commands as its followers, which have only these bytes.
             return Self::decode(encoded).expect("an encoded entry decodes");
         }
-        Self { entry: Arc::new(entry), encoded }
+        Self { entry: Arc::new(entry), encoded, is_early: false }
     }
     /// The protocol version in which the entry is encoded.
     pub fn version(&self) -> ProtocolVersion {
@@ -86,7 +88,7 @@ impl Proposal {
     /// Checks and decodes bytes from a disk or a peer.
     pub fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
         let entry = Arc::new(codec::decode(&encoded)?);
-        Ok(Self { entry, encoded })
+        Ok(Self { entry, encoded, is_early: false })
     }
     /// Returns the decoded form of this proposal: the commands, and the leader's timestamp.
     pub fn entry(&self) -> &LogEntry {

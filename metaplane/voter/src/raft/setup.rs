@@ -1,7 +1,5 @@
 //! What a voter is started with, and why it may refuse to start or to go on.
 
-use super::retire::LogTooOld;
-use ebb_dataplane_protocol::ProtocolVersion;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
@@ -26,8 +24,6 @@ pub struct VoterConfig {
     pub state_db_cache_bytes: usize,
     /// Minimum number of bytes appended to the Raft log between two snapshots.
     pub log_bytes_between_snapshots_min: u64,
-    /// The oldest cluster version in which the voter applies entries ([`super::retire`]).
-    pub oldest_log_version: ProtocolVersion,
 }
 
 /// Why a voter didn't start, or stopped.
@@ -72,14 +68,6 @@ pub enum VoterError {
     /// Another server has named a cluster version that this program doesn't support.
     #[error("the cluster {0}")]
     ClusterVersion(ebb_dataplane_protocol::version::UnsupportedVersion),
-    /// The log is of a protocol version that has retired.
-    #[error("{}: {why}", dir.display())]
-    LogTooOld {
-        /// The data directory of the voter.
-        dir: PathBuf,
-        /// Both versions, and the release to run first.
-        why: LogTooOld,
-    },
     /// The Raft library reported an error, with this text.
     #[error("Raft: {0}")]
     Raft(String),

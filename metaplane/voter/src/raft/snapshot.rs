@@ -8,6 +8,7 @@
 //! ```
 
 use super::disk::{self, Disk, DiskFile, OpenMode};
+use super::unreadable::Unreadable;
 use super::{SnapshotMeta, TypeConfig, Vote};
 use bytes::Bytes;
 use ebb_dataplane_protocol::{crc32c, crc32c_append};
@@ -39,10 +40,6 @@ pub struct SnapshotFile {
     size_bytes: u64,
 }
 
-fn damaged_snapshot_error(what: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot is damaged: {what}"))
-}
-
 impl SnapshotFile {
     /// Opens a file. Its content is checked when it is read.
     pub fn open(disk: &Arc<dyn Disk>, path: PathBuf) -> io::Result<Self> {
@@ -68,24 +65,33 @@ impl SnapshotFile {
         };
         disk::run_blocking(&*self.disk, read).await?
     }
+    fn damage_error(&self, what: &str) -> io::Error {
+        Unreadable::Damaged(what.into()).in_file(&self.path)
+    }
+    fn unknown_form_error(&self, what: &str) -> io::Error {
+        Unreadable::UnknownForm(what.into()).in_file(&self.path)
+    }
     /// The log position and membership of the snapshot.
     pub fn meta(&self) -> io::Result<SnapshotMeta> {
         let mut head = [0u8; 16];
         self.file.read_at(&mut head, 0)?;
         if &head[..8] != MAGIC {
-            return Err(damaged_snapshot_error("not a snapshot"));
+            return Err(match head.starts_with(&MAGIC[..7]) {
+                true => self.unknown_form_error("another version of a snapshot"),
+                false => self.damage_error("not a snapshot"),
+            });
         }
         let length = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);
         let crc = u32::from_le_bytes([head[12], head[13], head[14], head[15]]);
         if u64::from(length) > self.size_bytes {
-            return Err(damaged_snapshot_error("its description is cut off"));
+            return Err(self.damage_error("its description is cut off"));
         }
         let mut json = vec![0; length as usize];
         self.file.read_at(&mut json, 16)?;
         if crc32c(&json) != crc {
-            return Err(damaged_snapshot_error("its description does not match its checksum"));
+            return Err(self.damage_error("its description does not match its checksum"));
         }
-        serde_json::from_slice(&json).map_err(damaged_snapshot_error)
+        serde_json::from_slice(&json).map_err(|e| self.unknown_form_error(&e.to_string()))
     }
     /// Calls `take` with every key and value of the snapshot. The checksum is verified only at the
     /// end, so the caller must not commit any of the data before this returns `Ok`.
@@ -113,12 +119,12 @@ impl SnapshotFile {
                 let mut tail = [0u8; 8];
                 from.read_exact(&mut tail)?;
                 if crc != v || u64::from_le_bytes(tail) != count {
-                    return Err(damaged_snapshot_error("its content does not match its checksum"));
+                    return Err(self.damage_error("its content does not match its checksum"));
                 }
                 return Ok(());
             }
             if k > KEY_OR_VALUE_BYTES_MAX || v > KEY_OR_VALUE_BYTES_MAX {
-                return Err(damaged_snapshot_error("an absurd length"));
+                return Err(self.damage_error("an absurd length"));
             }
             key.resize(k as usize, 0);
             value.resize(v as usize, 0);
@@ -372,8 +378,8 @@ impl SnapshotReceiver {
             return Err(io::Error::other("a piece of a snapshot whose start is missing"));
         };
         if offset > current.received_bytes || bytes.len() as u64 > total - offset {
-            return Err(damaged_snapshot_error(format!(
-                "a piece at {offset}, expected {}",
+            return Err(io::Error::other(format!(
+                "a piece of a snapshot at {offset}, expected {}",
                 current.received_bytes
             )));
         }

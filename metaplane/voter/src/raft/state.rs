@@ -19,7 +19,6 @@ use super::disk::{self, Disk, OpenMode};
 use super::kv::{PointInTimeStateView, StateKvReader, StateKvWriter};
 use super::layers::LayeredKvStore;
 use super::log::entry_bytes;
-use super::retire::{AppliedVersions, VersionStart};
 use super::snapshot::{self, SnapshotFile, SnapshotWriter, pair_bytes};
 use super::state_file::{
     AppliedPosition, RAFT_TABLE, STATE_FILE_NAME, STATE_TEMP_FILE_NAME, StateSummary,
@@ -27,12 +26,11 @@ use super::state_file::{
 };
 use super::{AppliedEntry, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::leases::SharedCacheLeases;
-use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::version::AtomicVersion;
 use ebb_namespace::StateReader;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
-use openraft::{EntryPayload, LogIdOptionExt, OptionalSend, RaftSnapshotBuilder};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use redb::{
     Database, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
     TableDefinition,
@@ -78,7 +76,6 @@ pub(super) fn redb_to_io_error(e: impl Into<redb::Error>) -> io::Error {
 struct AppliedState {
     kv_store: LayeredKvStore,
     position: AppliedPosition,
-    versions: AppliedVersions,
     /// The number of applied Raft log entries whose changes are only in the active memtable. Reset
     /// to zero when a write of that memtable to disk begins.
     unpersisted_entries: u64,
@@ -330,11 +327,6 @@ impl StateStoreHandle {
         &self.shared.cluster_version
     }
 
-    /// Where the cluster version of the applied state starts in the log.
-    pub(super) fn version_start(&self) -> VersionStart {
-        self.shared.state_read_guard().versions.current()
-    }
-
     /// The leases on metadata that clients cache.
     pub(crate) fn leases(&self) -> &SharedCacheLeases {
         &self.shared.leases
@@ -446,14 +438,8 @@ impl StateStoreHandle {
 
 impl StateStore {
     /// Opens the state machine's database in the voter's data directory `dir`, or creates an empty
-    /// one. The store fails at an entry that needs a version before `oldest_log_version`. Does
-    /// blocking disk I/O.
-    pub fn open(
-        disk: &Arc<dyn Disk>,
-        dir: &Path,
-        cache_bytes_max: usize,
-        oldest_log_version: ProtocolVersion,
-    ) -> io::Result<Self> {
+    /// one. Does blocking disk I/O.
+    pub fn open(disk: &Arc<dyn Disk>, dir: &Path, cache_bytes_max: usize) -> io::Result<Self> {
         let snapshots = dir.join("snapshots");
         disk.create_dirs(&snapshots)?;
         let path = dir.join(STATE_FILE_NAME);
@@ -472,14 +458,7 @@ impl StateStore {
         };
         txn.commit().map_err(redb_to_io_error)?;
         let kv_store = LayeredKvStore::new(open_disk_table(&database)?);
-        let versions = AppliedVersions::new(oldest_log_version);
-        let state = AppliedState {
-            kv_store,
-            position,
-            versions,
-            unpersisted_entries: 0,
-            fatal_error: None,
-        };
+        let state = AppliedState { kv_store, position, unpersisted_entries: 0, fatal_error: None };
         let snapshot = snapshot::open_newest(disk, &snapshots)?.map_or(0, |file| file.size_bytes());
         let shared = SharedStateMachineStore {
             disk: Arc::clone(disk),
@@ -508,14 +487,8 @@ impl StateStore {
     fn load_cluster_version(&self) -> io::Result<()> {
         let handle = self.handle();
         let view = handle.read_applied_state()?;
-        let version = StateReader(&view).cluster_version();
-        view.take_storage_error()?;
-        drop(view);
-        self.shared.cluster_version.raise_to(version);
-        let mut state = self.shared.state_write_guard();
-        let next_index = state.position.last.next_index();
-        state.versions.skip_to(version, next_index);
-        Ok(())
+        self.shared.cluster_version.raise_to(StateReader(&view).cluster_version());
+        view.take_storage_error()
     }
 
     /// Returns a handle through which other tasks can read this state machine while openraft owns
@@ -559,7 +532,6 @@ impl StateStore {
             let state = &mut *guard;
             state.check_usable()?;
             let mut writer = StateKvWriter::new(&mut state.kv_store, &self.shared.leases);
-            let mut admitted = Ok(());
             for (entry, responder) in batch {
                 let Entry { log_id, payload } = entry;
                 let applied = match payload {
@@ -569,11 +541,7 @@ impl StateStore {
                         AppliedEntry::default()
                     }
                     EntryPayload::Normal(p) => {
-                        admitted = state.versions.admit(&p, log_id.index);
-                        if admitted.is_err() {
-                            break;
-                        }
-                        let (replies, waits) = writer.apply(p.entry());
+                        let (replies, waits) = writer.apply(&p);
                         // An entry never has a higher version than the state after it.
                         self.shared.cluster_version.raise_to(p.version());
                         AppliedEntry { replies, invalidation_ids_per_command: waits }
@@ -583,7 +551,7 @@ impl StateStore {
                 state.unpersisted_entries += 1;
                 answers.push((responder, applied));
             }
-            if let Err(e) = writer.finish().and(admitted.map_err(io::Error::other)) {
+            if let Err(e) = writer.finish() {
                 state.fatal_error = Some(e.to_string());
                 return Err(e);
             }
@@ -651,14 +619,8 @@ impl StateStore {
         txn.commit().map_err(redb_to_io_error)?;
         self.shared.stored_bytes.store(stored_bytes, Ordering::Relaxed);
         let kv_store = LayeredKvStore::new(open_disk_table(database)?);
-        let versions = self.shared.state_read_guard().versions;
-        *self.shared.state_write_guard() = AppliedState {
-            kv_store,
-            position,
-            versions,
-            unpersisted_entries: 0,
-            fatal_error: None,
-        };
+        *self.shared.state_write_guard() =
+            AppliedState { kv_store, position, unpersisted_entries: 0, fatal_error: None };
         self.load_cluster_version()?;
         snapshot::adopt_received_file(&self.shared.snapshot_dir, file, meta)?;
         self.shared.last_snapshot_size_bytes.store(file.size_bytes(), Ordering::Relaxed);

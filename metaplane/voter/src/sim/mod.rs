@@ -18,7 +18,7 @@
 //! and no voter refuses its own directory. After the faults, all clients soon get replies. Not
 //! simulated: threads, TCP, and the leader's loops. A pause delays a node's messages and disk, but
 //! not its timers. Clocks of different speeds are simulated by timeouts of different lengths.
-//! `catch_up.rs`, `retire.rs`, `silence.rs` and `slow_links.rs` are fixed scenarios.
+//! `catch_up.rs`, `silence.rs` and `slow_links.rs` are fixed scenarios.
 //!
 //! To print the steps of one seed: `EBB_SIM_TRACE=1 EBB_SEED=7 cargo test -p ebb-voter --lib
 //! sim::groups -- --nocapture`.
@@ -28,7 +28,6 @@ mod clients;
 mod faults;
 mod net;
 mod processes;
-mod retire;
 mod rng;
 pub(crate) mod runtime;
 mod seen;

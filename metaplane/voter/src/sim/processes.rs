@@ -52,7 +52,6 @@ impl World {
                 dialer: Arc::new(dial),
                 clock: Arc::new(clock),
                 raft_tuning: node.pace.clone(),
-                snapshot_turns: Default::default(),
             };
             (node.config.clone(), env, power, slow_ms)
         };

@@ -57,7 +57,7 @@ pub(super) async fn wait_for(what: &str, seconds: u64, mut is_true: impl FnMut()
 }
 
 /// Three voters, each with this link. Returns their leader.
-pub(super) async fn group(seed: u64, link: Link) -> (Arc<World>, Arc<Process>) {
+async fn group(seed: u64, link: Link) -> (Arc<World>, Arc<Process>) {
     group_with_tuning(seed, link, &RaftTuning::default()).await
 }
 
@@ -89,7 +89,7 @@ pub(super) async fn group_with_tuning(
     (world, leader)
 }
 
-pub(super) fn follower_of(leader: &Process) -> u64 {
+fn follower_of(leader: &Process) -> u64 {
     leader.id % 3 + 1
 }
 

@@ -10,7 +10,7 @@ use crate::raft::environment::RaftTuning;
 use crate::raft::kv::StateKvReader as View;
 use crate::sim_disk::{Device, DiskDefect, Power};
 use crate::voter::Voter;
-use ebb_dataplane_protocol::{ClusterId, ProtocolVersion};
+use ebb_dataplane_protocol::ClusterId;
 use ebb_namespace::{KvRead, StateReader};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -185,7 +185,6 @@ impl World {
             zone: String::new(),
             state_db_cache_bytes: 1 << 20,
             log_bytes_between_snapshots_min: self.snapshot_log_bytes,
-            oldest_log_version: ProtocolVersion::FIRST,
         };
         let d = &self.rng;
         // Clocks run at different speeds: measured by a perfect clock, all timeouts of a node are

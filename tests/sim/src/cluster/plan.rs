@@ -280,7 +280,7 @@ impl ClusterPlan {
         config.pg_count = Some(self.pg_count);
         config.timings = self.timings;
         config.initial_cluster_version =
-            self.begins_with_oldest_version.then_some(ProtocolVersion::OLDEST);
+            self.begins_with_oldest_version.then_some(ProtocolVersion::OLDEST_PEER);
         config.clients_max = self.limits.clients_max;
         config.inodes_max = self.limits.inodes_max;
         config.inline_bytes_max = self.limits.inline_bytes_max;

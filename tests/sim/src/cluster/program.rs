@@ -14,8 +14,6 @@ use ebb_voter::sim_disk::{Device, DiskRng, Power, SimDisk};
 use futures::future::BoxFuture;
 use rand::Rng;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -177,11 +175,6 @@ impl MetaDisk {
     /// Returns the power supply of the latest process.
     pub fn power(&self) -> Arc<Power> {
         Arc::clone(&self.power.borrow())
-    }
-
-    /// Returns the content of each file.
-    pub fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
-        self.device.files()
     }
 
     /// Has another program fill the disk until `free_bytes` are left. `None` removes its files.

@@ -20,6 +20,7 @@
 //! durable. So a bad frame before a good one is corruption. A bad frame with no good one after it
 //! is a write that was never acknowledged.
 
+use super::super::unreadable::Unreadable;
 use super::super::{Entry, LeaderId, LogId, Membership, Proposal};
 use bytes::Bytes;
 use ebb_dataplane_protocol::crc32c;
@@ -45,6 +46,8 @@ mod kind {
     pub(super) const MEMBERSHIP_ENTRY: u8 = 3;
     pub(super) const TRUNCATE: u8 = 4;
     pub(super) const PURGE: u8 = 5;
+    /// An entry of the early form of version 2, from a voter that knows its form.
+    pub(super) const EARLY_COMMANDS_ENTRY: u8 = 6;
 }
 
 /// One operation on the Raft log, as recorded in a segment file.
@@ -57,11 +60,6 @@ pub(super) enum LogOp {
     /// Drops the log entries up to and including the given entry.
     Purge(LogId),
 }
-
-/// The error for bytes in the Raft log that are damaged or malformed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct LogDecodeError(pub(super) String);
 
 fn u32_at(b: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([b[at], b[at + 1], b[at + 2], b[at + 3]])
@@ -101,17 +99,18 @@ impl SegmentHeader {
         b
     }
 
-    pub(super) fn decode(b: &[u8]) -> Result<Self, LogDecodeError> {
+    pub(super) fn decode(b: &[u8]) -> Result<Self, Unreadable> {
         if b.len() < SEGMENT_HEADER_BYTES {
-            return Err(LogDecodeError(format!("a segment header of {} bytes", b.len())));
+            return Err(Unreadable::Damaged(format!("a segment header of {} bytes", b.len())));
         }
         if &b[0..8] != SEGMENT_MAGIC {
-            let other = b.starts_with(&SEGMENT_MAGIC[..7]);
-            let what = if other { "a log of another version of ebb" } else { "not a log segment" };
-            return Err(LogDecodeError(what.into()));
+            return Err(match b.starts_with(&SEGMENT_MAGIC[..7]) {
+                true => Unreadable::UnknownForm("another version of a log segment".into()),
+                false => Unreadable::Damaged("not a log segment".into()),
+            });
         }
         if u32_at(b, 60) != crc32c(&b[0..60]) {
-            return Err(LogDecodeError("segment header checksum mismatch".into()));
+            return Err(Unreadable::Damaged("segment header checksum mismatch".into()));
         }
         Ok(Self {
             segment_number: u64_at(b, 8),
@@ -139,6 +138,9 @@ pub(super) fn encode_op(op: &LogOp, into: &mut Vec<u8>) -> OpByteRangeInPayload 
             let id = log_id_fields(Some(&entry.log_id));
             match &entry.payload {
                 EntryPayload::Blank => (kind::NO_OP_ENTRY, id, &[]),
+                EntryPayload::Normal(proposal) if proposal.is_early => {
+                    (kind::EARLY_COMMANDS_ENTRY, id, proposal.encoded())
+                }
                 EntryPayload::Normal(proposal) => (kind::COMMANDS_ENTRY, id, proposal.encoded()),
                 EntryPayload::Membership(m) => {
                     membership = serde_json::to_vec(m).expect("serialising to memory cannot fail");
@@ -163,37 +165,40 @@ pub(super) fn encode_op(op: &LogOp, into: &mut Vec<u8>) -> OpByteRangeInPayload 
 }
 
 /// Reads one operation at the start of `b`. Also returns its length in bytes.
-pub(super) fn decode_op(b: &[u8]) -> Result<(LogOp, usize), LogDecodeError> {
+pub(super) fn decode_op(b: &[u8]) -> Result<(LogOp, usize), Unreadable> {
     if b.len() < OP_HEADER_BYTES {
-        return Err(LogDecodeError("a short operation".into()));
+        return Err(Unreadable::Damaged("a short operation".into()));
     }
     let bytes = u32_at(b, 4) as usize;
     let end = OP_HEADER_BYTES + bytes;
-    let data =
-        b.get(OP_HEADER_BYTES..end).ok_or_else(|| LogDecodeError("a short operation".into()))?;
+    let data = b
+        .get(OP_HEADER_BYTES..end)
+        .ok_or_else(|| Unreadable::Damaged("a short operation".into()))?;
     if crc32c(data) != u32_at(b, 8) {
-        return Err(LogDecodeError("operation checksum mismatch".into()));
+        return Err(Unreadable::Damaged("operation checksum mismatch".into()));
     }
     let id = log_id(u64_at(b, 16), u64_at(b, 24), u64_at(b, 32));
-    let named =
-        |id: Option<LogId>| id.ok_or_else(|| LogDecodeError("an entry without a log id".into()));
+    let named = |id: Option<LogId>| {
+        id.ok_or_else(|| Unreadable::Damaged("an entry without a log id".into()))
+    };
     let op = match b[0] {
         kind::NO_OP_ENTRY => {
             LogOp::Append(Entry { log_id: named(id)?, payload: EntryPayload::Blank })
         }
-        kind::COMMANDS_ENTRY => {
-            let proposal = Proposal::decode(Bytes::copy_from_slice(data))
-                .map_err(|e| LogDecodeError(e.to_string()))?;
+        kind::COMMANDS_ENTRY | kind::EARLY_COMMANDS_ENTRY => {
+            let mut proposal = Proposal::decode(Bytes::copy_from_slice(data))
+                .map_err(|e| Unreadable::UnknownForm(e.to_string()))?;
+            proposal.is_early = b[0] == kind::EARLY_COMMANDS_ENTRY;
             LogOp::Append(Entry { log_id: named(id)?, payload: EntryPayload::Normal(proposal) })
         }
         kind::MEMBERSHIP_ENTRY => {
             let m: Membership =
-                serde_json::from_slice(data).map_err(|e| LogDecodeError(e.to_string()))?;
+                serde_json::from_slice(data).map_err(|e| Unreadable::UnknownForm(e.to_string()))?;
             LogOp::Append(Entry { log_id: named(id)?, payload: EntryPayload::Membership(m) })
         }
         kind::TRUNCATE => LogOp::Truncate(id),
         kind::PURGE => LogOp::Purge(named(id)?),
-        other => return Err(LogDecodeError(format!("unknown operation {other}"))),
+        other => return Err(Unreadable::UnknownForm(format!("operation {other}"))),
     };
     Ok((op, end))
 }

@@ -29,7 +29,8 @@ mod writer;
 
 use super::disk::{self, Disk};
 use super::write_gate::SlowDiskThrottle;
-use super::{Entry, LogId, TypeConfig, Vote};
+use super::{Entry, LogId, Proposal, TypeConfig, Vote};
+use ebb_dataplane_protocol::ProtocolVersion;
 use futures::{Stream, TryStreamExt, stream};
 pub(super) use index::entry_bytes;
 use index::{EntryOrLocation, RaftLogIndex};
@@ -37,7 +38,7 @@ use openraft::async_runtime::{WatchReceiver, WatchSender};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::WatchSenderOf;
-use openraft::{OptionalSend, RaftLogReader};
+use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
@@ -59,7 +60,7 @@ pub(super) fn decode_entry(bytes: &[u8]) -> Result<(Entry, usize), String> {
     match frame::decode_op(bytes) {
         Ok((frame::LogOp::Append(entry), taken)) => Ok((entry, taken)),
         Ok(_) => Err("not an entry".to_owned()),
-        Err(e) => Err(e.to_string()),
+        Err(e) => Err(format!("an entry {e}")),
     }
 }
 
@@ -159,6 +160,8 @@ pub struct LogStore {
     /// The first log index that is kept. Earlier entries are purged, or will be as soon as Raft no
     /// longer uses them.
     first_kept_index: WatchSenderOf<TypeConfig, u64>,
+    /// Whether all entries of version 2 have the early form ([`super::early`]).
+    is_early: bool,
 }
 
 impl LogStore {
@@ -229,7 +232,31 @@ impl LogStore {
             slow_disk_throttle: throttle,
             sync_stats: syncs,
             first_kept_index,
+            is_early: false,
         })
+    }
+
+    /// From now on, marks each entry of version 2 as early when it is read. Call this before the
+    /// first clone.
+    pub(super) fn mark_entries_as_early(&mut self) {
+        self.is_early = true;
+    }
+
+    /// Calls `visit` with the commands of each entry that isn't purged. Blocks on disk.
+    pub(super) fn for_each_proposal(&self, mut visit: impl FnMut(&Proposal)) -> io::Result<()> {
+        let mut next = self.index().last_purged().map_or(0, |purged| purged.index + 1);
+        loop {
+            let end = self.index().end_log_index_for_byte_limit(next, LOG_READ_BYTES_SOFT_MAX);
+            let found = self.index().range(next, end);
+            let entries = self.load_entries(found)?;
+            let Some(last) = entries.last() else { return Ok(()) };
+            next = last.log_id.index + 1;
+            for entry in &entries {
+                if let EntryPayload::Normal(proposal) = &entry.payload {
+                    visit(proposal);
+                }
+            }
+        }
     }
 
     /// The number of the log's syncs, and their summed time in ms.
@@ -335,15 +362,20 @@ impl LogStore {
     /// Turns the results of index lookups into log entries. Cached entries are returned as they
     /// are. The others are read from their segment files, with blocking I/O.
     fn load_entries(&self, found: Vec<EntryOrLocation>) -> io::Result<Vec<Entry>> {
-        found
-            .into_iter()
-            .map(|f| match f {
-                EntryOrLocation::Cached(entry) => Ok(entry),
+        let load = |found| {
+            let mut entry = match found {
+                EntryOrLocation::Cached(entry) => entry,
                 EntryOrLocation::OnDisk(id, location) => {
-                    recovery::read_entry(&*self.disk, &self.dir, &location, &id)
+                    recovery::read_entry(&*self.disk, &self.dir, &location, &id)?
                 }
-            })
-            .collect()
+            };
+            if let EntryPayload::Normal(proposal) = &mut entry.payload {
+                proposal.is_early |=
+                    self.is_early && proposal.version() == ProtocolVersion::WITH_EARLY_FORM;
+            }
+            Ok(entry)
+        };
+        found.into_iter().map(load).collect()
     }
 
     /// Reads the log entries with an index in `[start, end)`, but stops after about

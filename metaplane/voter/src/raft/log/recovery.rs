@@ -6,6 +6,7 @@
 
 use super::super::LogId;
 use super::super::disk::{self, Disk, DiskFile, OpenMode};
+use super::super::unreadable::Unreadable;
 use super::appender::Appender;
 use super::frame::{self, LogOp, SEGMENT_HEADER_BYTES, SegmentHeader};
 use super::index::{EntryLocation, RaftLogIndex};
@@ -30,13 +31,7 @@ pub(super) struct LogTail {
 }
 
 fn damaged_log_error(dir: &Path, number: u64, what: impl std::fmt::Display) -> io::Error {
-    let path = segment::path(dir, number);
-    let text = format!(
-        "the Raft log is damaged in {}: {what}; restore this node from another voter, or start it \
-         from an empty directory",
-        path.display()
-    );
-    io::Error::new(io::ErrorKind::InvalidData, text)
+    Unreadable::Damaged(what.to_string()).in_file(&segment::path(dir, number))
 }
 
 /// Replays all segments. `None`: the directory has no log yet.
@@ -68,7 +63,7 @@ pub(super) fn recover(
         let last = i + 1 == numbers.len();
         let bytes = disk::read(disk, &segment::path(dir, number))?;
         let header =
-            SegmentHeader::decode(&bytes).map_err(|e| damaged_log_error(dir, number, e))?;
+            SegmentHeader::decode(&bytes).map_err(|e| e.in_file(&segment::path(dir, number)))?;
         if header.segment_number != number {
             return Err(damaged_log_error(
                 dir,
@@ -128,7 +123,7 @@ fn replay_segment_into_index(
         let mut offset = 0;
         for _ in 0..found.op_count {
             let (op, taken) = frame::decode_op(&found.payload[offset..])
-                .map_err(|e| damaged_log_error(dir, number, format!("frame {sequence}: {e}")))?;
+                .map_err(|e| e.in_file(&segment::path(dir, number)))?;
             let place = (at + frame::FRAME_HEADER_BYTES + offset) as u64;
             if let LogOp::Append(entry) = &op {
                 last_log_index = last_log_index.max(entry.log_id.index);
@@ -188,6 +183,6 @@ pub(super) fn read_entry(
             location.segment_number,
             format!("entry {expected} is not where it was"),
         )),
-        Err(e) => Err(damaged_log_error(dir, location.segment_number, e)),
+        Err(e) => Err(e.in_file(&segment::path(dir, location.segment_number))),
     }
 }

@@ -4,7 +4,6 @@ use super::super::disk::{Disk, HostDisk};
 use super::super::state::StateStore;
 use super::super::{Entry, LeaderId, LogId, Proposal, TypeConfig, Vote};
 use super::{LogOptions, LogSize, LogStore, frame, segment};
-use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_metaplane_protocol::{Command, LogEntry, UnixNanos};
 use futures::{StreamExt, TryStreamExt};
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -42,7 +41,7 @@ fn entry(term: u64, index: u64, bytes: usize) -> Entry {
     let commands = vec![Command::KeyBegin(vec![("k".repeat(bytes), 1)])];
     let proposal = Proposal::new(
         LogEntry { leader_time: UnixNanos(index as i64), commands },
-        ProtocolVersion::NEWEST,
+        ebb_dataplane_protocol::ProtocolVersion::NEWEST,
     );
     Entry {
         log_id: LogId::new(LeaderId { term, node_id: 1 }, index),
@@ -66,8 +65,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateStore), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let log = LogStore::open(&disk(), &dir.path().join("log"), small()).expect("a log");
-        let state = StateStore::open(&disk(), dir.path(), 1 << 20, ProtocolVersion::OLDEST)
-            .expect("a store");
+        let state = StateStore::open(&disk(), dir.path(), 1 << 20).expect("a store");
         Ok((dir, log, state))
     }
 }
@@ -237,6 +235,29 @@ async fn damage_before_acknowledged_entries_is_refused() {
         std::fs::write(segment::path(crashed.path(), number), damaged).expect("written");
         let opened = LogStore::open(&disk(), crashed.path(), medium());
         assert!(opened.is_err(), "damage at {at} went unnoticed");
+    }
+}
+
+#[test]
+fn an_intact_entry_of_an_unknown_form_is_not_called_damaged_and_stays() {
+    let mut payload = Vec::new();
+    frame::encode_op(&frame::LogOp::Append(entry(1, 0, 10)), &mut payload);
+    let version_at = payload.len() - 1;
+    // An unknown operation, a later protocol version, and a tail that this program can't read.
+    for (at, byte) in [(0, 99), (version_at, 99), (version_at, 0x82)] {
+        let mut op = payload.clone();
+        op[at] = byte;
+        let crc = ebb_dataplane_protocol::crc32c(&op[frame::OP_HEADER_BYTES..]);
+        op[8..12].copy_from_slice(&crc.to_le_bytes());
+        let header =
+            frame::SegmentHeader { segment_number: 1, first_frame_sequence: 1, last_purged: None };
+        let bytes = [&header.encode()[..], &frame::encode_frame(1, 1, 1, &op)].concat();
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        std::fs::write(segment::path(dir.path(), 1), &bytes).expect("written");
+        let refusal = LogStore::open(&disk(), dir.path(), small()).err().expect("refused");
+        let said = refusal.to_string();
+        assert!(said.contains("Keep the directory") && !said.contains("damaged"), "{said}");
+        assert_eq!(std::fs::read(segment::path(dir.path(), 1)).expect("there"), bytes);
     }
 }
 

@@ -88,11 +88,6 @@ impl World {
         self.s3.keys().into_iter().filter(|key| !key.starts_with(".ebb")).collect()
     }
 
-    /// Returns the content of each file of a server that has been started.
-    pub(crate) fn files_of(&self, config: &MetaConfig) -> BTreeMap<PathBuf, Vec<u8>> {
-        self.machines.borrow()[&config.dir].1.files()
-    }
-
     pub(crate) async fn start(&self, cluster: u128, name: &str) -> Meta {
         self.start_with(self.config(cluster, name)).await
     }

@@ -17,7 +17,6 @@ mod outside;
 mod owner;
 mod pings;
 mod renames;
-mod retired_versions;
 mod shards;
 mod sizing;
 mod truncates;
