@@ -9,6 +9,7 @@ mod others;
 mod times;
 
 use common::TestCluster;
+use ebb_dataplane_protocol::not_run::not_run;
 use ebb_fuse::{MountConfig, MountError, mount};
 use nix::fcntl::{AT_FDCWD, FallocateFlags, RenameFlags, fallocate, renameat2};
 use nix::sys::statvfs::statvfs;
@@ -24,18 +25,27 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Whether this machine allows FUSE mounts. Prints the reason if not.
+/// Whether this machine allows FUSE mounts. If not, reports the test as not run.
 fn can_mount() -> bool {
     if !Path::new("/dev/fuse").exists() {
-        println!("skipped: /dev/fuse is absent");
+        not_run("/dev/fuse is absent");
         return false;
     }
     if !nix::unistd::geteuid().is_root() && Command::new("fusermount3").arg("-V").output().is_err()
     {
-        println!("skipped: not root, and fusermount3 is absent");
+        not_run("not root, and fusermount3 is absent");
         return false;
     }
     true
+}
+
+/// Like [`can_mount`], for a test that acts as other users.
+fn can_mount_as_root() -> bool {
+    let is_root = nix::unistd::geteuid().is_root();
+    if !is_root {
+        not_run("not root");
+    }
+    is_root && can_mount()
 }
 
 struct Mounted {
@@ -315,7 +325,7 @@ fn privileges(m: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn set_user_id_ends_as_linux_has_it() {
-    if !can_mount() || !nix::unistd::geteuid().is_root() {
+    if !can_mount_as_root() {
         return;
     }
     let cluster = TestCluster::start(1).await;

@@ -82,7 +82,7 @@ impl ForgetfulDisk {
         match fuser::spawn_mount(shim, dir, &options) {
             Ok(mount) => Some(Self { state, path: dir.join(NAME), _mount: mount }),
             Err(why) => {
-                println!("skipped: no FUSE here ({why})");
+                ebb_dataplane_protocol::not_run::not_run(format!("no FUSE here: {why}"));
                 None
             }
         }

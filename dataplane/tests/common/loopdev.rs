@@ -1,5 +1,6 @@
 //! Block devices for tests: loop devices over files, if the machine allows them (root).
 
+use ebb_dataplane_protocol::not_run::not_run;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -18,7 +19,7 @@ fn run(program: &str, args: &[&std::ffi::OsStr]) -> Result<String, String> {
 }
 
 /// Makes a device of so many bytes over a new sparse file. `None` if the machine has no loop
-/// devices; prints the reason.
+/// devices: the test is then reported as not run.
 pub fn loop_device(file: &Path, bytes: u64, sector: u32) -> Option<LoopDevice> {
     std::fs::File::create(file).and_then(|f| f.set_len(bytes)).expect("a sparse file");
     let sector = sector.to_string();
@@ -26,7 +27,7 @@ pub fn loop_device(file: &Path, bytes: u64, sector: u32) -> Option<LoopDevice> {
     match run("losetup", &[&args[..], &[file.as_os_str()]].concat()) {
         Ok(path) => Some(LoopDevice { path: path.into() }),
         Err(why) => {
-            println!("skipped: no loop device here ({why})");
+            not_run(format!("no loop device here: {why}"));
             None
         }
     }
@@ -43,7 +44,7 @@ pub struct Tmpfs {
     pub dir: PathBuf,
 }
 
-/// Mounts one of so many bytes. `None` if that is not allowed; prints the reason.
+/// Mounts one of so many bytes. `None` if that is not allowed: the test is then reported as not run.
 pub fn tmpfs(dir: &Path, bytes: u64) -> Option<Tmpfs> {
     std::fs::create_dir_all(dir).expect("directory");
     let size = format!("size={bytes}");
@@ -51,7 +52,7 @@ pub fn tmpfs(dir: &Path, bytes: u64) -> Option<Tmpfs> {
     match run("mount", &[&args[..], &[dir.as_os_str()]].concat()) {
         Ok(_) => Some(Tmpfs { dir: dir.to_owned() }),
         Err(why) => {
-            println!("skipped: no tmpfs here ({why})");
+            not_run(format!("no tmpfs here: {why}"));
             None
         }
     }

@@ -1,7 +1,7 @@
 //! Which calls change which times, as on a local file system.
 
 use crate::common::TestCluster;
-use crate::{Mounted, blocking, can_mount};
+use crate::{Mounted, blocking, can_mount_as_root};
 use std::fs::{self, File, FileTimes, OpenOptions, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
@@ -46,7 +46,7 @@ fn open(path: &Path, kind: usize) -> File {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_change_moves_its_times_and_a_close_moves_none() {
-    if !can_mount() || !nix::unistd::geteuid().is_root() {
+    if !can_mount_as_root() {
         return;
     }
     let cluster = TestCluster::start(1).await;

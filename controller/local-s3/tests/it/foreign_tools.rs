@@ -15,7 +15,7 @@ fn s5cmd(endpoint: &str, arguments: &[&str]) -> Option<Output> {
     match output {
         Ok(output) => Some(output),
         Err(e) => {
-            println!("skipped: s5cmd cannot be run ({e})");
+            ebb_dataplane_protocol::not_run::not_run(format!("s5cmd cannot be run: {e}"));
             None
         }
     }
