@@ -448,6 +448,13 @@ fn decisions_are_numbered_without_gaps_and_complete() {
             offenders.push(format!("docs/adr/README.md does not list {name}"));
         }
     }
+    // A decision that no longer holds has no page, but keeps its number in the index.
+    for row in index.iter().flat_map(|index| index.text.lines()) {
+        if row.ends_with("| withdrawn |") || row.contains("| superseded by ") {
+            numbers.extend(row.split('|').nth(1).and_then(|n| n.trim().parse::<usize>().ok()));
+        }
+    }
+    numbers.sort_unstable();
     for (want, n) in (1..).zip(&numbers) {
         if *n != want {
             offenders.push(format!("docs/adr: {n:04} where {want:04} is next"));

@@ -47,7 +47,7 @@ pub struct InlineData(pub Vec<u8>);
 
 impl InlineData {
     /// Maximum size of a file's inline data, in bytes. A larger file is faster on a data node
-    /// (docs/use/PERFORMANCE.md, "Files by size").
+    /// (ADR 0022).
     pub const BYTES_MAX: usize = 16 << 10;
 }
 
