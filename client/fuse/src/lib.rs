@@ -1,8 +1,10 @@
 //! Mounts an Ebbtide file system through FUSE.
 //!
-//! A thin layer: it turns the kernel's requests into calls of [`ebb_client::FileSystem`], and
-//! results into replies. It has no file-system logic. Its state mirrors the kernel's: open
-//! directory streams, and the attributes that the kernel got last.
+//! It turns the kernel's requests into calls of [`ebb_client::FileSystem`], and results into
+//! replies. That library has the names, leases, queue and write buffers. This crate has the logic
+//! that concerns the kernel. It records which nodes, opens, sizes and attributes the kernel has,
+//! and keeps the kernel's caches right beside other clients' changes, direct writes and truncates
+//! (`truncates.rs`). It also checks a file's mode where the kernel doesn't (`credentials.rs`).
 //!
 //! A look-up takes these steps:
 //!
