@@ -605,4 +605,3 @@ def test_a_mount_sees_changes_that_follow_the_early_end_of_its_delegation():
                 check(is_seen, f"{call.__name__}, round {n}: the other mount's change")
                 os.close(own)
             check(mount_stats(a)["recalls"] > recalls, f"{call.__name__} caused no recall")
-        check(counters(c)["kernel_waits"] == 0, "a mount has used a grace period (R171)")

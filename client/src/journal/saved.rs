@@ -273,10 +273,12 @@ mod tests {
         );
         assert!(change.len() + 4 <= most, "a batch fits into an extent");
         assert_eq!(crc32c(&[encoded.concat(), change].concat()), 2_752_721_416);
-        let change = DelegatedChange::new_return_with_kernel_cache(
-            InodeId(40),
-            vec![InodeId(41), InodeId(42)],
-        );
+        let change = DelegatedChange {
+            kind: DelegatedChangeKind::Return {
+                kernel_cached_inodes: vec![InodeId(41), InodeId(42)],
+            },
+            ..DelegatedChange::new_delegation_return(InodeId(40))
+        };
         let (most, change) = (
             change.encoded_bytes_max(),
             codec::encode(

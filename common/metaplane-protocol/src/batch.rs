@@ -8,7 +8,6 @@ use crate::query::DirEntry;
 use crate::staging::StagedWrite;
 use ebb_dataplane_protocol::{BucketId, InlineData, InodeId, Lineage, PgCount, SessionId};
 use rkyv::{Archive, Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// Maximum number of changes in one [`ChangeBatch`].
 pub const CHANGES_PER_BATCH_MAX: usize = 512;
@@ -121,11 +120,7 @@ pub enum DelegatedChangeKind {
     /// Gives the directory's delegation back to the leader. With [`ALL_DELEGATED_DIRS_WILDCARD`] as
     /// the directory, gives back all delegations of the session in the batch's metadata shard.
     Return {
-        /// The inodes that the client's kernel may still have cached: the directory, and files in
-        /// it. The leader briefly delays other clients' reads and changes of these inodes, until
-        /// the kernel's cache has expired. The list isn't written to the Raft log.
-        ///
-        /// Only clients of version 1 list any (R171). Later ones wait for their kernel.
+        /// Unused. The leader empties the list before it logs the batch.
         kernel_cached_inodes: Vec<InodeId>,
     },
     /// Gives a new file the bytes that the client has written to the data nodes before it sent the
@@ -162,14 +157,8 @@ impl DelegatedChange {
     /// [`ALL_DELEGATED_DIRS_WILDCARD`], the change gives back all delegations in one metadata
     /// shard.
     pub fn new_delegation_return(dir: InodeId) -> Self {
-        Self::new_return_with_kernel_cache(dir, Vec::new())
-    }
-
-    /// Builds a change that gives the delegation of `dir` back to the leader, although the client's
-    /// kernel may still have `kernel_cached_inodes` in its cache. Only clients of version 1 do
-    /// that (R171).
-    pub fn new_return_with_kernel_cache(dir: InodeId, kernel_cached_inodes: Vec<InodeId>) -> Self {
-        Self { dir, inode: dir, kind: DelegatedChangeKind::Return { kernel_cached_inodes } }
+        let kind = DelegatedChangeKind::Return { kernel_cached_inodes: Vec::new() };
+        Self { dir, inode: dir, kind }
     }
 
     /// Whether the change gives a delegation back to the leader.
@@ -227,8 +216,6 @@ impl DelegatedChange {
     /// leader.
     pub fn encoded_bytes_max(&self) -> usize {
         if let DelegatedChangeKind::Return { kernel_cached_inodes } = &self.kind {
-            // The leader has to check each inode in `kernel_cached_inodes`. So each inode counts as
-            // much towards the size limit as a whole change.
             return BATCH_OVERHEAD_BYTES_PER_CHANGE * (1 + kernel_cached_inodes.len());
         }
         BATCH_OVERHEAD_BYTES_PER_CHANGE
@@ -284,17 +271,6 @@ impl ChangeBatch {
     /// current session.
     pub fn is_from_ended_session(&self, sender: SessionId) -> bool {
         ![SessionId(0), sender].contains(&self.session)
-    }
-
-    /// Returns the inodes that the client's kernel may still have cached. They are listed in the
-    /// batch's [`DelegatedChangeKind::Return`] changes. Takes only as many inodes as fit into a
-    /// batch of `batch_bytes_max` bytes.
-    pub fn client_kernel_cached_inodes(&self, batch_bytes_max: usize) -> BTreeSet<InodeId> {
-        let lists = self.changes.iter().filter_map(|change| match &change.kind {
-            DelegatedChangeKind::Return { kernel_cached_inodes } => Some(kernel_cached_inodes),
-            _ => None,
-        });
-        lists.flatten().copied().take(batch_bytes_max / BATCH_OVERHEAD_BYTES_PER_CHANGE).collect()
     }
 
     /// Splits the changes into slices of consecutive changes in the same directory. A change that

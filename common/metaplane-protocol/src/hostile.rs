@@ -81,7 +81,10 @@ fn batch() -> batch::ChangeBatch {
         made.clone(),
         batch::DelegatedChange { kind: commit, ..made },
         batch::DelegatedChange { kind: rename, ..made },
-        batch::DelegatedChange::new_return_with_kernel_cache(InodeId(2), vec![InodeId(3)]),
+        batch::DelegatedChange {
+            kind: batch::DelegatedChangeKind::Return { kernel_cached_inodes: vec![InodeId(3)] },
+            ..batch::DelegatedChange::new_delegation_return(InodeId(2))
+        },
     ];
     let delegation_request = batch::DelegationRequest {
         dirs: vec![InodeId(3)],

@@ -34,10 +34,6 @@ pub const WATCH_REPLY_DELAY_MAX: Duration = Duration::from_millis(300);
 pub const CLIENT_IDLE_AFTER: Duration = Duration::from_secs(5);
 /// Like [`WATCH_REPLY_DELAY_MAX`], for an idle client. A third of a session's timeout.
 pub const IDLE_WATCH_REPLY_DELAY_MAX: Duration = Duration::from_secs(10);
-/// The longest time for which the kernel of a client of version 1 may still have names and
-/// attributes cached after the client has confirmed their recall (R171). Reads and changes by other
-/// clients wait until this grace period is over.
-pub const KERNEL_CACHE_GRACE_PERIOD_MAX: Duration = Duration::from_millis(60);
 /// Maximum number of recalled inodes in one reply to a [`RecallWatchRequest`] call.
 pub const RECALLS_PER_REPLY_MAX: usize = 1_000;
 
@@ -103,11 +99,7 @@ pub struct RecallWatchRequest {
     pub watch_call_number: u64,
     /// Number of the last recall that the client has carried out.
     pub completed_recall_number: u64,
-    /// For how many more ms the client's kernel may still use cached names, in directories whose
-    /// leases the leader has recalled. At most [`KERNEL_CACHE_GRACE_PERIOD_MAX`]. Must be 0 if the
-    /// client's cache is empty, which it shows by a `cache_epoch` of 0.
-    ///
-    /// Only clients of version 1 set this (R171). Later ones wait for their kernel, and send 0.
+    /// Unused, and 0. A client confirms a recall only when its kernel has no copy any more (R85).
     pub kernel_cache_grace_ms: u32,
     /// The open leases (opens for reading that aren't in the Raft log) that the client gives back.
     /// Each pair is a file and a lease number, and covers the file's leases up to and including

@@ -229,14 +229,12 @@ pub const fn shard_redirect_in_response(response: &Response) -> Option<(u8, u8)>
     }
 }
 
-/// The client whose request moves a name to another shard.
+/// The client whose request moves a name to another shard. The source shard doesn't use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CrossShardRenameRequester {
     /// The session of the client that requests the rename.
     pub session: SessionId,
-    /// The client's [`CacheLease::cache_epoch`] at the rename's source shard, when the client sent
-    /// the rename. That number identifies the client's current set of cache leases. 0: the client
-    /// had no cache there.
+    /// Unused, and 0.
     pub source_shard_cache_epoch: u64,
 }
 
@@ -353,8 +351,8 @@ pub enum ShardCall {
     /// [`ShardReply::Payload`], has the records of the inodes that move.
     Prepare(PrepareCrossShardRename, CrossShardRenameRequester),
     /// Tells the source shard how a prepared rename between metadata shards has ended. The
-    /// arguments are the transaction's id, whether it was committed, and the renaming client. The
-    /// client is given only if its request has just committed the transaction. Reply `Done`.
+    /// arguments are the transaction's id, and whether it was committed. The third is unused, and
+    /// `None`. Reply `Done`.
     Finish(u128, bool, Option<CrossShardRenameRequester>),
     /// Settles the outcome of a rename transaction between metadata shards. If the receiving shard
     /// hasn't committed the transaction yet, this call aborts it for good. Reply `Decided`: whether
@@ -599,8 +597,8 @@ pub enum ShardReply {
     /// The metadata shard's statistics.
     Counts(ShardStats),
     /// The source shard's reply to [`ShardCall::Prepare`], for a rename between metadata shards.
-    /// The first field has the encoded records of all inodes that move. The second field lists the
-    /// moving inodes that the renaming client's kernel may still have cached (R171).
+    /// The first field has the encoded records of all inodes that move. The second is unused, and
+    /// empty.
     Payload(Vec<u8>, Vec<InodeId>),
     /// Whether the transaction was committed.
     Decided(bool),

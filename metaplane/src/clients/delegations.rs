@@ -8,10 +8,7 @@ use super::recall_timers::RecallTimers;
 use crate::base::{ShardContext, fs_error, retry_later_error};
 use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
-use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATED_DIRS_WILDCARD, BATCH_BYTES_WITH_TOKEN_AUTH_MAX, CHANGE_BATCH_BYTES_MAX,
-    ChangeBatch, DelegatedChangeKind,
-};
+use ebb_metaplane_protocol::batch::{ALL_DELEGATED_DIRS_WILDCARD, ChangeBatch};
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::{FsError, FsResult, Op, RetryReason};
 use ebb_namespace::{LookupWithoutS3Result, StateReader};
@@ -54,41 +51,6 @@ impl Delegations {
             backoff: DelegationBackoff::default(),
             recall_timers: RecallTimers::new(context),
         }
-    }
-
-    /// Starts a short grace period for inodes that a client's kernel may still cache after the
-    /// client has returned a delegation. During that period, other clients' reads and changes of
-    /// these inodes wait. Only clients of version 1 ask for that (R171).
-    ///
-    /// The client lists these inodes in the `Return` entries of `batch`. This function empties
-    /// those lists, so they don't go into the Raft log.
-    pub(crate) fn begin_kernel_cache_grace_periods(
-        &self,
-        session: SessionId,
-        batch: &mut ChangeBatch,
-    ) -> FsResult<()> {
-        let bytes_max = if session.is_token_authenticated() {
-            BATCH_BYTES_WITH_TOKEN_AUTH_MAX
-        } else {
-            CHANGE_BATCH_BYTES_MAX
-        };
-        let inodes = Vec::from_iter(batch.client_kernel_cached_inodes(bytes_max));
-        for change in &mut batch.changes {
-            if let DelegatedChangeKind::Return { kernel_cached_inodes } = &mut change.kind {
-                kernel_cached_inodes.clear();
-            }
-        }
-        if !inodes.is_empty() {
-            // After a delegation is returned, other clients' reads and changes of the listed inodes
-            // wait for a short grace period. Apply this only to inodes under this session's own
-            // delegations. Otherwise a client could delay access to any inode.
-            let own = self
-                .context
-                .voter
-                .read_local_state(|_, r| r.filter_inodes_delegated_to(session, &inodes));
-            self.context.voter.leases().begin_kernel_cache_grace(session, &own.map_err(fs_error)??);
-        }
-        Ok(())
     }
 
     /// Checks a batch of directory changes that a client queued in an earlier session, which has

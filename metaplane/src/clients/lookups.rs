@@ -74,9 +74,6 @@ impl Lookups {
         if path.len() > ebb_namespace::limits::PATH_COMPONENTS_MAX {
             return Err(FsError::NameTooLong);
         }
-        if path.is_empty() {
-            return self.getattr_for_reply(session, from).await;
-        }
         let mut attr = self.getattr(from).await?;
         for name in path {
             attr = self.lookup(session, attr.inode, name).await?;
@@ -107,23 +104,6 @@ impl Lookups {
         Ok(self.getattr_with_cache_lease(NO_SESSION, inode).await?.0)
     }
 
-    /// Like [`Self::getattr`], for attributes that go to `session` without a lease. Returns only
-    /// when no other client's kernel can show an older state of the inode (R171).
-    pub(crate) async fn getattr_for_reply(
-        &self,
-        session: SessionId,
-        inode: InodeId,
-    ) -> FsResult<Attr> {
-        let attr = self.getattr(inode).await?;
-        if self.context.voter.leases().has_pending_invalidations() {
-            let read = self.context.voter.read_state_for_client_reply(session, |_, r| {
-                r.attr_and_is_incomplete(inode).is_ok()
-            });
-            read.await.map_err(fs_error)?;
-        }
-        Ok(attr)
-    }
-
     /// Returns the attributes of an inode, with a cache lease if the session may cache them.
     pub(crate) async fn getattr_with_cache_lease(
         &self,
@@ -148,22 +128,20 @@ impl Lookups {
     ) -> FsResult<(Attr, Option<CacheLease>)> {
         let mut asked = false;
         for _ in 0..S3_FETCH_ATTEMPTS_PER_QUERY_MAX {
-            let read =
-                self.context.voter.read_state_for_client_reply(session, |_, r| -> FsResult<_> {
-                    let (attr, needs_s3_head) = self.getattr_from_state_machine(r, inode)?;
-                    let covering = if session == NO_SESSION {
-                        None
-                    } else {
-                        r.delegated_dir_blocking_inode_id(inode, session)?
-                    };
-                    let is_top = covering == Some(inode)
-                        && !r.shares_delegation_holder_with_parent(inode)?;
-                    // Storing missing attributes would recall the lease at once.
-                    let may_lease = covering.is_none() && !needs_s3_head;
-                    let lease =
-                        may_lease.then(|| self.grant_cache_lease(session, &[inode])).flatten();
-                    Ok((attr, needs_s3_head, lease, covering.map(|dir| (dir, is_top))))
-                });
+            let read = self.context.voter.read(|_, r| -> FsResult<_> {
+                let (attr, needs_s3_head) = self.getattr_from_state_machine(r, inode)?;
+                let covering = if session == NO_SESSION {
+                    None
+                } else {
+                    r.delegated_dir_blocking_inode_id(inode, session)?
+                };
+                let is_top =
+                    covering == Some(inode) && !r.shares_delegation_holder_with_parent(inode)?;
+                // Storing missing attributes would recall the lease at once.
+                let may_lease = covering.is_none() && !needs_s3_head;
+                let lease = may_lease.then(|| self.grant_cache_lease(session, &[inode])).flatten();
+                Ok((attr, needs_s3_head, lease, covering.map(|dir| (dir, is_top))))
+            });
             let (attr, needs_s3_head, lease, covering) = read.await.map_err(fs_error)??;
             match covering {
                 Some((dir, false)) => {
@@ -195,7 +173,7 @@ impl Lookups {
     }
 
     /// Grants a session a lease to cache these inodes. Call this inside the same
-    /// `Voter::read_state_for_client_reply` closure that reads the inodes for the reply, so that no
+    /// `Voter::read` closure that reads the inodes for the reply, so that no
     /// change can come between the read and the lease.
     fn grant_cache_lease(&self, session: SessionId, inodes: &[InodeId]) -> Option<CacheLease> {
         (session != NO_SESSION)
@@ -239,7 +217,7 @@ impl Lookups {
             let (state, delegation_holder, is_delegated_dir, lease) = self
                 .context
                 .voter
-                .read_state_for_client_reply(session, |_, r| -> FsResult<_> {
+                .read(|_, r| -> FsResult<_> {
                     let (mut state, delegation_holder) =
                         r.lookup_with_delegation_holder(session, parent, name)?;
                     if let LookupWithoutS3Result::Found { needs_attrs: due @ true, .. } = &mut state

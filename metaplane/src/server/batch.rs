@@ -23,7 +23,12 @@ impl MetadataShardService {
         session: SessionId,
         batch: &mut ChangeBatch,
     ) -> FsResult<()> {
-        self.clients.delegations.begin_kernel_cache_grace_periods(session, batch)?;
+        // A client must not fill the Raft log through this unused field.
+        for change in &mut batch.changes {
+            if let DelegatedChangeKind::Return { kernel_cached_inodes } = &mut change.kind {
+                kernel_cached_inodes.clear();
+            }
+        }
         // A batch is never refused. So a directory that takes no new changes has no delegation, and
         // the leader gets each create there (R240, R243, R258).
         let refusals = self.current_refusals();

@@ -107,9 +107,9 @@ impl MetadataShardService {
         let requester = SessionWithRights(session, rights);
         let chosen = self.choose_inodes_to_prefetch(requester, ahead);
         for _ in 0..2 {
-            let read = self.voter.read_state_for_client_reply(session, |_, r| {
-                self.grant_leases_for_open_reply(r, requester, inode, place, &chosen)
-            });
+            let read = self
+                .voter
+                .read(|_, r| self.grant_leases_for_open_reply(r, requester, inode, place, &chosen));
             match read.await.map_err(fs_error)?? {
                 OpenOutcome::Leased(cache_lease, files, prefetched_dirs) => {
                     for (dir, entries) in &prefetched_dirs {
@@ -221,7 +221,7 @@ impl MetadataShardService {
         if chosen.len() < 2 {
             return Ok(None);
         }
-        let read = self.voter.read_state_for_client_reply(session, |_, r| {
+        let read = self.voter.read(|_, r| {
             let mut entries =
                 dir_entries_starting_at_name(r, session, dir, name, chosen.len() as u32 - 1);
             entries.retain(|entry| chosen.contains(&entry.attr.inode));
@@ -340,7 +340,7 @@ impl MetadataShardService {
 
     /// Records in the leader's memory that the session has `inode` open, and grants leases on the
     /// prefetched files and directories in `chosen`. Call this inside the
-    /// `Voter::read_state_for_client_reply` closure that provides `r`, so that the leases and the
+    /// `Voter::read` closure that provides `r`, so that the leases and the
     /// reply are based on the same state.
     fn grant_leases_for_open_reply(
         &self,

@@ -93,7 +93,7 @@ impl MetadataShardService {
         if chosen.iter().all(Option::is_none) || !self.register_for_open_leases(session).await? {
             return Ok(QueryReply::FetchedPaths(None));
         }
-        let read = self.voter.read_state_for_client_reply(session, |_, r| {
+        let read = self.voter.read(|_, r| {
             r.with_record_cache(|r| self.grant_leases_for_paths(r, requester, dir, paths, &chosen))
         });
         let reply = read.await.map_err(fs_error)?.map(|(cache_lease, files)| {
@@ -149,7 +149,7 @@ impl MetadataShardService {
 
     /// Grants open leases on the files in `chosen` that are still at their paths. Stops after the
     /// file with which the reply has enough inline data. Call this inside the
-    /// `Voter::read_state_for_client_reply` closure that provides `r`.
+    /// `Voter::read` closure that provides `r`.
     fn grant_leases_for_paths(
         &self,
         r: StateReader<'_>,

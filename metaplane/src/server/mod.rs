@@ -51,7 +51,7 @@ use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{
     InlineData, Opcode, ReplyStatus, RequestId, SessionId, UserId, codec,
 };
-use ebb_metaplane_protocol::batch::{BATCH_BYTES_WITH_TOKEN_AUTH_MAX, CHANGES_PER_BATCH_MAX};
+use ebb_metaplane_protocol::batch::CHANGES_PER_BATCH_MAX;
 use ebb_metaplane_protocol::lease::{CACHE_DROPS_PER_MUTATION_MAX, CACHE_LEASE_DURATION};
 use ebb_metaplane_protocol::{
     AdminCall, Command, CommandReply, FsError, FsResult, NodeCall, Op, Query, QueryReply, Request,
@@ -346,12 +346,8 @@ fn permits_required_by_request<'t>(
             ..
         } => USER_PERMITS_PER_COSTLY_REQUEST,
         Request::Mutate { op: Op::Batch(batch), .. } => {
-            // Charge permits by the number of changes in the batch. A client of version 1 may also
-            // list inodes that its kernel still caches (R171). Checking such an inode is about half
-            // the work of applying a change, so each counts as half a change.
-            let changes = batch.changes.len()
-                + batch.client_kernel_cached_inodes(BATCH_BYTES_WITH_TOKEN_AUTH_MAX).len() / 2;
-            USER_PERMITS_PER_COSTLY_REQUEST + changes.min(CHANGES_PER_BATCH_MAX) as u32 / 2
+            USER_PERMITS_PER_COSTLY_REQUEST
+                + batch.changes.len().min(CHANGES_PER_BATCH_MAX) as u32 / 2
         }
         Request::Mutate { op: Op::Stage(request), .. } => {
             USER_PERMITS_PER_COSTLY_REQUEST

@@ -63,7 +63,7 @@ impl MetadataShardService {
                 // still revalidated against S3, because another writer may have replaced its
                 // object.
                 Box::pin(self.bucket_manager.revalidate_file_if_due(*inode, false)).await?;
-                self.query_state_machine(session, &query).await
+                self.query_state_machine(&query).await
             }
             Query::GetAttr(inode) | Query::Version(inode) => {
                 Ok(match self.clients.lookups.getattr_with_cache_lease(session, *inode).await? {
@@ -77,7 +77,7 @@ impl MetadataShardService {
                 if !Box::pin(self.bucket_manager.revalidate_file_now(*inode)).await? {
                     return Err(FsError::S3Unavailable("a HEAD of a changed object failed".into()));
                 }
-                self.clients.lookups.getattr_for_reply(session, *inode).await.map(QueryReply::Attr)
+                self.clients.lookups.getattr(*inode).await.map(QueryReply::Attr)
             }
             Query::Locked(inode, lock) => {
                 // A client sends `AnnounceClose` when it closes a file on which it has locks. If
@@ -128,25 +128,22 @@ impl MetadataShardService {
             }
             Query::IsWriteThrough(inode) => {
                 self.clients.lookups.getattr(*inode).await?;
-                let is_set = self.query_state_machine(session, &query).await?
-                    == QueryReply::IsWriteThrough(true);
+                let is_set =
+                    self.query_state_machine(&query).await? == QueryReply::IsWriteThrough(true);
                 Ok(QueryReply::IsWriteThrough(is_set && self.is_write_through(*inode)))
             }
             Query::ReadLink(inode) | Query::Xattrs(inode) | Query::IsOpenForWriting(inode) => {
                 self.clients.lookups.getattr(*inode).await?;
-                self.query_state_machine(session, &query).await
+                self.query_state_machine(&query).await
             }
-            Query::Parent(_) => match self.query_state_machine(session, &query).await? {
-                QueryReply::Attr(parent) => self
-                    .clients
-                    .lookups
-                    .getattr_for_reply(session, parent.inode)
-                    .await
-                    .map(QueryReply::Attr),
+            Query::Parent(_) => match self.query_state_machine(&query).await? {
+                QueryReply::Attr(parent) => {
+                    self.clients.lookups.getattr(parent.inode).await.map(QueryReply::Attr)
+                }
                 other => Ok(other),
             },
             Query::Map { wake, .. } => {
-                let reply = self.query_state_machine(session, &query).await?;
+                let reply = self.query_state_machine(&query).await?;
                 if let QueryReply::Map(update) = &reply {
                     self.count_map_entries_sent(update.pgs.len());
                 }
@@ -155,7 +152,7 @@ impl MetadataShardService {
                 }
                 Ok(reply)
             }
-            Query::StatFs => match self.query_state_machine(session, &query).await? {
+            Query::StatFs => match self.query_state_machine(&query).await? {
                 QueryReply::StatFs(mut s) => {
                     let mut counts = self
                         .voter
@@ -179,13 +176,10 @@ impl MetadataShardService {
         }
     }
 
-    /// Answers a query of `session` from the state machine alone. Like each read for a client, it
-    /// waits for the grace periods of other clients' kernels (R171).
-    async fn query_state_machine(&self, session: SessionId, query: &Query) -> FsResult<QueryReply> {
+    /// Answers a query from the state machine alone.
+    async fn query_state_machine(&self, query: &Query) -> FsResult<QueryReply> {
         self.voter
-            .read_state_for_client_reply(session, |kv, _| {
-                NamespaceStateMachine::answer_query(kv, query)
-            })
+            .read(|kv, _| NamespaceStateMachine::answer_query(kv, query))
             .await
             .map_err(fs_error)?
     }

@@ -69,7 +69,6 @@ impl MetadataShardService {
     /// another: a later read could miss it.
     pub(crate) fn counters(&self, state: StateReader<'_>) -> FsResult<Vec<(String, u64)>> {
         let mut all = self.event_counters.names_and_values();
-        all.push(("kernel_waits".to_owned(), self.voter.leases().kernel_cache_wait_count()));
         all.push(("leases_evicted".to_owned(), self.voter.leases().eviction_count()));
         let counts = state.namespace_status()?;
         // These unlinked files are kept because a client may have them open under a lease.

@@ -168,22 +168,10 @@ impl MetadataShardService {
                 ShardReply::Done
             }
             ShardCall::Drain => ShardReply::Number(self.admin.shutdown.drain_own_shard().await?),
-            ShardCall::Prepare(p, by) => {
-                let _own = self.skip_kernel_cache_wait_for_renamer(by, p.transaction_id);
-                let tx = p.transaction_id;
-                let payload = self.prepare_rename_at_source_shard(p).await?;
-                let mut in_grace = self.voter.leases().unleased_kernel_cached_inodes(by.session);
-                if !in_grace.is_empty() {
-                    let moved = self
-                        .voter
-                        .read_local_state(|_, r| r.inodes_moved_by_transaction(tx))
-                        .map_err(fs_error)??;
-                    in_grace.retain(|inode| moved.contains(inode));
-                }
-                ShardReply::Payload(payload, in_grace)
+            ShardCall::Prepare(p, _) => {
+                ShardReply::Payload(self.prepare_rename_at_source_shard(p).await?, Vec::new())
             }
-            ShardCall::Finish(tx, committed, by) => {
-                let _own = by.and_then(|by| self.skip_kernel_cache_wait_for_renamer(by, tx));
+            ShardCall::Finish(tx, committed, _) => {
                 let finish = Command::Shard(ShardCommand::Finish(tx, committed));
                 self.submit_server_command(finish).await.map(done)?
             }

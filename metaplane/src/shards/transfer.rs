@@ -22,7 +22,6 @@ use ebb_metaplane_protocol::{
     RetryAfter, RetryReason, UnixNanos,
 };
 use ebb_namespace::{OutgoingCrossShardRename, StateReader};
-use ebb_voter::leases::{CommandId, RecallExemptionGuard, SenderRecallExemption};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
 use std::collections::BTreeMap;
@@ -93,16 +92,11 @@ impl MetadataShardService {
         Box::pin(self.check_new_name_before_prepare(source, session, from, to, *flags)).await?;
         let (tx, destination_shard) = (random_u128(), self.shard.index);
         let running = self.running_cross_shard_renames.begin(tx);
-        let leases = self.voter.leases();
         let mut asked = vec![destination_shard];
-        let (payload, in_grace, renamer) = loop {
+        let renamer = CrossShardRenameRequester { session, source_shard_cache_epoch: 0 };
+        let payload = loop {
             asked.push(source);
             self.inject_rename_step_delay().await;
-            let source_shard_cache_epoch = leases.requesting_client_cache_epoch(
-                CommandId::Request(session, request_sequence),
-                source,
-            );
-            let renamer = CrossShardRenameRequester { session, source_shard_cache_epoch };
             let prepare = PrepareCrossShardRename {
                 transaction_id: tx,
                 destination_shard,
@@ -110,7 +104,7 @@ impl MetadataShardService {
                 source_name: name.clone(),
             };
             match self.call_shard_leader(source, ShardCall::Prepare(prepare, renamer)).await {
-                Ok(ShardReply::Payload(payload, in_grace)) => break (payload, in_grace, renamer),
+                Ok(ShardReply::Payload(payload, _)) => break payload,
                 Ok(other) => return unexpected_shard_reply_error(&other),
                 // The source name has moved to a third metadata shard, so send the prepare request
                 // there. If the name has instead moved into this shard, the rename no longer
@@ -121,11 +115,6 @@ impl MetadataShardService {
             }
         };
         let prepared_at = Instant::now();
-        // The renaming client's kernel may still cache the inodes in `in_grace`, which are moving
-        // into this shard. The client holds no lease on them here, so no recall would reach it.
-        // Instead, make other clients' reads and changes of these inodes wait briefly, until that
-        // kernel cache has expired. Only clients of version 1 leave such inodes (R171).
-        leases.begin_kernel_cache_grace(session, &in_grace);
         self.inject_rename_step_delay().await;
         let place = (*new_parent, new_name.clone());
         let tx_begun = (tx, start_sequence);
@@ -149,9 +138,8 @@ impl MetadataShardService {
         let service = Arc::clone(self);
         // After a commit the source shard is told in the background. That is safe: the source keeps
         // the old name locked until it learns the outcome, so clients can't see the old state.
-        let finish = async move {
-            service.send_rename_outcome_to_source(source, tx, committed, Some(renamer)).await
-        };
+        let finish =
+            async move { service.send_rename_outcome_to_source(source, tx, committed).await };
         if committed {
             tokio::spawn(finish);
         } else {
@@ -220,16 +208,10 @@ impl MetadataShardService {
     }
 
     /// Tells the source shard, which prepared the rename `tx`, whether the rename was committed.
-    async fn send_rename_outcome_to_source(
-        &self,
-        source: u8,
-        tx: u128,
-        committed: bool,
-        by: Option<CrossShardRenameRequester>,
-    ) {
+    async fn send_rename_outcome_to_source(&self, source: u8, tx: u128, committed: bool) {
         let told = async {
             self.inject_rename_step_delay().await;
-            self.call_shard_leader(source, ShardCall::Finish(tx, committed, by)).await?;
+            self.call_shard_leader(source, ShardCall::Finish(tx, committed, None)).await?;
             if committed {
                 self.inject_rename_step_delay().await;
                 self.submit_server_command(Command::Shard(ShardCommand::Forget(vec![tx]))).await?;
@@ -239,23 +221,6 @@ impl MetadataShardService {
         if let Err(e) = told.await {
             tracing::debug!(error = %e, shard = source, "finishing a rename at its source shard failed");
         }
-    }
-
-    /// Records that the client `by` requested the cross-shard rename `tx`, until the returned guard
-    /// is dropped.
-    ///
-    /// The rename's commands in this shard still recall that client's leases. But they don't wait
-    /// for the cache in that client's kernel to expire, because the kernel already knows of its own
-    /// rename. That matters only for a client of version 1 (R171).
-    pub(super) fn skip_kernel_cache_wait_for_renamer(
-        &self,
-        by: CrossShardRenameRequester,
-        tx: u128,
-    ) -> Option<RecallExemptionGuard<'_>> {
-        let dirs = Vec::from_iter(SenderRecallExemption::entry_exempting_no_inode(
-            by.source_shard_cache_epoch,
-        ));
-        self.voter.leases().exempt_dirs_from_recall(CommandId::Transaction(tx), by.session, dirs)
     }
 
     /// Prepares, in the source shard, a rename to another metadata shard. Returns the encoded
@@ -375,7 +340,7 @@ impl MetadataShardService {
             })
             .map_err(fs_error)??
         {
-            self.send_rename_outcome_to_source(source, tx, true, None).await;
+            self.send_rename_outcome_to_source(source, tx, true).await;
         }
         Ok(())
     }

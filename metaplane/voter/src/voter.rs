@@ -19,7 +19,7 @@ use crate::raft::{Raft, TypeConfig, VoterNode};
 use crate::{VoterConfig, VoterError, random_u128};
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
-use ebb_dataplane_protocol::{InodeId, Program, ProtocolVersion, ReplyStatus, SessionId};
+use ebb_dataplane_protocol::{InodeId, Program, ProtocolVersion, ReplyStatus};
 use ebb_metaplane_protocol::{Command, CommandReply};
 use ebb_namespace::StateReader;
 use ebb_rpc::Frame;
@@ -516,22 +516,10 @@ impl Voter {
         &self,
         read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
     ) -> Result<T, ProposeError> {
-        self.read_state_for_client_reply(SessionId(0), read).await
-    }
-
-    /// Like [`Self::read`], for a reply to a client's session. The read also waits until no other
-    /// client's kernel can show an older state of the inodes that were read (R171). Session 0
-    /// stands for no session, and doesn't wait for kernels.
-    pub async fn read_state_for_client_reply<T>(
-        &self,
-        session: SessionId,
-        read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
-    ) -> Result<T, ProposeError> {
-        let reader = Some(session).filter(|session| *session != SessionId(0));
         if self.leadership_confirmer.is_leader_and_only_voter() {
             self.leadership_confirmer.confirm().await?;
             let (result, waits) = self.read_state_and_invalidation_ids(read, |seen| {
-                self.leases().invalidation_ids_blocking_read(reader, seen)
+                self.leases().invalidation_ids_blocking_read(seen)
             })?;
             if !waits.is_empty() {
                 self.wait_for_recalls(&waits, &mut self.step_down_count.subscribe()).await?;
@@ -547,7 +535,7 @@ impl Voter {
             _ = step_downs.changed() => return Err(ProposeError::NotLeader(None)),
         }
         let (result, waits) = self.read_state_and_invalidation_ids(read, |seen| {
-            self.leases().invalidation_ids_blocking_read(reader, seen)
+            self.leases().invalidation_ids_blocking_read(seen)
         })?;
         self.wait_for_recalls(&waits, &mut step_downs).await?;
         Ok(result)

@@ -22,7 +22,7 @@ mod ahead;
 mod ahead_tests;
 mod cache;
 #[cfg(test)]
-mod grace_tests;
+mod kernel_tests;
 #[cfg(test)]
 mod open_lease_tests;
 mod open_leases;

@@ -7,10 +7,9 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use ebb_dataplane_protocol::hash::{HashMap, HashSet};
-use ebb_dataplane_protocol::{InodeId, SessionId};
+use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::hash::HashMap;
 use std::collections::BTreeSet;
-use std::time::Instant;
 
 /// Pairs of an inode and the id of an invalidation.
 type InodeIndex = BTreeSet<(InodeId, u64)>;
@@ -39,16 +38,9 @@ struct Invalidation {
     /// that changes one of them waits, too. Otherwise its reply could overtake a reply that shows
     /// the inode's older state.
     read_inodes: Vec<InodeId>,
-    /// The number of recalls that clients haven't confirmed yet, plus one while
-    /// `kernel_cache_expires_at` is set. At zero the invalidation is complete.
+    /// The number of recalls that clients haven't confirmed yet. At zero the invalidation is
+    /// complete.
     awaited_count: usize,
-    /// If set, a client's kernel may cache the old metadata until this time.
-    kernel_cache_expires_at: Option<Instant>,
-    /// The session that sent the command, if that client is still waiting for the reply.
-    requester: Option<SessionId>,
-    /// The inodes that only `requester` has changed since this invalidation began. That client's
-    /// kernel requested the changes, so what it caches of these inodes is current (R171).
-    changed_only_by_requester: HashSet<InodeId>,
 }
 
 /// See the head of this file.
@@ -57,14 +49,8 @@ pub(super) struct PendingInvalidations {
     by_id: HashMap<u64, Invalidation>,
     by_changed_inode: InodeIndex,
     by_read_inode: InodeIndex,
-    /// The invalidations that wait for a client's kernel, by the time at which that wait ends.
-    by_deadline: BTreeSet<(Instant, u64)>,
-    /// The invalidations that no command caused: reads wait with them for a grace period. All reads
-    /// that wait until the same time share one.
-    read_waits_by_deadline: HashMap<Instant, u64>,
     /// The ids of the invalidations that have completed since [`Self::take_completed`].
     completed: Vec<u64>,
-    kernel_cache_wait_count: u64,
 }
 
 impl PendingInvalidations {
@@ -76,18 +62,8 @@ impl PendingInvalidations {
         self.by_id.contains_key(&id)
     }
 
-    /// How many changes and reads had to wait for a client's kernel.
-    pub(super) fn kernel_cache_wait_count(&self) -> u64 {
-        self.kernel_cache_wait_count
-    }
-
     pub(super) fn take_completed(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.completed)
-    }
-
-    /// The earliest time at which a wait for a kernel ends.
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.by_deadline.first().map(|(end, _)| *end)
     }
 
     /// Whether no client may see the present state of `inode` yet.
@@ -100,68 +76,22 @@ impl PendingInvalidations {
         ids_of(&self.by_changed_inode, inodes).collect()
     }
 
-    /// Begins the invalidation `id`, which waits for `recall_count` recalls, and until `grace_end`.
-    /// It must wait for at least one of the two.
-    pub(super) fn begin(
-        &mut self,
-        id: u64,
-        recall_count: usize,
-        grace_end: Option<Instant>,
-        requester: Option<SessionId>,
-        accessed: AccessedInodes<'_>,
-    ) {
-        let own = accessed.written.iter().copied().filter(|_| requester.is_some());
-        let invalidation = Invalidation {
-            awaited_count: recall_count,
-            requester,
-            changed_only_by_requester: own.filter(|i| Some(*i) != accessed.left_out).collect(),
-            ..Invalidation::default()
-        };
+    /// Begins the invalidation `id`, which waits for `recall_count` recalls: at least one.
+    pub(super) fn begin(&mut self, id: u64, recall_count: usize, accessed: AccessedInodes<'_>) {
+        let invalidation = Invalidation { awaited_count: recall_count, ..Invalidation::default() };
         self.by_id.insert(id, invalidation);
         self.add_inodes(id, accessed);
-        if let Some(end) = grace_end {
-            self.delay_until(id, end);
-        }
-    }
-
-    /// Makes a read wait until `end`. Returns the id to wait for, which is `unused_id` unless
-    /// another read already waits until then.
-    pub(super) fn delay_read_until(
-        &mut self,
-        unused_id: u64,
-        end: Instant,
-        accessed: AccessedInodes<'_>,
-    ) -> u64 {
-        let id = *self.read_waits_by_deadline.entry(end).or_insert(unused_id);
-        if id == unused_id {
-            self.begin(id, 0, Some(end), None, accessed);
-        } else {
-            self.kernel_cache_wait_count += 1;
-            self.add_inodes(id, accessed);
-        }
-        id
     }
 
     /// Returns the earlier invalidations that a command or a query has to wait for, and adds its
     /// inodes to them. These are the invalidations that hide an inode which it has read or changed,
     /// and those that delay a reply which shows an inode that it has changed.
-    pub(super) fn join_earlier(
-        &mut self,
-        requester: Option<SessionId>,
-        accessed: AccessedInodes<'_>,
-    ) -> Vec<u64> {
+    pub(super) fn join_earlier(&mut self, accessed: AccessedInodes<'_>) -> Vec<u64> {
         if self.by_id.is_empty() {
             return Vec::new();
         }
         let AccessedInodes { read, written, .. } = accessed;
         let mut ids = self.ids_hiding(written);
-        for id in &ids {
-            if let Some(earlier) = self.by_id.get_mut(id).filter(|e| e.requester != requester) {
-                written
-                    .iter()
-                    .for_each(|inode| _ = earlier.changed_only_by_requester.remove(inode));
-            }
-        }
         ids.extend(ids_of(&self.by_changed_inode, read));
         ids.extend(ids_of(&self.by_read_inode, written));
         ids.iter().for_each(|id| self.add_inodes(*id, accessed));
@@ -186,41 +116,7 @@ impl PendingInvalidations {
         }
     }
 
-    /// Whether `session` caused the invalidation, and no other client has changed `inode` since.
-    pub(super) fn is_own_change(&self, id: u64, session: SessionId, inode: InodeId) -> bool {
-        self.by_id.get(&id).is_some_and(|invalidation| {
-            invalidation.requester == Some(session)
-                && invalidation.changed_only_by_requester.contains(&inode)
-        })
-    }
-
-    /// Keeps an invalidation pending until `end` at least, because a client's kernel may use the
-    /// old metadata until then.
-    pub(super) fn delay_until(&mut self, id: u64, end: Instant) {
-        let Some(invalidation) = self.by_id.get_mut(&id) else { return };
-        match invalidation.kernel_cache_expires_at {
-            Some(earlier) if end <= earlier => return,
-            Some(earlier) => _ = self.by_deadline.remove(&(earlier, id)),
-            None => {
-                invalidation.awaited_count += 1;
-                self.kernel_cache_wait_count += 1;
-            }
-        }
-        invalidation.kernel_cache_expires_at = Some(end);
-        self.by_deadline.insert((end, id));
-    }
-
-    /// Ends the waits for kernels whose time has passed by `now`.
-    pub(super) fn expire(&mut self, now: Instant) {
-        while let Some(&(end, id)) = self.by_deadline.first().filter(|(end, _)| *end <= now) {
-            self.by_deadline.pop_first();
-            self.read_waits_by_deadline.remove(&end);
-            self.by_id.entry(id).and_modify(|ended| ended.kernel_cache_expires_at = None);
-            self.count_down(id);
-        }
-    }
-
-    /// Notes that one of the events has happened for which the invalidation waits.
+    /// Notes that one of the recalls has ended for which the invalidation waits.
     pub(super) fn count_down(&mut self, id: u64) {
         let Some(invalidation) = self.by_id.get_mut(&id) else { return };
         invalidation.awaited_count -= 1;

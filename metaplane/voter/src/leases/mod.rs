@@ -10,14 +10,12 @@
 //! `index` stores the leases, and finds the oldest when there are too many (R175). `invalidations`
 //! has the changes for which replies wait. `contended` lists the inodes on which readers get no
 //! lease for now (R176). `open_leases` lists the files that clients have opened for reading without
-//! a Raft log entry (R59). `grace` serves only clients of version 1: it lists the inodes that their
-//! kernels may still cache after they have returned their leases (R171).
+//! a Raft log entry (R59).
 //!
 //! These modules have no I/O and no clock, so `client/src/metadata_cache/lease` can simulate them
 //! together with the client's cache. This file adds the lock, the clock and the waiting.
 
 mod contended;
-mod grace;
 mod index;
 mod invalidations;
 mod open_leases;
@@ -32,7 +30,7 @@ use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::lease::{
     CLOCK_DRIFT_MAX, CacheLease, IDLE_WATCH_REPLY_DELAY_MAX, RecallWatchReply, RecallWatchRequest,
-    WATCH_REPLY_DELAY_MAX, shard_of_lease_or_cache_epoch,
+    WATCH_REPLY_DELAY_MAX,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -67,8 +65,8 @@ pub struct SharedCacheLeases {
     /// Set while no client caches any inode and no reply waits for a cache invalidation. Callers
     /// read this flag to avoid taking the mutex.
     has_no_leases_or_waiters: AtomicBool,
-    /// Set while some client may still cache the old version of a changed inode, or a session
-    /// has a kernel cache grace period. Replies that contain such an inode have to wait.
+    /// Set while some client may still cache the old version of a changed inode. Replies that
+    /// contain such an inode have to wait.
     has_pending_invalidations: AtomicBool,
     /// Held by the one waiting reply that watches the table's deadlines for all waiting replies.
     deadline_timer: tokio::sync::Mutex<()>,
@@ -237,10 +235,8 @@ impl SharedCacheLeases {
         let result = f(&mut state);
         let table = &state.cache_leases;
         self.has_no_leases_or_waiters.store(table.has_no_leases_or_waiters(), Ordering::SeqCst);
-        self.has_pending_invalidations.store(
-            table.pending_invalidation_count() > 0 || table.has_client_kernel_cache_deadlines(),
-            Ordering::SeqCst,
-        );
+        self.has_pending_invalidations
+            .store(table.pending_invalidation_count() > 0, Ordering::SeqCst);
         if table.next_deadline().is_some_and(|next| deadline.is_none_or(|before| next < before)) {
             self.deadline_moved.notify_one();
         }
@@ -292,21 +288,18 @@ impl SharedCacheLeases {
     /// the caller can apply commands without recording which inodes they read and change.
     ///
     /// A `true` answer stays valid while the caller applies commands. Leases are granted only
-    /// during reads of the state, and the caller's write lock excludes reads. A grace period for a
-    /// client's kernel cache may begin meanwhile, but commands that were proposed earlier needn't
-    /// wait for it.
+    /// during reads of the state, and the caller's write lock excludes reads.
     pub fn has_no_leases_or_waiters(&self) -> bool {
         self.has_no_leases_or_waiters.load(Ordering::SeqCst)
     }
 
-    /// Whether any client may cache the inode: it has a lease on the inode, or a kernel cache grace
-    /// period.
+    /// Whether any client has a lease on the inode.
     pub fn is_cached_by_any_client(&self, inode: InodeId) -> bool {
         self.tables_guard().cache_leases.is_cached_by_any_client(inode)
     }
 
-    /// Whether some client may still cache the old version of a changed inode, or a session has a
-    /// kernel cache grace period. If so, replies that contain such an inode have to wait.
+    /// Whether some client may still cache the old version of a changed inode. If so, replies that
+    /// contain such an inode have to wait.
     pub fn has_pending_invalidations(&self) -> bool {
         self.has_pending_invalidations.load(Ordering::SeqCst)
     }
@@ -327,45 +320,6 @@ impl SharedCacheLeases {
             .recall_exemptions_by_command
             .insert(command, (session, dirs_with_cache_epoch));
         Some(RecallExemptionGuard(self, command))
-    }
-
-    /// Returns the cache epoch that a client sent for metadata shard `shard`, with the request that
-    /// caused `command`. Returns 0 if the client sent none.
-    ///
-    /// A cache epoch is the number of a client's cache at one shard. It changes whenever the client
-    /// resets that cache.
-    pub fn requesting_client_cache_epoch(&self, command: CommandId, shard: u8) -> u64 {
-        let state = self.tables_guard();
-        let epochs = state
-            .recall_exemptions_by_command
-            .get(&command)
-            .into_iter()
-            .flat_map(|(_, dirs)| dirs)
-            .map(|d| d.1);
-        epochs.filter(|epoch| shard_of_lease_or_cache_epoch(*epoch) == shard).max().unwrap_or(0)
-    }
-
-    /// Notes that the session's kernel may cache these inodes for a short grace period, in which
-    /// other clients' reads and changes of them wait. See
-    /// [`CacheLeaseTable::begin_kernel_cache_grace`].
-    pub fn begin_kernel_cache_grace(&self, session: SessionId, inodes: &[InodeId]) {
-        if !inodes.is_empty() {
-            self.with_locked_tables(|s| {
-                s.cache_leases.begin_kernel_cache_grace(session, inodes, Instant::now())
-            });
-        }
-    }
-
-    /// Returns the inodes that the session's kernel may still cache although the session has no
-    /// lease on them. See [`CacheLeaseTable::unleased_kernel_cached_inodes`].
-    pub fn unleased_kernel_cached_inodes(&self, session: SessionId) -> Vec<InodeId> {
-        self.tables_guard().cache_leases.unleased_kernel_cached_inodes(session)
-    }
-
-    /// Returns how many cache invalidations had to wait for a client's kernel cache to expire, in
-    /// this Raft term. See [`CacheLeaseTable::kernel_cache_wait_count`].
-    pub fn kernel_cache_wait_count(&self) -> u64 {
-        self.tables_guard().cache_leases.kernel_cache_wait_count()
     }
 
     /// Marks `dir` as the parent of all jobs' temporary directories, which every user changes by
@@ -395,38 +349,18 @@ impl SharedCacheLeases {
             let exemption = exemption.map(|(session, kept_dirs_and_cache_epochs)| {
                 SenderRecallExemption { session: *session, kept_dirs_and_cache_epochs }
             });
-            let now = Instant::now();
-            let mut waits =
-                s.cache_leases.invalidate_caches_for_command(read, written, exemption, now);
-            if let Some(CommandId::Request(session, _)) = command_id {
-                waits.extend(s.cache_leases.delay_reply_until_kernel_expiry(session, read, now));
-            }
-            waits
+            s.cache_leases.invalidate_caches_for_command(read, written, exemption, Instant::now())
         })
     }
 
     /// Returns the cache invalidations that must complete before a reply with the inodes `seen` may
     /// be sent. Otherwise one client would see a change while another still used the old version.
     /// Call this inside the same read of the state machine that returned the inodes.
-    ///
-    /// If the reply goes to a session, pass that as `reader`. The reply then also waits for the
-    /// kernel cache grace periods of other sessions.
-    pub fn invalidation_ids_blocking_read(
-        &self,
-        reader: Option<SessionId>,
-        seen: &[InodeId],
-    ) -> PendingInvalidationIds {
+    pub fn invalidation_ids_blocking_read(&self, seen: &[InodeId]) -> PendingInvalidationIds {
         if seen.is_empty() {
             return PendingInvalidationIds::new();
         }
-        self.with_locked_tables(|s| {
-            let mut waits = s.cache_leases.invalidation_ids_blocking_read(seen);
-            let now = Instant::now();
-            waits.extend(reader.and_then(|reader| {
-                s.cache_leases.delay_reply_until_kernel_expiry(reader, seen, now)
-            }));
-            waits
-        })
+        self.with_locked_tables(|s| s.cache_leases.invalidation_ids_blocking_read(seen))
     }
 
     /// Whether this inode can be sent to a client at once, because no other client can still use an

@@ -7,15 +7,13 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::contended::ContendedInodes;
-use super::grace::ClientKernelCacheDeadlines;
 use super::index::LeaseIndex;
 use super::invalidations::{AccessedInodes, PendingInvalidations};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{
-    CACHE_LEASE_DURATION, CacheLease, KERNEL_CACHE_GRACE_PERIOD_MAX, LEASE_NUMBER_RAFT_TERM_SHIFT,
-    LEASE_NUMBER_SHARD_SHIFT, RECALLS_PER_REPLY_MAX, RecallWatchReply, RecallWatchRequest,
-    shard_of_lease_or_cache_epoch,
+    CACHE_LEASE_DURATION, CacheLease, LEASE_NUMBER_RAFT_TERM_SHIFT, LEASE_NUMBER_SHARD_SHIFT,
+    RECALLS_PER_REPLY_MAX, RecallWatchReply, RecallWatchRequest, shard_of_lease_or_cache_epoch,
 };
 use ebb_namespace::limits::SESSION_TTL_MS;
 use std::collections::{BTreeSet, VecDeque};
@@ -115,15 +113,6 @@ impl SenderRecallExemption<'_> {
     /// inode from its cache when it queued the change (R143).
     pub const ALL_INODES_WILDCARD_ENTRY: (InodeId, u64) = (InodeId(0), 0);
 
-    /// Returns a placeholder for the list of exempt inodes, which carries only the client's cache
-    /// epoch. Returns `None` if `epoch` is 0.
-    ///
-    /// With this entry, the client gets all recalls as usual. But the entry lets the leader check
-    /// that the client hasn't reset its cache, and so still waits for the command's reply.
-    pub fn entry_exempting_no_inode(epoch: u64) -> Option<(InodeId, u64)> {
-        (epoch != 0).then_some((InodeId(0), epoch))
-    }
-
     /// Whether this exemption spares `session` the recall of `inode`. `epoch` is the session's
     /// current cache epoch, which changes whenever the client's cache is reset.
     fn lets_session_keep_lease(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
@@ -145,7 +134,6 @@ pub struct CacheLeaseTable {
     /// The inodes in each client's cache, each with the number of its latest lease.
     pub(super) leases: LeaseIndex,
     invalidations: PendingInvalidations,
-    client_kernel_cache_deadlines: ClientKernelCacheDeadlines,
     contended_inodes: ContendedInodes,
     /// The sessions whose watch calls should return, until [`Self::take_sessions_to_wake`].
     sessions_to_wake: BTreeSet<SessionId>,
@@ -185,22 +173,12 @@ impl CacheLeaseTable {
     /// Whether no client caches any inode, and no reply is waiting for a cache invalidation. Then
     /// applied commands needn't be reported to this table, because there is nothing to invalidate.
     pub fn has_no_leases_or_waiters(&self) -> bool {
-        self.leases.count() == 0
-            && self.invalidations.count() == 0
-            && self.client_kernel_cache_deadlines.is_empty()
+        self.leases.count() == 0 && self.invalidations.count() == 0
     }
 
-    /// Whether any client may cache the inode. This includes a client that has just returned its
-    /// lease, but whose kernel cache hasn't expired yet.
+    /// Whether any client has a lease on the inode.
     pub fn is_cached_by_any_client(&self, inode: InodeId) -> bool {
         self.leases.holders(inode).next().is_some()
-            || self.client_kernel_cache_deadlines.has_deadline_for_inode(inode)
-    }
-
-    /// Returns how many cache invalidations had to wait for a client's kernel cache to expire, in
-    /// this Raft term.
-    pub fn kernel_cache_wait_count(&self) -> u64 {
-        self.invalidations.kernel_cache_wait_count()
     }
 
     /// Returns how many leases were recalled in this Raft term because the table was full.
@@ -339,11 +317,8 @@ impl CacheLeaseTable {
         let lease = if is_renewed { CACHE_LEASE_DURATION } else { Duration::ZERO };
         client.lease_expires_at = client.lease_expires_at.max(now + lease);
         self.update_deadline(session);
-        let grace = Duration::from_millis(request.kernel_cache_grace_ms.into())
-            .min(KERNEL_CACHE_GRACE_PERIOD_MAX);
-        let grace_end = (!grace.is_zero()).then(|| now + grace);
         for recall in done {
-            self.finish_recall(session, &recall, grace_end);
+            self.finish_recall(session, &recall);
         }
         let cache_lease_ms = u32::try_from(lease.as_millis()).unwrap_or(0);
         let (recalled_inodes, last_recall_number) = self.next_recall_batch(session, cache_epoch);
@@ -356,87 +331,18 @@ impl CacheLeaseTable {
         }
     }
 
-    /// Handles a recall that a client has confirmed. If `grace_end` is set, the client's kernel may
-    /// still cache the inode until then (R171):
-    ///
-    /// - If another client changed the inode, the kernel's copy is stale. The invalidation stays
-    ///   pending until `grace_end`.
-    /// - If this client made the change itself, or the lease was only evicted, the kernel's copy is
-    ///   current. Only later reads and changes by other clients must wait until `grace_end`.
-    fn finish_recall(
-        &mut self,
-        session: SessionId,
-        recall: &UnconfirmedRecall,
-        grace_end: Option<Instant>,
-    ) {
-        let inode = recall.inode;
-        let is_kernel_current = match recall.cause {
-            // The kernel got nothing for longer than the lease, which had ended.
-            RecallCause::ChangeWithoutLease => false,
-            RecallCause::Change(id) => {
-                let is_own = self.invalidations.is_own_change(id, session, inode);
-                if let Some(end) = grace_end.filter(|_| !is_own) {
-                    self.invalidations.delay_until(id, end);
-                }
-                self.invalidations.count_down(id);
-                is_own
-            }
+    /// Handles a recall that a client has confirmed.
+    fn finish_recall(&mut self, session: SessionId, recall: &UnconfirmedRecall) {
+        match recall.cause {
+            RecallCause::ChangeWithoutLease => {}
+            RecallCause::Change(id) => self.invalidations.count_down(id),
             RecallCause::Eviction(lease_number) => {
                 // If the client has got a later lease on the inode, that lease stays (R54).
-                if self.leases.number_of(session, inode) == Some(lease_number) {
-                    self.leases.remove(session, inode);
+                if self.leases.number_of(session, recall.inode) == Some(lease_number) {
+                    self.leases.remove(session, recall.inode);
                 }
-                true
             }
-        };
-        if let Some(end) = grace_end.filter(|_| is_kernel_current) {
-            self.client_kernel_cache_deadlines.set_or_extend_deadline(session, inode, end);
         }
-    }
-
-    /// Notes that the session's kernel may still cache these inodes without a lease. For a short
-    /// grace period, other sessions' reads and changes of the inodes wait (R171). Call this before
-    /// the command that lets other sessions change the inodes, such as the return of a delegation.
-    pub fn begin_kernel_cache_grace(
-        &mut self,
-        session: SessionId,
-        inodes: &[InodeId],
-        now: Instant,
-    ) {
-        self.process_passed_kernel_deadlines(now);
-        inodes.iter().for_each(|inode| {
-            self.client_kernel_cache_deadlines.set_or_extend_deadline(
-                session,
-                *inode,
-                now + KERNEL_CACHE_GRACE_PERIOD_MAX,
-            )
-        });
-    }
-
-    /// Whether any session has a kernel cache grace period, so that replies to other sessions may
-    /// have to wait.
-    pub fn has_client_kernel_cache_deadlines(&self) -> bool {
-        !self.client_kernel_cache_deadlines.is_empty()
-    }
-
-    /// Notes that a call of `session` has read these inodes. If another session has a kernel cache
-    /// grace period on one of them, returns the id of a pending invalidation, which ends with the
-    /// grace period. The call's reply must wait for it (R171).
-    ///
-    /// The other session's kernel may still show an older state of the inode, because the leader
-    /// changes delegated inodes by itself, and tells their holder nothing.
-    pub fn delay_reply_until_kernel_expiry(
-        &mut self,
-        session: SessionId,
-        inodes: &[InodeId],
-        now: Instant,
-    ) -> Option<u64> {
-        let ends = inodes.iter().filter_map(|inode| {
-            self.client_kernel_cache_deadlines.latest_deadline_of_inode(*inode, Some(session))
-        });
-        let grace_end = ends.max().filter(|end| now < *end)?;
-        let (id, accessed) = (self.allocate_id(), self.accessed(inodes, &[]));
-        Some(self.invalidations.delay_read_until(id, grace_end, accessed))
     }
 
     /// Describes a request's inodes for the invalidations, without the directory of all jobs.
@@ -444,17 +350,10 @@ impl CacheLeaseTable {
         AccessedInodes { read, written, left_out: self.job_temp_root_dir }
     }
 
-    /// Returns the inodes that the session's kernel may still cache for a short grace period,
-    /// although the session has no lease on them.
-    pub fn unleased_kernel_cached_inodes(&self, session: SessionId) -> Vec<InodeId> {
-        self.client_kernel_cache_deadlines.inodes_of(session).collect()
-    }
-
     /// Returns the session that sent a command, if that client still waits for the reply.
     ///
     /// A client that gives up on a request resets its cache, and gets a new cache epoch number
-    /// (R84). Its kernel never learns of the change, and so must be treated like any other client's
-    /// kernel. Therefore returns `None` if the request carries an outdated epoch.
+    /// (R84). Therefore returns `None` if the request carries an outdated epoch.
     fn session_of_waiting_requester(
         &self,
         exemption: Option<SenderRecallExemption<'_>>,
@@ -591,11 +490,9 @@ impl CacheLeaseTable {
         exemption: Option<SenderRecallExemption<'_>>,
         now: Instant,
     ) -> Vec<u64> {
-        self.process_passed_kernel_deadlines(now);
         self.contended_inodes.expire(now);
-        let (requester, accessed) =
-            (self.session_of_waiting_requester(exemption), self.accessed(read, written));
-        let mut waits = self.invalidations.join_earlier(requester, accessed);
+        let accessed = self.accessed(read, written);
+        let mut waits = self.invalidations.join_earlier(accessed);
         let jobs_dir = self.job_temp_root_dir;
         let others = written.iter().copied().filter(|inode| Some(*inode) != jobs_dir);
         waits.extend(self.recall_changed_inodes(others, accessed, exemption, now));
@@ -608,9 +505,7 @@ impl CacheLeaseTable {
 
     /// Recalls `inodes` from every client that caches them, unless `exemption` spares the client.
     ///
-    /// Returns the id of a new invalidation, if the command has to wait: for a client with a lease,
-    /// or for a kernel that may still cache one of the inodes. The kernel of the command's sender
-    /// doesn't count, as long as the sender waits for the reply.
+    /// Returns the id of a new invalidation, if the command has to wait for a client with a lease.
     fn recall_changed_inodes(
         &mut self,
         inodes: impl IntoIterator<Item = InodeId>,
@@ -621,10 +516,8 @@ impl CacheLeaseTable {
         // The id is taken only if it is needed. Most commands don't wait.
         let id = self.last_lease_or_invalidation_id + 1;
         let requester = self.session_of_waiting_requester(exemption);
-        let (mut recall_count, mut grace_end) = (0, None);
+        let mut recall_count = 0;
         for inode in inodes {
-            grace_end = grace_end
-                .max(self.client_kernel_cache_deadlines.latest_deadline_of_inode(inode, requester));
             let mut awaited_count = 0;
             for (holder, _) in Vec::from_iter(self.leases.holders(inode)) {
                 let Some(client) = self.clients.get(&holder) else { continue };
@@ -644,12 +537,11 @@ impl CacheLeaseTable {
             self.contended_inodes.record_change(inode, requester, awaited_count, now);
             recall_count += awaited_count;
         }
-        let grace_end = grace_end.filter(|end| now < *end);
-        if recall_count == 0 && grace_end.is_none() {
+        if recall_count == 0 {
             return None;
         }
         self.last_lease_or_invalidation_id = id;
-        self.invalidations.begin(id, recall_count, grace_end, requester, accessed);
+        self.invalidations.begin(id, recall_count, accessed);
         Some(id)
     }
 
@@ -682,7 +574,7 @@ impl CacheLeaseTable {
     /// this call.
     pub fn invalidation_ids_blocking_read(&mut self, inodes: &[InodeId]) -> Vec<u64> {
         let accessed = self.accessed(inodes, &[]);
-        self.invalidations.join_earlier(None, accessed)
+        self.invalidations.join_earlier(accessed)
     }
 
     /// Whether an inode's current state may be sent to a client at once. That is so unless another
@@ -705,20 +597,12 @@ impl CacheLeaseTable {
 
     /// Returns the next time at which [`Self::expire`] may complete a cache invalidation.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let client = self.clients_by_deadline.first().map(|(deadline, _)| *deadline);
-        client.into_iter().chain(self.invalidations.next_deadline()).min()
+        self.clients_by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
-    fn process_passed_kernel_deadlines(&mut self, now: Instant) {
-        self.client_kernel_cache_deadlines.expire(now);
-        self.invalidations.expire(now);
-    }
-
-    /// Handles the deadlines that have passed by `now`. Ends the waits for clients' kernel caches
-    /// that have expired by then. Also removes the clients that haven't confirmed a recall in time,
-    /// or have been silent for as long as a session lasts.
+    /// Removes the clients that haven't confirmed a recall in time by `now`, or have been silent
+    /// for as long as a session lasts.
     pub fn expire(&mut self, now: Instant) {
-        self.process_passed_kernel_deadlines(now);
         while let Some(&(_, session)) =
             self.clients_by_deadline.first().filter(|(deadline, _)| *deadline <= now)
         {

@@ -160,7 +160,7 @@ fn a_full_table_recalls_its_oldest_leases_and_refuses_none() {
 }
 
 #[test]
-fn a_change_waits_for_an_evicted_lease_until_its_client_and_kernel_have_dropped_it() {
+fn a_change_waits_for_an_evicted_lease_until_its_client_has_dropped_it() {
     let mut crowd = Crowd::new(1);
     crowd.table().set_leases_max(6);
     (0..9).for_each(|number| _ = crowd.grant(0, &[file(number)]).expect("a lease"));
@@ -168,10 +168,7 @@ fn a_change_waits_for_an_evicted_lease_until_its_client_and_kernel_have_dropped_
     assert_eq!(crowd.change(file(0)).len(), 1, "the client hasn't confirmed the eviction");
     crowd.grant(0, &[file(2)]).expect("a later lease");
 
-    crowd.calls[0].kernel_cache_grace_ms = 50;
     crowd.watch(0);
-    assert_eq!(crowd.change(file(1)).len(), 1, "the kernel may have the inode");
-    crowd.pass(50 * MILLISECOND);
     assert!(crowd.change(file(1)).is_empty());
     assert_eq!(crowd.change(file(2)).len(), 1, "the later lease stays");
 }
@@ -226,19 +223,6 @@ fn a_thousand_clients_that_hang_delay_changes_once_and_leave_nothing_behind() {
     (0..HUNG).for_each(|_| crowd.pass(MILLISECOND));
     assert_eq!(crowd.table().leases.stored_count(), 0);
     assert_eq!(crowd.table().next_deadline(), None);
-}
-
-#[test]
-fn reads_that_wait_for_one_grace_period_share_an_invalidation() {
-    let mut crowd = Crowd::new(0);
-    let now = crowd.now;
-    crowd.table().begin_kernel_cache_grace(session(0), &[DIR], now);
-    for reader in 1..1_000 {
-        let read = [DIR, file(reader)];
-        crowd.table().delay_reply_until_kernel_expiry(session(reader), &read, now).expect("a wait");
-    }
-    assert_eq!(crowd.table().pending_invalidation_count(), 1);
-    assert_eq!(crowd.change(file(999)).len(), 1);
 }
 
 /// Lets a client with leases on two files wait in an idle watch call, and then runs `event`.

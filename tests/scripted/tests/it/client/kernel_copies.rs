@@ -1,5 +1,5 @@
 //! Clients whose kernels keep copies of names (R85, R162). The client waits until these have
-//! expired. The leader never does, which `kernel_waits` shows.
+//! expired.
 
 use super::cluster::TestCluster;
 use super::queued::{OWNER, close, filling, make};
@@ -61,7 +61,6 @@ fn a_client_confirms_a_recall_when_its_kernels_names_have_expired() {
         let now = Instant::now();
         assert!(expiry <= now, "the kernel has the removed name for {:?}", expiry - now);
         assert!(now < expiry + NAME_LIFETIME, "the rmdir ends {:?} late", now - expiry);
-        assert_eq!(cluster.count("kernel_waits").await, 0);
     });
 }
 
@@ -82,7 +81,6 @@ fn a_delegated_directory_leaves_its_shard_when_the_kernels_names_have_expired() 
         let now = Instant::now();
         assert!(expiry <= now, "the kernel has the name for {:?}", expiry - now);
         other.unlink(dir, name.as_bytes()).await.expect("an unlink");
-        assert_eq!(cluster.count("kernel_waits").await, 0);
     });
 }
 

@@ -1,15 +1,12 @@
 //! Leases with many clients (docs/change/PROTOCOL.md, R172 to R176): clients that are idle,
-//! that hang, or that read a directory which another client keeps changing. Also
-//! the grace periods of clients of version 1 (R171).
+//! that hang, or that read a directory which another client keeps changing.
 
 use super::cluster::{NO_WAIT, TestCluster, until};
-use super::team::Team;
 use ebb_client::{FileOwner, FileSystem, InodeId, OpenFlags, SetAttr};
 use ebb_dataplane_protocol::SessionId;
-use ebb_metaplane_protocol::batch::DelegatedChange;
 use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, RecallWatchRequest};
 use ebb_metaplane_protocol::{
-    AdminCall, Op, OpReply, Query, QueryReply, Request, Response, SessionCall, SessionReply,
+    AdminCall, Query, QueryReply, Request, Response, SessionCall, SessionReply,
 };
 use ebb_rpc::MetaClient;
 use futures::future::join_all;
@@ -193,42 +190,5 @@ fn a_thousand_clients_that_hang_delay_a_writer_once() {
         }
         assert_eq!(waits.len(), 1, "{waits:?}");
         assert_eq!(fs.getattr(dirs[0]).await.expect("a stat").mode, 0o700);
-    });
-}
-
-#[test]
-fn queries_without_a_lease_wait_for_grace_periods_too() {
-    ebb_sim::test(|| async {
-        let team = Team::start(1).await;
-        let (holder, reader) =
-            (team.liar(team.token("bob").await).await, team.cluster.connect("reader").await);
-        let (parent, name, mode, uid, gid) =
-            (team.inode("users/bob").await, b"d".into(), 0o777, 0, 0);
-        let made = holder.op(Op::Mkdir { parent, name, mode, uid, gid }).await;
-        let Ok(OpReply::Attr(dir)) = made else { panic!("{made:?}") };
-        let dir = dir.inode;
-        for query in
-            [Query::Parent, Query::Xattrs, Query::ReadLink, Query::CompareWithS3].map(|of| of(dir))
-        {
-            holder.batch(Vec::new(), vec![dir]).await;
-            let before = team.cluster.count("kernel_waits").await;
-            let give_back = DelegatedChange::new_return_with_kernel_cache(dir, vec![dir]);
-            holder.batch(vec![give_back], Vec::new()).await;
-            // A directory is no link, but even that error tells something about the inode.
-            let _ = reader.query(query.clone()).await;
-            assert!(team.cluster.count("kernel_waits").await > before, "{query:?} doesn't wait");
-        }
-
-        // The question for a version has its own way while the file's directory is still delegated.
-        let file = write_file(&team.operator, dir, "f", b"content").await;
-        until("the question for a version waits", || async {
-            holder.batch(Vec::new(), vec![dir]).await;
-            let before = team.cluster.count("kernel_waits").await;
-            let give_back = DelegatedChange::new_return_with_kernel_cache(parent, vec![file]);
-            holder.batch(vec![give_back], Vec::new()).await;
-            reader.query(Query::Version(file)).await.expect("a version");
-            (team.cluster.count("kernel_waits").await > before).then_some(())
-        })
-        .await;
     });
 }

@@ -1,18 +1,14 @@
 //! Simulates mounts whose kernels keep names (R85), with two leaders, late messages, and
 //! directories that move between the leaders. Each command recalls the leases of its own client,
 //! too, as a rename between metadata shards does.
-//!
-//! Some mounts behave as those of release 0.1.0, which use the leader's grace periods (R171).
 
 #![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
 
 use super::tests::attr;
 use super::*;
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::{
-    CacheLease, KERNEL_CACHE_GRACE_PERIOD_MAX, RecallWatchReply, RecallWatchRequest,
-};
-use ebb_voter::leases::{CacheLeaseTable, SenderRecallExemption};
+use ebb_metaplane_protocol::lease::{CacheLease, RecallWatchReply, RecallWatchRequest};
+use ebb_voter::leases::CacheLeaseTable;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::time::{Duration, Instant};
@@ -22,16 +18,6 @@ const NAME: &[u8] = b"name";
 const DIRS: usize = 3;
 /// How long a kernel uses a name.
 const IN_KERNEL: Duration = Duration::from_millis(50);
-
-/// What a mount does about its kernel at a recall.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-enum Kind {
-    /// It confirms the recall when the kernel's names have expired.
-    #[default]
-    Waits,
-    /// It confirms at once, and asks for a grace period. Delete this when version 1 retires.
-    Version1,
-}
 
 /// The part of the rules that a test leaves out.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -43,10 +29,6 @@ enum Break {
     EarlyEpoch,
     /// A client that gets a new epoch from one shard forgets that its kernel has names of another.
     ClearedSilently,
-    /// Grace periods stay in the old shard when a directory moves.
-    NotCarried,
-    /// A command that its client has given up counts as that client's own.
-    AnyEpoch,
 }
 
 /// A command that changes a directory's name, or moves the directory to the other shard.
@@ -54,9 +36,6 @@ enum Break {
 struct Op {
     dir: usize,
     moves: bool,
-    /// The client's epochs and its [`Mount::resets`] when it sent the command.
-    epochs: [u64; 2],
-    resets: u32,
 }
 
 enum Message {
@@ -71,12 +50,10 @@ enum Message {
 struct KernelName {
     version: u64,
     until: Instant,
-    resets: u32,
 }
 
 #[derive(Default)]
 struct Mount {
-    kind: Kind,
     cache: LeasedMetadataCache,
     kernel: [Option<KernelName>; DIRS],
     /// Until when the kernel may use names that the cache has dropped.
@@ -84,31 +61,12 @@ struct Mount {
     is_watching: [bool; 2],
     /// Whether one of its watch calls is so late that its lease runs out.
     is_late: [bool; 2],
-    /// How often it has given up all its calls.
-    resets: u32,
 }
 
 impl Mount {
-    fn try_build_watch_call(
-        &mut self,
-        shard: u8,
-        used_until: Option<Instant>,
-        now: Instant,
-    ) -> Result<RecallWatchRequest, Instant> {
-        if self.kind == Kind::Waits || self.cache.cache_epoch(shard) == 0 {
-            return self.cache.try_build_watch_call(shard, used_until, now);
-        }
-        let grace = used_until.map_or(Duration::ZERO, |end| end.saturating_duration_since(now));
-        Ok(RecallWatchRequest {
-            kernel_cache_grace_ms: grace.as_nanos().div_ceil(1_000_000) as u32,
-            ..self.cache.build_watch_call(shard)
-        })
-    }
-
     fn reset(&mut self) {
         let had = self.cache.reset_returning_dropped_inodes();
         self.forgotten(&had);
-        self.resets += 1;
     }
 
     fn forgotten(&mut self, inodes: &[InodeId]) {
@@ -119,7 +77,6 @@ impl Mount {
 
 /// An applied command that waits for recalls.
 struct Waiting {
-    mount: usize,
     op: Op,
     version: u64,
     changes: Vec<u64>,
@@ -135,8 +92,6 @@ struct Sim {
     mounts: Vec<Mount>,
     net: Vec<(Instant, usize, Message)>,
     waiting: Vec<Waiting>,
-    /// The number of commands that ended in a grace period of their own kernel.
-    early: u64,
     /// The number of commands that were applied while a kernel had a name in the directory.
     contested: u64,
 }
@@ -150,7 +105,7 @@ fn session(mount: usize) -> SessionId {
 }
 
 impl Sim {
-    fn new(seed: u64, mounts: &[Kind], without: Break) -> Self {
+    fn new(seed: u64, mount_count: usize, without: Break) -> Self {
         let mut leaders: [CacheLeaseTable; 2] = Default::default();
         (0..)
             .zip(&mut leaders)
@@ -162,10 +117,9 @@ impl Sim {
             leaders,
             shard_of: [0; DIRS],
             versions: [0; DIRS],
-            mounts: mounts.iter().map(|&kind| Mount { kind, ..Mount::default() }).collect(),
+            mounts: (0..mount_count).map(|_| Mount::default()).collect(),
             net: Vec::new(),
             waiting: Vec::new(),
-            early: 0,
             contested: 0,
         }
     }
@@ -184,11 +138,11 @@ impl Sim {
         };
         let used_until = mount.used_until.filter(|_| !is_ignored);
         if !mount.is_watching[usize::from(shard)]
-            && let Ok(watch) = mount.try_build_watch_call(shard, used_until, sent)
+            && let Ok(watch) = mount.cache.try_build_watch_call(shard, used_until, sent)
         {
             mount.is_watching[usize::from(shard)] = true;
             let call = Message::Watch { shard, watch, sent };
-            if self.mounts.len() > 1 && self.rng.random_bool(0.002) {
+            if self.rng.random_bool(0.002) {
                 // The lease of this shard runs out, while that of the other one stays.
                 let late = sent + ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
                 self.net.push((late, m, call));
@@ -219,37 +173,21 @@ impl Sim {
                 if mount.cache.name_lease_remaining(id(dir), NAME, file.inode, now)
                     > Some(IN_KERNEL)
                 {
-                    let (until, resets) = (now + IN_KERNEL, mount.resets);
-                    mount.kernel[dir] = Some(KernelName { version, until, resets });
+                    mount.kernel[dir] = Some(KernelName { version, until: now + IN_KERNEL });
                 }
             }
             Message::Op(op) => {
                 let shard = usize::from(self.shard_of[op.dir]);
-                let dirs = match self.without {
-                    Break::AnyEpoch => SenderRecallExemption::entry_exempting_no_inode(
-                        mount.cache.cache_epoch(shard as u8),
-                    ),
-                    _ => SenderRecallExemption::entry_exempting_no_inode(op.epochs[shard]),
-                };
-                let own = SenderRecallExemption {
-                    session: session(m),
-                    kept_dirs_and_cache_epochs: dirs.as_slice(),
-                };
                 let changes = self.leaders[shard].invalidate_caches_for_command(
                     &[],
                     &[id(op.dir)],
-                    Some(own),
+                    None,
                     now,
                 );
                 self.versions[op.dir] += u64::from(!op.moves);
                 let mut names = self.mounts.iter().filter_map(|mount| mount.kernel[op.dir]);
                 self.contested += u64::from(names.any(|name| now < name.until));
-                self.waiting.push(Waiting {
-                    mount: m,
-                    op,
-                    version: self.versions[op.dir],
-                    changes,
-                });
+                self.waiting.push(Waiting { op, version: self.versions[op.dir], changes });
             }
             Message::Watch { shard, watch, sent } => {
                 let answer = self.leaders[usize::from(shard)].renew_lease_and_exchange_recalls(
@@ -277,35 +215,16 @@ impl Sim {
     }
 
     /// Ends a command. From now on all clients can see it, so no kernel may have an older name.
-    fn end(&mut self, Waiting { mount: author, op, version, .. }: Waiting) -> Result<(), String> {
-        for (m, mount) in self.mounts.iter_mut().enumerate() {
-            let Some(name) = mount.kernel[op.dir].filter(|name| self.now < name.until) else {
-                continue;
-            };
-            // The kernel that has made the call changes the name itself. Only grace periods rely on
-            // that.
-            let is_caller = mount.kind == Kind::Version1 && m == author && name.resets == op.resets;
-            self.early += u64::from(is_caller);
-            if is_caller && !op.moves {
-                mount.kernel[op.dir] =
-                    Some(KernelName { version: version.max(name.version), ..name });
-            } else if name.version < version {
+    fn end(&mut self, Waiting { op, version, .. }: Waiting) -> Result<(), String> {
+        for (m, mount) in self.mounts.iter().enumerate() {
+            if let Some(name) = mount.kernel[op.dir]
+                && self.now < name.until
+                && name.version < version
+            {
                 return Err(format!("mount {m} has version {} after {version}", name.version));
             }
         }
-        if op.moves {
-            let from = usize::from(self.shard_of[op.dir]);
-            let mut in_grace = self.leaders[from].unleased_kernel_cached_inodes(session(author));
-            in_grace.retain(|inode| *inode == id(op.dir));
-            if self.without != Break::NotCarried {
-                self.leaders[1 - from].begin_kernel_cache_grace(
-                    session(author),
-                    &in_grace,
-                    self.now,
-                );
-            }
-            self.shard_of[op.dir] ^= 1;
-        }
+        self.shard_of[op.dir] ^= u8::from(op.moves);
         Ok(())
     }
 
@@ -315,16 +234,10 @@ impl Sim {
         let (m, dir) =
             (self.rng.random_range(0..self.mounts.len()), self.rng.random_range(0..DIRS));
         (0..2).for_each(|shard| self.watch(m, shard));
-        let (is_alone, mount) = (self.mounts.len() == 1, &mut self.mounts[m]);
+        let mount = &mut self.mounts[m];
         match self.rng.random_range(0..200) {
-            0 if !is_alone && !mount.is_late.contains(&true) => mount.reset(),
-            n @ 1..15 => {
-                let (epochs, resets) =
-                    ([0, 1].map(|shard| mount.cache.cache_epoch(shard)), mount.resets);
-                if !is_alone || !epochs.contains(&0) {
-                    self.send(m, Message::Op(Op { dir, moves: n < 6, epochs, resets }));
-                }
-            }
+            0 if !mount.is_late.contains(&true) => mount.reset(),
+            n @ 1..15 => self.send(m, Message::Op(Op { dir, moves: n < 6 })),
             15..100 => {
                 let ticket = mount.cache.mark_request_start(self.now);
                 self.send(m, Message::Lookup { dir, ticket });
@@ -350,35 +263,17 @@ impl Sim {
         (0..2_000).try_for_each(|_| self.step())?;
         Ok(self)
     }
-
-    fn kernel_waits(&self) -> u64 {
-        self.leaders.iter().map(CacheLeaseTable::kernel_cache_wait_count).sum()
-    }
 }
 
-/// Runs these mounts with `seed_count` seeds. None may leave an old name in a kernel.
-fn run_seeds(mounts: &[Kind], seed_count: u64) -> impl Iterator<Item = Sim> {
-    (0..seed_count).map(move |seed| {
-        let sim = Sim::new(seed, mounts, Break::Nothing).run();
-        sim.unwrap_or_else(|wrong| panic!("{mounts:?}, seed {seed}: {wrong}"))
-    })
-}
-
-fn assert_is_noticed(mounts: &[Kind], without: Break) {
-    let seed = (0..1_000).find(|seed| Sim::new(*seed, mounts, without).run().is_err());
-    let seed = seed.unwrap_or_else(|| panic!("{without:?} is not noticed"));
-    println!("{without:?} is noticed with seed {seed}");
-}
-
-/// The leaders never wait for a kernel here. So these mounts are right with a leader of any
-/// release, whether it has grace periods or not.
 #[test]
 fn no_kernel_has_a_name_after_a_client_has_changed_it() {
     let mut contested = 0;
     for mount_count in 1..=3 {
-        for sim in run_seeds(&vec![Kind::Waits; mount_count], 60) {
-            assert_eq!(sim.kernel_waits(), 0, "a mount has used a grace period");
-            contested += sim.contested;
+        for seed in 0..60 {
+            match Sim::new(seed, mount_count, Break::Nothing).run() {
+                Ok(sim) => contested += sim.contested,
+                Err(wrong) => panic!("{mount_count} mounts, seed {seed}: {wrong}"),
+            }
         }
     }
     assert!(contested > 500, "only {contested} commands met a name in a kernel");
@@ -387,58 +282,8 @@ fn no_kernel_has_a_name_after_a_client_has_changed_it() {
 #[test]
 fn every_part_of_the_wait_for_the_kernel_is_needed() {
     for without in [Break::EarlyConfirmation, Break::EarlyEpoch, Break::ClearedSilently] {
-        assert_is_noticed(&[Kind::Waits; 2], without);
+        let seed = (0..1_000).find(|seed| Sim::new(*seed, 2, without).run().is_err());
+        let seed = seed.unwrap_or_else(|| panic!("{without:?} is not noticed"));
+        println!("{without:?} is noticed with seed {seed}");
     }
-}
-
-// The tests below are about grace periods. Delete them when version 1 retires.
-
-#[test]
-fn grace_periods_keep_old_names_out_of_the_kernels_of_version_1() {
-    use Kind::{Version1, Waits};
-    for mounts in [&[Version1, Version1][..], &[Version1, Waits], &[Version1, Version1, Waits]] {
-        let (mut early, mut waits) = (0, 0);
-        for sim in run_seeds(mounts, 120) {
-            early += sim.early;
-            waits += sim.kernel_waits();
-        }
-        println!("{early} commands ended before their kernel's names, {waits} waited for a kernel");
-        assert!(early > 100 && waits > 100, "{mounts:?}: {early}, {waits}");
-    }
-}
-
-#[test]
-fn a_mount_of_version_1_that_is_alone_never_waits_for_its_kernel() {
-    for (seed, sim) in run_seeds(&[Kind::Version1], 50).enumerate() {
-        assert_eq!(sim.kernel_waits(), 0, "seed {seed}");
-        assert!(sim.early > 0, "seed {seed}");
-    }
-}
-
-#[test]
-fn every_part_of_the_grace_period_is_needed() {
-    for without in [Break::EarlyConfirmation, Break::NotCarried, Break::AnyEpoch] {
-        assert_is_noticed(&[Kind::Version1; 2], without);
-    }
-}
-
-#[test]
-fn only_other_sessions_read_an_inode_after_its_grace_period() {
-    let (mut leases, began) = (CacheLeaseTable::default(), Instant::now());
-    let (holder, other) = (session(0), session(1));
-    leases.reset_if_new_leader_term(0, 1);
-    leases.begin_kernel_cache_grace(holder, &[id(0)], began);
-    assert_eq!(leases.delay_reply_until_kernel_expiry(holder, &[id(0)], began), None);
-    assert_eq!(leases.delay_reply_until_kernel_expiry(other, &[id(1)], began), None);
-
-    let wait =
-        leases.delay_reply_until_kernel_expiry(other, &[id(0), id(1)], began).expect("a wait");
-    // A later change of what the reply shows must not become visible before the reply.
-    assert_eq!(leases.invalidate_caches_for_command(&[], &[id(1)], None, began), [wait]);
-    leases.expire(began + IN_KERNEL);
-    assert!(leases.is_any_invalidation_pending(&[wait]));
-    let over = began + KERNEL_CACHE_GRACE_PERIOD_MAX;
-    leases.expire(over);
-    assert!(!leases.is_any_invalidation_pending(&[wait]));
-    assert_eq!(leases.delay_reply_until_kernel_expiry(other, &[id(0)], over), None);
 }
