@@ -6,7 +6,6 @@ import contextlib
 import ctypes
 import errno
 import fcntl
-import json
 import mmap
 import multiprocessing
 import os
@@ -610,30 +609,7 @@ def test_passthrough_is_refused_without_a_cache_and_with_local_locks():
 
 
 @slow
-def test_nothing_is_frozen_while_the_previous_release_could_take_the_mount_over():
-    with cluster(nodes=1, s3="any") as c:
-        key = c.up_options["bucket"] + "/.ebb/owner"
-        env = c.s3_env()
-        c.down()
-        owner = json.loads(subprocess.check_output(["s5cmd", "cat", key], env=env))
-        owner = json.dumps(owner | {"cluster_version": 1})
-        subprocess.run(["s5cmd", "pipe", key], env=env, input=owner, text=True, check=True)
-        c.up()
-        store(c, {"f": OLD})
-        (m := c.dir.parent / "cached").mkdir()
-        said = c.ebb("mount", *options(c), m).stderr
-        c.mounts.append(m)
-        check("warning: passthrough has no effect" in said, said)
-        check_works_as_before(c, m, "upgrade isn't finished")
-        c.ebb("upgrade", "finish")
-        c.ebb("mount", "--upgrade", m)
-        skip_without_passthrough(m)
-        # Only an open under a lease is frozen, and a new server process has none at first.
-        wait_for("a frozen open", lambda: head(m / "f") == b"old" and stats(m)["frozen_opens"])
-
-
-@slow
-def test_a_rollback_to_a_server_without_passthrough_is_refused_and_changes_nothing():
+def test_a_refused_rollback_changes_nothing_for_a_frozen_open():
     old_program = previous_program()
     with cluster(nodes=1) as c:
         _, m = whole_files(c, {"f": OLD})

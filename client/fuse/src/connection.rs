@@ -58,7 +58,8 @@ enum SyscallKind {
     PageCacheRead,
     /// A read or write with O_DIRECT. If release 0.1.0 has made the mount, the kernel sends no FUSE
     /// interrupt for such a request, and the calling thread waits for the reply even after SIGKILL.
-    /// So the mount itself polls the thread for signals.
+    /// So the mount itself polls the thread for signals. Such a mount can outlive any number of
+    /// upgrades, and a server that takes it over can't tell who has made it.
     DirectIo,
     Other,
 }

@@ -26,7 +26,7 @@ const DRAINED_LOCK_WAIT_MAX: Duration = Duration::from_secs(3);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Sends SIGUSR1 to all these servers or commands `ebb mount --fd`. Returns when all have died, or
-/// after 10 s. The caller must then end them. Release 0.1.0 dies of the signal at once.
+/// after 10 s. The caller must then end them.
 pub fn drain_servers(pids: &[Pid]) {
     for pid in pids {
         let _ = kill(*pid, Signal::SIGUSR1);

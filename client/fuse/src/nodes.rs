@@ -58,7 +58,7 @@ pub(crate) fn possible_fuse_node_ids(inode: InodeId) -> impl Iterator<Item = u64
 /// Returns a file's *home node*: the one that it has unless `file_nodes.rs` has chosen another.
 ///
 /// It changes with each lineage, so that the kernel doesn't mix the pages of two objects. It needs
-/// no record in the journal, and release 0.1.0, which may take the mount over, computes the same.
+/// no record in the journal, so each release that may take the mount over must compute the same.
 pub(crate) fn home_node_id(inode: InodeId, lineage: Lineage) -> u64 {
     let replaced = lineage.0.saturating_sub(1) as usize;
     possible_fuse_node_ids(inode)

@@ -10,7 +10,6 @@ use crate::nodes::home_node_id;
 use crate::notes::{MountJournalRecord, MountJournalWriter, SavedFileNodes};
 use crate::shim::MountState;
 use ebb_client::{Attr, ClientError, FileHandle, InodeId, OpenResult, Result, TakeoverNote};
-use ebb_dataplane_protocol::ProtocolVersion;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::collections::HashMap;
@@ -21,19 +20,6 @@ use std::time::{Duration, Instant};
 
 /// Interval at which the table is searched for files whose pause is over.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Says why a server process with the option must freeze nothing, if so. `knows_all_opens`: it is
-/// the mount's first one, or has the previous one's journal.
-pub(crate) fn obstacle(
-    journal: &MountJournalWriter,
-    knows_all_opens: bool,
-) -> Option<&'static str> {
-    if journal.0.as_ref().is_some_and(|journal| journal.version() < ProtocolVersion(2)) {
-        // Release 0.1.0 could take the mount over, and would fail opens of frozen nodes.
-        return Some("the cluster's upgrade isn't finished; after it, run `ebb mount --upgrade`");
-    }
-    (!knows_all_opens).then_some("the mount's journal was lost; mount again")
-}
 
 fn describe_failure(e: &io::Error) -> String {
     match e.raw_os_error() {

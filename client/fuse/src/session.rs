@@ -10,7 +10,6 @@ use crate::connection::{Connection, Reply};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use crate::mount::{MountConfig, REQUEST_THREADS_MAX};
 use crate::notes::{MountJournalRecord, MountJournalWriter};
-use crate::passthrough;
 use crate::readers::DeviceReaders;
 use crate::shim::MountState;
 use ebb_client::{FileSystem, InodeId, Syscall, TakeoverNote};
@@ -158,12 +157,10 @@ impl FuseSession {
         let RequestDispatcher { connection, config, runtime, mount_journal, .. } =
             &*self.dispatcher;
         let mut config = config.clone();
-        let knows_all_opens = self.dispatcher.knows_all_opens.load(Relaxed);
-        if config.passthrough
-            && let Some(obstacle) = passthrough::obstacle(mount_journal, knows_all_opens)
-        {
+        if config.passthrough && !self.dispatcher.knows_all_opens.load(Relaxed) {
             config.passthrough = false;
-            config.request_meter.passthrough().report_problem(obstacle.to_owned());
+            let problem = "the mount's journal was lost; mount again";
+            config.request_meter.passthrough().report_problem(problem.to_owned());
         }
         let records = std::mem::take(&mut self.inherited_takeover_notes);
         let shared =

@@ -44,8 +44,7 @@ impl FileSystem {
         let (inode, cluster) = (&file.inode, &self.state.cluster);
         let (_, epoch) = cluster.session.id_and_epoch();
         let may_queue = self.can_queue_metadata_changes() && inode.state().may_queue_appends(epoch);
-        // The server of 0.1.0, which may take over until version 2, never releases a kept open.
-        if !may_queue || cluster.may_roll_back() || !cluster.queue().are_nodes_ready_for(inode.id) {
+        if !may_queue || !cluster.queue().are_nodes_ready_for(inode.id) {
             return false;
         }
         let queued = cluster.queue().with_possible_log(inode.id, |delegations, dir| {

@@ -25,9 +25,7 @@ use crate::metadata_cache::shared::MetadataCache;
 use crate::queue::{ChangeQueue, ClusterLink, SharedQueue};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::CallerRole;
-use ebb_dataplane_protocol::{
-    ClusterId, ClusterMap, InodeId, MapVersion, ProtocolVersion, RequestId, SessionId,
-};
+use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
 use ebb_metaplane_protocol::shards::shard_of_request;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
@@ -94,19 +92,6 @@ static CLIENTS_TO_CLOSE_AT_SHUTDOWN: std::sync::Mutex<Vec<Weak<ClusterClientStat
     std::sync::Mutex::new(Vec::new());
 
 impl ClusterClientState {
-    /// Whether this is a mount that the server of release 0.1.0 may still take over.
-    pub(crate) fn may_roll_back(&self) -> bool {
-        self.journal.as_ref().is_some_and(|journal| journal.version() < ProtocolVersion(2))
-    }
-
-    /// Lets the buffer scale rise, unless release 0.1.0 may still take the mount over. That release
-    /// could stall on a large buffer, and wouldn't free the journal's further pages (R279).
-    pub(super) fn start_buffer_scale_if_safe(&self) {
-        if !self.may_roll_back() {
-            self.cluster_map_cache.attach_buffer_scale(&self.buffer_scale);
-        }
-    }
-
     fn stop_lease_renewal_task(&self) {
         self.lease_renewal_task.get().inspect(|task| task.abort());
     }
@@ -167,7 +152,7 @@ impl Cluster {
         }
         let session = Session::open(&meta, earlier, label, config.call_timeout).await?;
         let buffer_scale = BufferScale::new(config.buffer_scale_limit);
-        let cluster_map_cache = ClusterMapCache::default();
+        let cluster_map_cache = ClusterMapCache::new(buffer_scale.clone());
         cluster_map_cache
             .refresh(&meta, MapVersion(0), false, Instant::now() + config.call_timeout)
             .await?;
@@ -210,7 +195,6 @@ impl Cluster {
             request_counters: ClientStatsCounters::default(),
             lease_renewal_task: OnceLock::new(),
         });
-        shared.start_buffer_scale_if_safe();
         shared
             .lease_renewal_task
             .get_or_init(|| tokio::spawn(run_lease_renewal_loop(Arc::downgrade(&shared))));

@@ -11,25 +11,20 @@ use ebb_dataplane_protocol::{ClusterMap, ClusterMapUpdate, MapVersion};
 use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
 /// The newest cluster map that this client has seen. The map says which data nodes serve each
 /// placement group.
-#[derive(Default)]
 pub(crate) struct ClusterMapCache {
     map: RwLock<Arc<ClusterMap>>,
     fetch_lock: tokio::sync::Mutex<()>,
     /// Follows each new map.
-    buffer_scale: OnceLock<BufferScale>,
+    buffer_scale: BufferScale,
 }
 
 impl ClusterMapCache {
-    /// Makes `scale` follow the map from now on. Further calls do nothing.
-    pub(crate) fn attach_buffer_scale(&self, scale: &BufferScale) {
-        let map = self.map.read().unwrap_or_else(PoisonError::into_inner);
-        if self.buffer_scale.set(scale.clone()).is_ok() {
-            scale.follow_map(&map);
-        }
+    pub(crate) fn new(buffer_scale: BufferScale) -> Self {
+        Self { map: RwLock::default(), fetch_lock: tokio::sync::Mutex::default(), buffer_scale }
     }
 
     pub(crate) fn get(&self) -> Arc<ClusterMap> {
@@ -70,7 +65,7 @@ impl ClusterMapCache {
         };
         let new = Arc::new(new.ok_or_else(|| ClientError::Metadata("a malformed map".into()))?);
         *self.map.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&new);
-        self.buffer_scale.get().inspect(|scale| scale.follow_map(&new));
+        self.buffer_scale.follow_map(&new);
         Ok(new)
     }
 }

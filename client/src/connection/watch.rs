@@ -117,7 +117,6 @@ async fn renew_leases_and_handle_recalls(
     };
     if let Some(journal) = &shared.journal {
         journal.follow_cluster_version(leader.cluster_version());
-        shared.start_buffer_scale_if_safe();
     }
     match answer {
         Ok(Response::Session(Ok(_))) => *last_reply_at = Instant::now(),

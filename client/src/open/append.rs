@@ -121,8 +121,7 @@ impl OpenInode {
             }));
         }
         let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
-        // The server of 0.1.0 would write the buffered appends without the append lock.
-        let is_delegated = self.is_unsent_and_delegated() && !self.fs_state.cluster.may_roll_back();
+        let is_delegated = self.is_unsent_and_delegated();
         let mut state = self.state();
         if state.is_stale {
             return Err(ClientError::Stale);

@@ -70,7 +70,6 @@ impl OpenInode {
             Resize::To(size) | Resize::AtLeast(size) => size,
         };
         if size > STAGED_FILE_BYTES_MAX as u64
-            || size > 0 && self.fs_state.cluster.may_roll_back()
             || check_interrupt_before_modifying_fs().is_err()
             || !self.try_reserve_buffer(1)
         {

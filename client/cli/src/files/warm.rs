@@ -134,11 +134,8 @@ async fn warm_local_cache(root: &Path, is_json: bool) -> Result<(), CliError> {
     let before = before.ok_or_else(|| wrong("its mount has no local cache: set cache_dir"))?;
     let files = list_local_files(root, device)?;
     let total_bytes = files.iter().fold(0, |sum: u64, (_, size)| sum.saturating_add(*size));
-    // The server of an older release doesn't tell the size.
-    if before.size_bytes > 0 {
-        let sizes = files.iter().map(|(_, size)| *size);
-        ebb_client::check_room_for_warm(sizes, before.size_bytes).map_err(|why| wrong(&why))?;
-    }
+    let sizes = files.iter().map(|(_, size)| *size);
+    ebb_client::check_room_for_warm(sizes, before.size_bytes).map_err(|why| wrong(&why))?;
     let file_count = files.len() as u64;
     let start = WarmProgress { file_count, total_bytes, is_listed: true, ..Default::default() };
     let (progress, receiver) = tokio::sync::watch::channel(start);

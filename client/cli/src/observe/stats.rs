@@ -291,14 +291,11 @@ fn format_stats_table(
         output::format_bytes(c.write_buffer_bytes),
         output::format_bytes(c.read_buffer_bytes),
     );
-    // The server of an older release reports no scale.
-    if c.buffer_scale > 0 {
-        let (scale, limit) = (c.buffer_scale, c.buffer_scale_limit);
-        let _ = write!(
-            text,
-            "\nbuffer scale    {scale} (its machine or the option `memory` allows {limit})"
-        );
-    }
+    let (scale, limit) = (c.buffer_scale, c.buffer_scale_limit);
+    let _ = write!(
+        text,
+        "\nbuffer scale    {scale} (its machine or the option `memory` allows {limit})"
+    );
     if !c.queues_changes {
         text.push_str("\nwsync           each close and rename is durable when it returns");
     }

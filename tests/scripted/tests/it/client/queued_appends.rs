@@ -1,7 +1,7 @@
 //! A program opens a new file, appends and closes it for each record (docs/change/PROTOCOL.md,
 //! R272).
 
-use super::cluster::{TestCluster, let_time_pass, queueing, random_bytes, until};
+use super::cluster::{TestCluster, let_time_pass, queueing, random_bytes};
 use super::queued::{OWNER, at_once, close, delegate, make};
 use super::staged::held_dir;
 use super::takeover::Client;
@@ -9,7 +9,6 @@ use ebb_client::{
     ClientConfig, ClientError, Cluster, FileHandle, FileSystem, InodeId, Journal, LockMode,
     RangeLockRequest, Result, SetAttr, Syscall,
 };
-use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::os::{Link, Machine};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -495,29 +494,23 @@ fn a_recall_and_a_change_wait_for_the_appends_that_a_takeover_has_restored() {
     });
 }
 
-/// That release would never release a kept open, and would write the others without the claim.
 #[test]
-fn no_append_or_growth_stays_in_a_mount_that_the_previous_release_could_take_over() {
+fn appends_and_growths_stay_in_a_mount_that_has_a_journal() {
     ebb_sim::test(|| async {
-        let mut plan = ClusterPlan { begins_with_oldest_version: true, ..TestCluster::plan() };
-        plan.timings.finish_upgrade_after_ms = 20_000;
-        let cluster = TestCluster::start_with(plan).await;
-        let (fs, journal) = Client::of(&cluster).start(Vec::new()).await;
-        for (version, is_local) in [(1, false), (2, true)] {
-            until("the version", || async { (journal.version().0 == version).then_some(()) }).await;
-            let log = Log::new(&fs, &format!("d{version}")).await;
-            assert_eq!(log.append(&fs, b"c").await.expect("a record"), is_local, "a log's close");
+        let cluster = TestCluster::start(1).await;
+        let (fs, _journal) = Client::of(&cluster).start(Vec::new()).await;
+        let log = Log::new(&fs, "d").await;
+        assert!(log.append(&fs, b"c").await.expect("a record"), "a log's close");
 
-            let new = make(&fs, log.dir, "appended").await;
-            let (appended, was_local) = at_once(fs.append_returning_offset(new.handle, b"a")).await;
-            assert_eq!((appended.expect("an append"), was_local), (0, is_local), "an append");
-            close(&fs, &new).await;
+        let new = make(&fs, log.dir, "appended").await;
+        let (appended, was_local) = at_once(fs.append_returning_offset(new.handle, b"a")).await;
+        assert_eq!((appended.expect("an append"), was_local), (0, true), "an append");
+        close(&fs, &new).await;
 
-            let new = make(&fs, log.dir, "grown").await;
-            let (grown, was_local) = at_once(fs.grow_file_to(new.handle, 9)).await;
-            assert_eq!((grown.is_ok(), was_local), (true, is_local), "a growth");
-            close(&fs, &new).await;
-        }
+        let new = make(&fs, log.dir, "grown").await;
+        let (grown, was_local) = at_once(fs.grow_file_to(new.handle, 9)).await;
+        assert_eq!((grown.is_ok(), was_local), (true, true), "a growth");
+        close(&fs, &new).await;
     });
 }
 

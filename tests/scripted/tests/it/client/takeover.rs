@@ -469,19 +469,15 @@ fn a_server_with_a_lower_buffer_scale_sends_all_that_the_last_one_had_buffered()
 }
 
 #[test]
-fn the_buffer_scale_rises_only_when_the_previous_release_can_no_longer_take_over() {
+fn the_buffer_scale_of_a_mount_follows_the_map() {
     ebb_sim::test(|| async {
-        let mut plan =
-            ClusterPlan { nodes: 4, begins_with_oldest_version: true, ..TestCluster::plan() };
-        plan.timings.finish_upgrade_after_ms = 20_000;
+        let plan = ClusterPlan { nodes: 4, ..TestCluster::plan() };
         let cluster = TestCluster::start_with(plan).await;
         let mut client = Client::of(&cluster);
         client.config.buffer_scale_limit =
             BufferScaleLimit::of_memory_option(1 << 30).expect("enough");
-        let (fs, journal) = client.start(Vec::new()).await;
-        assert_eq!((journal.version().0, fs.stats().buffer_scale), (1, 1));
+        let (fs, _journal) = client.start(Vec::new()).await;
         until("the scale rises", || async { (fs.stats().buffer_scale == 2).then_some(()) }).await;
-        assert_eq!(journal.version().0, 2);
     });
 }
 
