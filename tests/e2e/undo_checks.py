@@ -9,7 +9,6 @@ from front import Front
 from harness import check, cluster, slow
 from more_buckets import add, wait_for_state
 from undo import clean_cut, keep_versions, refused, restore
-from upgrades import previous_program
 from users import DENIED, User
 
 MIB = 1 << 20
@@ -89,26 +88,6 @@ def test_a_restore_replaces_no_file_of_an_idle_writer():
             c.ebb("flush", "--wait")
             check(restore(c, "/d", at)["files"] == 2, "the closed file isn't restored")
             c.ebb("flush", "--wait")
-
-
-@slow
-def test_a_restore_needs_a_promise_if_the_servers_cannot_name_writers():
-    with cluster(start=False, s3="minio", nodes=1) as c:
-        keep_versions(c)
-        for name in "changed", "same":
-            c.s3.put(f"d/{name}", b"old")
-        c.program = previous_program()
-        c.up()
-        at = clean_cut(c)
-        c.ebb("rm", "/d/changed")
-        c.program = None
-        c.ebb("cp", __file__, "ebb:/d/changed")
-        c.ebb("flush", "--wait")
-        refused(c.ebb("restore", "/d", "--at", at, ok=False), 5, "1 path", "upgrade all servers")
-        check(restore(c, "/d", at, "--no-writers")["files"] == 1, "the user's promise")
-        check(c.ebb("cat", "/d/changed").stdout == "old", "the file isn't replaced")
-        c.ebb("rm", "/d/changed")
-        check(restore(c, "/d", at)["files"] == 1, "a removed file isn't restored")
 
 
 @slow

@@ -13,7 +13,7 @@ use ebb_client::{
     InlineData, InodeId, PublishFileOptions, UnixNanos,
 };
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_dataplane_protocol::{BucketId, Generation, ProtocolVersion};
+use ebb_dataplane_protocol::{BucketId, Generation};
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::attr::parse_device_number;
 use ebb_metaplane_protocol::flush::AttrsFromS3Object;
@@ -40,8 +40,6 @@ pub(super) const UNFLUSHED_MESSAGE: &str =
     "the bucket lacks its changes: run `ebb flush --wait` first";
 const OPEN_FOR_WRITING_MESSAGE: &str =
     "a program has it open for writing: end that program, and run `ebb flush --wait`";
-const OLD_SERVERS_MESSAGE: &str = "release 0.1.0 can't tell whether a program has it open for \
-    writing: upgrade all servers, or make sure that none has, and give --no-writers";
 
 /// A file's mtime and write generation. An open for writing raises that of a clean file.
 pub(super) type WriteStamp = (UnixNanos, Generation);
@@ -75,11 +73,6 @@ pub(super) struct Restorer {
     pub source_bucket: BucketId,
     /// `None`: the command has a token.
     pub cluster_key: Option<ClusterKey>,
-    pub cluster_version: ProtocolVersion,
-    /// Whether some server supports only protocol version 1.
-    pub has_old_servers: bool,
-    /// The user's promise, in place of the answer that old servers can't give.
-    pub assumes_no_writers: bool,
     /// The target's bucket, as it is now.
     pub present: Bucket,
     target_keeps_versions: bool,
@@ -116,9 +109,6 @@ impl Restorer {
             view,
             source_bucket: BucketId::FIRST,
             cluster_key: None,
-            cluster_version: ProtocolVersion::FIRST,
-            has_old_servers: true,
-            assumes_no_writers: false,
             present,
             target_keeps_versions: false,
             default_headers: None,
@@ -191,11 +181,8 @@ impl Restorer {
         Ok((old, why))
     }
 
-    /// Returns the refusal of a file that a program may have open for writing.
+    /// Returns the refusal of a file that a program has open for writing.
     async fn why_in_use(&self, old: &Attr) -> Result<Option<&'static str>, CliError> {
-        if self.has_old_servers {
-            return Ok((!self.assumes_no_writers).then_some(OLD_SERVERS_MESSAGE));
-        }
         match Box::pin(self.fs.is_open_for_writing(old.inode)).await {
             // The inode was evicted or removed, so no program has it open.
             Err(e) if e.errno() == ESTALE => Ok(None),
@@ -247,13 +234,7 @@ impl Restorer {
         // The restore of another name changes the ctime of a file with several names.
         let ctime =
             Some(current.ctime).filter(|_| !self.linked_inodes.contains_key(&current.inode));
-        Ok(match ctime {
-            _ if self.cluster_version >= ProtocolVersion(2) => {
-                FileReplaceCondition::WithoutWriter(current.inode, ctime)
-            }
-            Some(ctime) => FileReplaceCondition::Version(current.inode, ctime),
-            None => FileReplaceCondition::Any,
-        })
+        Ok(FileReplaceCondition::WithoutWriter(current.inode, ctime))
     }
 
     /// Returns `false` if the file is unchanged.
@@ -387,8 +368,7 @@ impl Restorer {
         let renamed = async {
             let flags = match self.confirm_replaceable(file, old).await? {
                 FileReplaceCondition::Nothing => RENAME_NOREPLACE,
-                FileReplaceCondition::WithoutWriter(..) => RENAME_KEEP_WRITTEN,
-                FileReplaceCondition::Any | FileReplaceCondition::Version(..) => 0,
+                _ => RENAME_KEEP_WRITTEN,
             };
             let rename = self.fs.rename(dir, name.as_bytes(), dir, file.name().as_bytes(), flags);
             rename.await.map_err(publish_error)

@@ -23,7 +23,7 @@ use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::run::fetch_cluster_status_with_timeout;
-use ebb_dataplane_protocol::{BucketId, ProtocolVersion};
+use ebb_dataplane_protocol::BucketId;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::buckets::BucketState;
 use ebb_rpc::Credential;
@@ -51,9 +51,6 @@ pub(crate) struct RestoreArgs {
     /// List the files that would be restored, and change nothing
     #[arg(long)]
     pub dry_run: bool,
-    /// Promise that no program has the files open for writing; servers of 0.1.0 can't tell
-    #[arg(long)]
-    pub no_writers: bool,
 }
 
 /// A number of remarks about paths, and the first of them.
@@ -178,11 +175,6 @@ pub(crate) async fn restore_command(
         let present = Bucket::connect(BucketConfig { read_only: true, ..config }).await;
         let mut restorer = Restorer::new(fs.clone(), view, present, args.dry_run);
         restorer.source_bucket = source_bucket;
-        restorer.assumes_no_writers = args.no_writers;
-        restorer.cluster_version = status.upgrade.cluster_version;
-        restorer.has_old_servers = restorer.cluster_version == ProtocolVersion::FIRST
-            && (status.upgrade.next_version().is_none()
-                || !status.upgrade.servers_to_upgrade().is_empty());
         if let (_, Credential::Key(key)) = find::meta_addresses_and_credential(cli)? {
             restorer.cluster_key = Some(key);
         }
