@@ -2,7 +2,6 @@
 
 use crate::grpc::Result;
 use ebb_client::{ClientConfig, ClientError, Credential, FileSystem};
-use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_metaplane_protocol::user_table::{User, UserTableChange, VolumeStatus};
@@ -119,9 +118,6 @@ impl ClusterClient {
     }
 
     /// Gets a token of `user` from the metadata leader, with these `caveats` after the `id`.
-    ///
-    /// Until the cluster has version 2, the token gets no id and no end. After a rollback no mount
-    /// could read the id, and nothing would renew the token.
     pub(crate) async fn make_token(
         &self,
         user: &str,
@@ -133,10 +129,7 @@ impl ClusterClient {
         else {
             return unexpected_reply_error();
         };
-        match self.meta_client.cluster_version() >= ProtocolVersion(2) {
-            true => caveats.insert(0, Caveat::Id(id)),
-            false => caveats.retain(|caveat| !matches!(caveat, Caveat::Until(_))),
-        }
+        caveats.insert(0, Caveat::Id(id));
         let narrow = |token| caveats.into_iter().try_fold(token, Token::with_caveat);
         let token = Token::parse(&text).and_then(narrow);
         let token = token.map_err(|e| Status::internal(e.to_string()))?;

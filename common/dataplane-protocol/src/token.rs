@@ -73,7 +73,7 @@ pub enum Caveat {
     /// The token expires at this time, in seconds since 1970.
     Until(u64),
     /// The token ends when this id ([`is_token_id`]) is revoked. Only the first caveat can be an
-    /// id. Release 0.1.0 refuses it, so add it only in cluster version 2.
+    /// id.
     Id(String),
 }
 

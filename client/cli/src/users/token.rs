@@ -8,7 +8,6 @@ use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{GlobalOptions, parse_seconds};
 use ebb_cli::{find, output};
-use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::token::{Caveat, MACHINE_ID_PREFIX, Token, is_token_id};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::user_table::{TokenStatus, UserTableChange, VolumeStatus};
@@ -24,9 +23,6 @@ pub(crate) enum TokenCommand {
         /// owner of the first --volume
         #[arg(long, value_name = "USER")]
         user: Option<String>,
-        /// Give the token no id, so that clients of 0.1.0 accept it
-        #[arg(long)]
-        no_id: bool,
         #[command(flatten)]
         caveats: TokenRestrictionArgs,
     },
@@ -66,8 +62,8 @@ pub(crate) async fn token_command(
     subcommand: &TokenCommand,
 ) -> Result<(), CliError> {
     let token = match subcommand {
-        TokenCommand::Create { user, no_id, caveats } => restrict_token(
-            fetch_token_for_user(cli, user.as_deref(), &caveats.volume, !no_id).await?,
+        TokenCommand::Create { user, caveats } => restrict_token(
+            fetch_token_for_user(cli, user.as_deref(), &caveats.volume).await?,
             caveats,
         )?,
         TokenCommand::Narrow(caveats) => restrict_token(read_callers_token(cli)?, caveats)?,
@@ -164,7 +160,6 @@ async fn fetch_token_for_user(
     cli: &GlobalOptions,
     user: Option<&str>,
     paths: &[String],
-    needs_id: bool,
 ) -> Result<Token, CliError> {
     let meta = find::admin_meta_client(cli)?;
     let all = fetch_volumes(&meta).await?;
@@ -180,15 +175,13 @@ async fn fetch_token_for_user(
     }
     let user = user.or(requested.first().and_then(|volume| volume.owner.as_deref()));
     let user = user.ok_or_else(|| CliError::usage("a token is for a user: give --user"))?;
-    let mut token = match send_admin_call(&meta, AdminCall::Token(user.to_owned())).await? {
+    let token = match send_admin_call(&meta, AdminCall::Token(user.to_owned())).await? {
         AdminReply::Token(text) => Token::parse(&text).map_err(|e| unexpected_reply_error(&e))?,
         _ => return Err(CliError::new("no token in the reply")),
     };
-    if needs_id && meta.cluster_version() >= ProtocolVersion(2) {
-        let id = getrandom::u64().map_err(|e| CliError::new(format!("no random id: {e}")))?;
-        let with_id = token.with_caveat(Caveat::Id(format!("{id:016x}")));
-        token = with_id.map_err(|e| unexpected_reply_error(&e))?;
-    }
+    let id = getrandom::u64().map_err(|e| CliError::new(format!("no random id: {e}")))?;
+    let with_id = token.with_caveat(Caveat::Id(format!("{id:016x}")));
+    let token = with_id.map_err(|e| unexpected_reply_error(&e))?;
     let addresses = meta.configured_addresses().to_vec();
     let identity = ebb_rpc::CallerIdentity::new(
         token.clone(),
