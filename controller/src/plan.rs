@@ -39,7 +39,7 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, ProtocolVersion, StorageMedium};
+use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, StorageMedium};
 use ebb_metaplane_protocol::admin::UnreachableNode;
 use ebb_metaplane_protocol::job::LOST_NODE_JOB_FILE_GRACE_MS;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
@@ -382,7 +382,7 @@ fn plan_nodes_of_medium(
         let own = processes.iter().filter(|p| p.node == Some(node));
         let must_stay = own.flat_map(|p| &p.former_node_ids).any(|lost| seems_alive(*lost));
         // A node that isn't leaving for a restart asks for its removal itself.
-        if is_fully_drained(status, node) && !must_stay && !may_return(status, node) {
+        if is_fully_drained(status, node) && !must_stay && !status.map.may_node_return(node) {
             actions.push(set(node, NodeState::Gone));
         }
     }
@@ -414,7 +414,7 @@ fn can_remove_lost_node(
 ) -> bool {
     let node = outage.node;
     let is = |state| status.map.node(node).is_some_and(|n| n.state == state);
-    let is_expected_back = may_return(status, node)
+    let is_expected_back = status.map.may_node_return(node)
         && outage.since_ms < STOPPED_NODE_KEPT_MS
         && status.desired_nodes > 0;
     let draining = is(NodeState::Draining) || is(NodeState::Leaving) && !is_expected_back;
@@ -426,11 +426,6 @@ fn can_remove_lost_node(
     let replaced = processes.iter().any(|p| p.former_node_ids.contains(&node))
         && processes.iter().all(|p| p.node != Some(node));
     status.map.pgs_of_node(node).next().is_none() && (draining || replaced || orphaned)
-}
-
-/// Whether `node` may be leaving for a restart (R285). In version 1 each node leaves for good.
-fn may_return(status: &ClusterStatus, node: NodeId) -> bool {
-    status.upgrade.cluster_version >= ProtocolVersion(2) && status.map.may_node_return(node)
 }
 
 /// Whether a draining data node can be removed without losing data (I8). The metadata plane checks

@@ -19,7 +19,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
     };
     ClusterStatus {
         added_buckets: Vec::new(),
-        upgrade: UpgradeStatus { cluster_version: ProtocolVersion::NEWEST, ..Default::default() },
+        upgrade: UpgradeStatus::default(),
         zones: Vec::new(),
         map,
         replicas: 1,
@@ -340,7 +340,7 @@ fn a_node_that_was_told_to_leave_is_replaced_and_not_taken_back() {
     assert_eq!(toy.plan(), [ScalingAction::StartNode(StorageMedium::Device)]);
     toy.settle();
     assert_eq!((toy.held_by(1), toy.status.map.nodes.len()), (0, 3), "it may be restarting");
-    toy.status.upgrade.cluster_version = ProtocolVersion::FIRST;
+    toy.carry_out(set(1, NodeState::Gone));
     toy.settle();
     assert_eq!(Vec::from_iter(toy.status.map.nodes.iter().map(|n| n.id.0)), [2, 3]);
 }
@@ -354,10 +354,9 @@ fn with_stopped_first_node() -> Toy {
 
 #[test]
 fn a_stopped_node_is_removed_when_it_is_late_unwanted_or_replaced() {
-    let causes: [fn(&mut Toy); 4] = [
+    let causes: [fn(&mut Toy); 3] = [
         |toy| toy.status.cut_off[0].since_ms = STOPPED_NODE_KEPT_MS,
         |toy| toy.status.desired_nodes = 0,
-        |toy| toy.status.upgrade.cluster_version = ProtocolVersion::FIRST,
         |toy| {
             toy.join(1);
             toy.status.nodes[0].heartbeat_age_ms = None;

@@ -197,10 +197,7 @@ pub(crate) async fn leave_cluster(
             let Some(own) = status.map.node(node).filter(|_| !status.shutting_down) else {
                 return Some(());
             };
-            if own.state == NodeState::Active
-                && own.storage_medium() == StorageMedium::Device
-                && status.upgrade.cluster_version >= ProtocolVersion(2)
-            {
+            if own.state == NodeState::Active && own.storage_medium() == StorageMedium::Device {
                 wants_to_return.store(true, Ordering::SeqCst);
             }
             set(NodeState::Leaving).await?;

@@ -7,7 +7,7 @@
 //!    (`connection/transfer.rs`). The file keeps its inode.
 //! 2. Otherwise this module finds the node *silent*, after about 10 s. `staging.rs` then stages the
 //!    files again, and names that node. The leader gives its files *replacements*: new inodes, on
-//!    other nodes. That needs cluster version 2.
+//!    other nodes.
 //! 3. If there is no other node, or a file of the batch is still open, the queue waits. So do all
 //!    later changes of this client (`wait.rs`).
 //!

@@ -110,8 +110,8 @@ pub enum ControlRequest {
     /// refuses writes. Reply [`ControlReply::Pg`].
     PgStatus(PgId),
     /// Tells the core that a placement group has migrated to other cores, as of the given epoch.
-    /// From cluster version 2 on, the core parks the group's clean data (R284), so that the new
-    /// members can read it from there instead of from S3.
+    /// The core parks the group's clean data (R284), so that the new members can read it from there
+    /// instead of from S3.
     ///
     /// Reply `Done`, or `Refused` if the core still has dirty data of the group, or blocks pinned
     /// for a flush.

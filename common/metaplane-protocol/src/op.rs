@@ -16,7 +16,7 @@ pub const RENAME_NOREPLACE: u32 = 1;
 /// Exchange the two names (RENAME_EXCHANGE).
 pub const RENAME_EXCHANGE: u32 = 2;
 /// Fail with `Busy` if the target is open for writing, or has unflushed data (R261). Linux has no
-/// such flag. It needs cluster version 2.
+/// such flag.
 pub const RENAME_KEEP_WRITTEN: u32 = 1 << 16;
 
 /// The name of a directory entry: 1 to 255 bytes, without `/` and NUL.

@@ -5,7 +5,6 @@ use crate::Result;
 use crate::api::KubernetesApi;
 use ebb_controller::pods::missing_zone_assignments;
 use ebb_controller::run::send_admin_call;
-use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus};
 use ebb_rpc::MetaClient;
 use std::collections::BTreeMap;
@@ -33,9 +32,6 @@ impl ZoneAssigner {
         status: &ClusterStatus,
         machines_by_pod: &BTreeMap<String, String>,
     ) -> Result<()> {
-        if status.upgrade.cluster_version < ProtocolVersion(2) {
-            return Ok(());
-        }
         if self.cached_since.elapsed() > LABEL_CACHE_TIME {
             *self = Self::new();
         }

@@ -448,9 +448,7 @@ impl<B: Buffer> Core<B> {
     /// Sets the cluster version, which all other data nodes support.
     pub fn set_cluster_version(&mut self, version: ProtocolVersion) {
         self.map_view.reported_cluster_version = version;
-        if version >= ProtocolVersion(2) {
-            self.store.allow_parking();
-        }
+        self.store.allow_parking();
     }
 
     /// Whether the device failed.

@@ -20,9 +20,8 @@ use crate::types::{BLOCK_SIZE, FileScopeInPg, JournalTicket};
 use ebb_dataplane_protocol::PgId;
 
 impl Store {
-    /// Lets the store park data, after which release 0.1.0 can't open it. So call this only when
-    /// the cluster has version 2 (V7). Parking begins once a checkpoint, which is now due, has set
-    /// the feature bit in each superblock.
+    /// Lets the store park data. Parking begins once a checkpoint, which is now due, has set the
+    /// feature bit in each superblock (V7).
     pub fn allow_parking(&mut self) {
         self.wanted_feature_bits |= FEATURE_PARKING;
     }

@@ -197,7 +197,7 @@ fn nothing_is_parked_before_each_superblock_has_the_feature_bit() {
     r.fill(0, 64, 7, b'a', 4096);
     release(&mut r);
     r.checkpoint();
-    assert_eq!((r.store.stats().clean_bytes, feature_bits(&r)), (0, [0; 4]), "0.1.0 can open it");
+    assert_eq!((r.store.stats().clean_bytes, feature_bits(&r)), (0, [0; 4]), "parking is off");
 
     r.fill(0, 64, 7, b'a', 4096);
     r.store.allow_parking();

@@ -10,7 +10,7 @@ use crate::bucket::keys::start_after_to_include_key;
 use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::flush::failures::S3WriteFailure;
 use crate::flush::order::Blocker;
-use ebb_dataplane_protocol::{InodeId, ProtocolVersion};
+use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
@@ -291,8 +291,7 @@ impl RequestedFlushes {
     /// path needs these shards to answer, and no others.
     async fn former_shards_of_subtree(&self, top: InodeId) -> FsResult<BTreeSet<u8>> {
         let own = self.context.read_state(|r| {
-            let may_have_some = r.cluster_version() >= ProtocolVersion(2)
-                && r.incoming_cross_shard_rename_count()? > 0
+            let may_have_some = r.incoming_cross_shard_rename_count()? > 0
                 && r.begin_dirty_subtree_walk(top).is_ok();
             may_have_some.then(|| r.former_owner_shards_of_inode(top)).transpose()
         })?;

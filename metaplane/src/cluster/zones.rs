@@ -4,7 +4,7 @@
 //! zone of a server that is down, and that it has never reached.
 
 use crate::base::{ShardContext, fs_error};
-use ebb_dataplane_protocol::{ClusterMap, ProtocolVersion};
+use ebb_dataplane_protocol::ClusterMap;
 use ebb_metaplane_protocol::admin::VoterStatus;
 use ebb_metaplane_protocol::upgrade::{ServerId, ServerProgram};
 use ebb_metaplane_protocol::zones::{ZoneAssignment, ZoneStatus, assess_zones};
@@ -89,9 +89,6 @@ impl Zones {
 
     /// Assigns to each metadata server the zone that it has named in its greeting.
     pub(crate) async fn record_configured_voter_zones(&self) -> FsResult<()> {
-        if self.context.voter.cluster_version() < ProtocolVersion(2) {
-            return Ok(());
-        }
         let voters = self.context.voters_by_shard().await?.into_iter().flatten();
         let with_zone = voters.filter(|voter| !voter.zone.is_empty());
         let configured = BTreeMap::from_iter(with_zone.map(|voter| (voter.id, voter.zone)));

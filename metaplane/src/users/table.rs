@@ -65,7 +65,7 @@ impl UserTableAdmin {
     /// to the S3 bucket.
     pub(crate) async fn change_user_table(&self, change: &UserTableChange) -> FsResult<()> {
         self.check_user_table_can_change()?;
-        // A log entry of an older version would lose the kept paths, without an error.
+        // A log entry of an older version would lose the table's new fields, without an error.
         let version = self.context.voter.cluster_version();
         ebb_dataplane_protocol::codec::try_encode(change, version)
             .map_err(|too_low| FsError::Invalid(too_low.to_string()))?;

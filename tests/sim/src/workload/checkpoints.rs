@@ -12,7 +12,6 @@ use crate::oracles::order::{self, Checkpoint, SavedFile};
 use crate::os::{self, pick, rng};
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_client::{FileReplaceCondition, OpenFlags, Result};
-use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_metaplane_protocol::ClusterStatus;
 use rand::Rng;
 use std::cell::{Cell, RefCell};
@@ -62,21 +61,12 @@ pub(super) struct CheckpointRecords {
     all: RefCell<Vec<Rc<Series>>>,
     /// The shared series that wait for their next round.
     idle: RefCell<Vec<Rc<Series>>>,
-    /// When the status first showed a cluster version that keeps the order.
-    ordered_since: Cell<Option<Duration>>,
     has_exception: Cell<bool>,
 }
 
 impl CheckpointRecords {
     pub(super) fn note_status(&self, status: &ClusterStatus) {
-        if status.upgrade.cluster_version >= ProtocolVersion(2) {
-            self.ordered_since.update(|since| since.or(Some(os::now())));
-        }
         self.has_exception.update(|has| has || status.unstored.order.exception_count > 0);
-    }
-
-    fn began_before_upgrade(&self, series: &Series) -> bool {
-        self.ordered_since.get().is_some_and(|since| series.began < since)
     }
 }
 
@@ -86,8 +76,7 @@ pub(super) async fn round(client: &Rc<Client>, own: &mut Option<Rc<Series>>) -> 
     let may_take_shared = own.is_none() || rng().random();
     let taken = may_take_shared.then(|| records.idle.borrow_mut().pop()).flatten();
     let unfinished = taken.or_else(|| own.take()).filter(|series| {
-        !records.began_before_upgrade(series)
-            && series.unordered_since.get().is_none()
+        series.unordered_since.get().is_none()
             && !shared.was_bucket_absent(&series.dir, series.began)
     });
     let series = match unfinished {
@@ -126,9 +115,6 @@ pub(super) async fn check(shared: &Shared) -> std::result::Result<(), String> {
     let (changes, lost_at) = (cluster.buckets().changes(), cluster.data_loss_period());
     let lost_at = lost_at.map(|period| period.start);
     for series in records.all.borrow().iter() {
-        if records.ordered_since.get().is_none() || records.began_before_upgrade(series) {
-            continue;
-        }
         let end = lost_at.into_iter().chain(series.unordered_since.get()).min();
         let count = changes.partition_point(|change| end.is_none_or(|end| change.time < end));
         let whole = order::check(&series.checkpoints.borrow(), &changes[..count])

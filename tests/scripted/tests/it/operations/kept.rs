@@ -6,10 +6,9 @@ use ebb_bucket::Operation::Get;
 use ebb_client::{ClientConfig, Cluster, FileOwner, InodeId};
 use ebb_dataplane_protocol::token::Token;
 use ebb_metaplane_protocol::keep::KEPT_PATHS_MAX;
-use ebb_metaplane_protocol::upgrade::UpgradeCall;
 use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTable, UserTableChange};
 use ebb_metaplane_protocol::warm::WarmProgress;
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, FsResult, UnixNanos};
 use ebb_sim::cluster::{ClusterPlan, SecondBucketPlan};
 use ebb_sim::s3::FaultKind;
 use std::time::Duration;
@@ -463,23 +462,6 @@ fn not_even_an_admins_token_changes_the_kept_paths() {
             let error = ada.set_path_kept(b"kept", is_kept).await.expect_err("a token");
             assert!(error.to_string().contains("the cluster's key"), "{error}");
         }
-    });
-}
-
-#[test]
-fn nothing_is_kept_while_a_rollback_is_possible() {
-    run(async |rig| {
-        put_files(rig, "kept", 1);
-        rig.start(ClusterPlan { begins_with_oldest_version: true, ..small_nodes(1) }).await;
-        add_user(rig, false).await;
-        let refused = change(rig, UserTableChange::Keep("kept".into())).await;
-        assert!(
-            matches!(&refused, Err(FsError::Invalid(why)) if why.contains("finish the upgrade"))
-        );
-        let table = rig.s3.get(".ebb/users").expect("a user table").body;
-        assert!(!String::from_utf8_lossy(&table).contains("kept"), "0.1.0 would call it forged");
-        rig.admin(AdminCall::Upgrade(UpgradeCall::Finish)).await;
-        assert_complete(&keep(rig, "kept").await, 1);
     });
 }
 

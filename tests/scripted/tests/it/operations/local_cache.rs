@@ -11,7 +11,6 @@ use ebb_client::{
 };
 use ebb_metaplane_protocol::op::RENAME_KEEP_WRITTEN;
 use ebb_metaplane_protocol::xattr::DURABILITY_XATTR;
-use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::os::rng;
 use rand::Rng;
 use tempfile::{TempDir, tempdir};
@@ -305,17 +304,6 @@ fn an_idle_writer_has_local_hits_and_its_file_stays_clean() {
         assert_eq!(writer.fs.stats().node_reads.count, 0);
         assert!(!rig.library().await.stat("f").await.is_dirty);
         assert!(rig.status().await.map.pgs.iter().all(|pg| pg.primary().is_none()));
-    });
-}
-
-#[test]
-fn an_open_for_writing_makes_a_file_dirty_until_the_upgrade_is_finished() {
-    run(async |rig| {
-        let dir = tempdir().expect("a directory");
-        rig.put("f", random_bytes(SIZE));
-        rig.start(ClusterPlan { begins_with_oldest_version: true, ..plan() }).await;
-        let writer = connect(rig, &dir).await;
-        assert!(is_dirty(&writer, writer.open_to_write("f").await).await);
     });
 }
 

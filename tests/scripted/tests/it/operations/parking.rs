@@ -243,23 +243,6 @@ fn a_primary_that_becomes_a_backup_keeps_its_cache() {
     });
 }
 
-/// Otherwise a rollback would find devices that it can't open.
-#[test]
-fn nothing_is_parked_in_a_cluster_of_version_1() {
-    run(async |rig| {
-        let mut plan = ClusterPlan { begins_with_oldest_version: true, ..fixed_machines(2, 2) };
-        plan.timings.finish_upgrade_after_ms = 3_600_000;
-        let (inode, data, a) = start_with_cached_file(rig, plan).await;
-        kill_primary(rig, inode, &a).await;
-        a.start();
-        rig.cluster().wait_until_settled().await;
-        assert_eq!(clean_and_parked_bytes(&a), (0, 0));
-        let superblock = a.devices().expect("a node").peek(0, 0, 128);
-        assert_eq!(superblock[120..], [0; 8], "no feature bit");
-        expect_file(rig, &data).await;
-    });
-}
-
 #[test]
 fn a_clear_fails_while_a_node_is_away_and_leaves_no_byte_when_repeated() {
     run(async |rig| {

@@ -192,13 +192,3 @@ fn a_drained_node_is_removed_at_once() {
         wait_for("its removal", 10 * SECOND, is_removed).await;
     });
 }
-
-/// A rollback must find the cluster as release 0.1.0 would have left it.
-#[test]
-fn in_cluster_version_1_a_node_leaves_for_good() {
-    run(async |rig| {
-        rig.start(ClusterPlan { begins_with_oldest_version: true, ..fixed_machines(2, 1) }).await;
-        rig.cluster().nodes()[0].stop().await;
-        assert_eq!(rig.status().await.map.nodes.len(), 1);
-    });
-}
