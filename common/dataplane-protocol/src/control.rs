@@ -120,7 +120,7 @@ pub enum ControlRequest {
     /// a flush. The group was reassigned to other cores in the given epoch. This node may have been
     /// unreachable then, and so may never have acknowledged the change (R24).
     ///
-    /// The `bool` is true if this core was in sync until that epoch. Only nodes of 0.1.0 use it.
+    /// The `bool` is unused, and `false`.
     ///
     /// Reply `Done`. Reply `Refused` if the core's own cluster map lists the core as a member in
     /// that epoch or a later one.

@@ -139,13 +139,9 @@ impl World {
             }
         }
         let due: Vec<_> = self.discards.extract_if(.., |d| d.0 <= now).collect();
-        for (_, n, pg, epoch, was_in_sync) in due {
+        for (_, n, pg, epoch) in due {
             self.tally.discards += 1;
-            self.send_control(
-                n,
-                &ControlRequest::DiscardPg(pg, epoch, was_in_sync),
-                Purpose::Unchecked,
-            );
+            self.send_control(n, &ControlRequest::DiscardPg(pg, epoch, false), Purpose::Unchecked);
         }
     }
 

@@ -97,12 +97,10 @@ impl World {
     pub fn drop_member(&mut self, at: usize, gone: CoreRef) {
         if self.map.pgs[at].primary() != Some(gone) && self.may_leave(at, gone) {
             self.tally.planned_drops += 1;
-            self.was_in_sync = self.map.pgs[at].members.contains(&gone);
             self.change(at, |e| {
                 e.members.retain(|m| *m != gone);
                 e.syncing.retain(|m| *m != gone);
             });
-            self.was_in_sync = false;
         }
     }
 
@@ -117,7 +115,7 @@ impl World {
         for m in before {
             if !entry.members.contains(&m) && !entry.syncing.contains(&m) {
                 let due = self.now + self.rng.random_range(0..1500);
-                self.discards.push((due, m.node.0, PgId(pg as u16), entry.epoch, self.was_in_sync));
+                self.discards.push((due, m.node.0, PgId(pg as u16), entry.epoch));
             }
         }
         self.trace(|| format!("map {}: group {pg} {entry:?}", self.map.version));

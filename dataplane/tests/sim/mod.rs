@@ -98,9 +98,7 @@ pub struct World {
     /// Faults that follow others, and their times.
     soon: Vec<(u64, faults::Soon)>,
     /// Orders to drop a group: the time of delivery, the node, the group and the epoch.
-    discards: Vec<(u64, u32, PgId, PgEpoch, bool)>,
-    /// The member that is being dropped by plan was in-sync.
-    was_in_sync: bool,
+    discards: Vec<(u64, u32, PgId, PgEpoch)>,
     /// Unanswered requests of clients and the leader, each with its node.
     asked: BTreeMap<u64, (u32, Purpose)>,
     /// Header and body of each reply to [`Purpose::Collected`].
@@ -139,7 +137,6 @@ impl World {
             hand_overs: BTreeMap::new(),
             soon: Vec::new(),
             discards: Vec::new(),
-            was_in_sync: false,
             slow_links: BTreeSet::new(),
             flaky_links: BTreeSet::new(),
             event: 0,

@@ -237,7 +237,7 @@ impl GroupMover {
         counter.map(increment_counter);
         match step {
             PgMembershipChange::Surplus(old) => {
-                let how = PgDataCleanupMode::Discard { was_in_sync: group.members.contains(&old) };
+                let how = PgDataCleanupMode::Discard;
                 self.nodes.pg_migrations.state().ex_members_to_clean_up.push((pg, old, how));
                 self.context.loop_wakeups.former_pg_member_cleanup_due.notify_one();
             }
@@ -400,7 +400,7 @@ impl GroupMover {
         // A member that was still catching up must drop its dirty data, too (`Discard`).
         let how = |m| match group.members.contains(&m) {
             true => PgDataCleanupMode::Release,
-            false => PgDataCleanupMode::Discard { was_in_sync: false },
+            false => PgDataCleanupMode::Discard,
         };
         self.nodes
             .pg_migrations
@@ -464,9 +464,7 @@ impl GroupMover {
         }
         let release = match how {
             PgDataCleanupMode::Release => ControlRequest::ReleasePg(pg, group.epoch),
-            PgDataCleanupMode::Discard { was_in_sync } => {
-                ControlRequest::DiscardPg(pg, group.epoch, was_in_sync)
-            }
+            PgDataCleanupMode::Discard => ControlRequest::DiscardPg(pg, group.epoch, false),
         };
         if let Err(e) = self.nodes.send_control_request(map, former_member, &release).await {
             tracing::debug!(%pg, error = %e, "releasing a group failed");

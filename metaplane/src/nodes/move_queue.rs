@@ -34,9 +34,9 @@ pub(crate) enum PgDataCleanupMode {
     Release,
     /// The node that left the placement group drops the group's clean and dirty data. Nothing is
     /// lost:
-    /// - If `was_in_sync` is true, the remaining members have the dirty data.
+    /// - If the node was in sync, the remaining members have the dirty data.
     /// - Otherwise the node's backfill hadn't finished, so it had only a partial copy.
-    Discard { was_in_sync: bool },
+    Discard,
 }
 
 #[derive(Debug, Default)]
