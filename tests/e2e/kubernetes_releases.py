@@ -179,9 +179,11 @@ def test_helm_upgrades_the_previous_release_under_load_with_a_rollback():
             kubectl("label", "node", f"node{n}", f"topology.kubernetes.io/zone={zone}")
         kube.script("import", upgrades.PREVIOUS / "image.tar")
         values = {"data.nodes": 2, "meta.config.timings.flush_after_ms": 30_000}
+        # An upgrade with the chart's default must keep the policy of an existing class.
+        values["driver.reclaimPolicy"] = "Delete"
         kube.install(values, source=upgrades.PREVIOUS / "source")
         everyone = [kube.Writer(), *writers_of_the_previous_release()]
-        upgrade = ("upgrade", {}, "--reset-then-reuse-values"), old + 1
+        upgrade = ("upgrade", {"driver.reclaimPolicy": ""}, "--reset-then-reuse-values"), old + 1
         rollback = ("rollback", {}), old
         for command, version in upgrade, rollback, upgrade:
             with writers.all_write_during(everyone, f"helm {command[0]}"):
@@ -193,9 +195,8 @@ def test_helm_upgrades_the_previous_release_under_load_with_a_rollback():
             ebb("upgrade", "finish")
             expected = "a, b, c; any one of them may be lost"
             wait_for(expected, lambda: expected in ebb("zone"), pause=1)
-        copy = get("secret", "-n", "kube-system", "ebb-ebb-key")["data"]
-        check(not copy.get("key"), "the plugin's namespace still has the key")
-        check("(no id)" in ebb("token", "list"), "the old mount keeps its token")
+        secrets = [secret.get("data", {}) for secret in get("secrets", "-n", "kube-system")]
+        check(not any(data.get("key") for data in secrets), "the plugin's namespace has the key")
         status = json.loads(ebb("--json", "upgrade"))
         check(status["older_client_count"] == 2, f"the old mount and the old wheel: {status}")
         a_multipart_upload_outlives_its_gateway_pod()

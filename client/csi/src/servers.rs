@@ -57,8 +57,7 @@ pub(crate) struct FuseMountSpec {
     pub(crate) token: String,
     /// Only options that the previous release's `ebb mount` knows, because it may get them.
     pub(crate) options: String,
-    /// The paths that the server fetches into the local cache at its start. Release 0.1.0 ignores
-    /// and forgets them.
+    /// The paths that the server fetches into the local cache at its start.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) warm_paths: Vec<String>,
 }
@@ -74,15 +73,14 @@ pub(crate) enum MounterIpcMessage {
     /// Passes a FUSE mount to the other process, along with the descriptors of the mount's
     /// `/dev/fuse` and journal file. The CSI node plugin sends this message to have the mounter
     /// process run a FUSE server for the mount. The mounter sends it after `Hello`, to report the
-    /// mounts that it already has. The plugin repeats it with each renewed token, which release
-    /// 0.1.0 ignores.
+    /// mounts that it already has. The plugin repeats it with each renewed token.
     Mount(FuseMountSpec),
     /// Tells the CSI node plugin that the list of existing mounts is complete. The mounter process,
     /// which runs the FUSE servers, begins each connection with `Hello`, one `Mount` for each of
     /// its mounts, and then this message.
     ///
     /// If the mounter offers passthrough, a listening socket comes with the message. The plugin
-    /// answers the servers' requests for backing files there. Release 0.1.0 closes the socket.
+    /// answers the servers' requests for backing files there.
     Listed,
     /// Tells the CSI node plugin that the mount with this id was aborted, because its FUSE server
     /// kept failing. The sender is the mounter process, which runs the FUSE servers.

@@ -79,9 +79,6 @@
 {{- fail "each of data.copies needs a node: allow more nodes, or set data.copies=1" }}
 {{- end }}
 
-{{- if hasSuffix ":0.1.0" .Values.image }}
-{{- fail "this chart needs a newer image: upgrade with --reset-then-reuse-values, and set `image`" }}
-{{- end }}
 {{- if and .Values.secret (has (.Values.driver.secret | default "") (list "" .Values.secret)) }}
 {{- fail "each machine could read `secret`: move its entry `mounter` to a Secret of its own, and set driver.secret" }}
 {{- end }}

@@ -182,7 +182,6 @@ spec:
         {{- with $driver.cache.size }}
         - --mount-options=cache_dir=/cache,cache_size={{ . }}B
         {{- end }}
-        # These are no arguments, because an image of the previous release would refuse them.
         env:
         - {name: EBB_MOUNTER_MEMORY, valueFrom: {resourceFieldRef: {resource: requests.memory}}}
         - {name: EBB_MOUNTER_MOUNTS, value: "{{ int ($driver.mountsPerMachine | default 4) }}"}
@@ -225,8 +224,6 @@ spec:
       {{- end }}
       securityContext: {runAsUser: 0, runAsGroup: 0, seccompProfile: {type: RuntimeDefault}}
       serviceAccountName: {{ $unique }}-plugin
-      # Without this old alias, a rollback would leave the account's name in the pod.
-      serviceAccount: {{ $unique }}-plugin
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 3600
       {{- $socket := printf "%s/plugins/%s/socket" $driver.kubelet $driver.name }}
