@@ -300,17 +300,3 @@ fn a_writer_does_not_wait_for_the_holder_that_has_moved_its_file() {
     assert_eq!(w.read().list_delegated_dir(a, d), Ok(None), "the holder must not know the size");
     w.close(file).expect("closed");
 }
-
-/// R171: a return can delay changes only of inodes that its session had by delegation.
-#[test]
-fn a_grace_period_is_only_for_inodes_of_a_sessions_own_delegations() {
-    let (mut w, a, b, d) = delegated();
-    let outside = w.mkdir(b, ROOT, "outside").expect("mkdir");
-    let below = w.mkdir(a, d, "below").expect("mkdir");
-    let file = w.create(a, d, "second").expect("create").inode;
-    let all = [ROOT, d, outside, below, file, InodeId(d.0 + 1_000_000)];
-    assert_eq!(w.read().filter_inodes_delegated_to(a, &all), Ok(vec![d, file]));
-    assert_eq!(w.read().filter_inodes_delegated_to(b, &all), Ok(vec![]));
-    w.give_back(a, d);
-    assert_eq!(w.read().filter_inodes_delegated_to(a, &all), Ok(vec![]));
-}

@@ -469,7 +469,7 @@ impl MetadataShardService {
                 } else {
                     recall_exempt
                 };
-                let command = CommandId::Request(session, request_sequence);
+                let command = CommandId(session, request_sequence);
                 let _exemption =
                     self.voter.leases().exempt_dirs_from_recall(command, session, recall_exempt);
                 let call =

@@ -90,32 +90,6 @@ impl StateReader<'_> {
         })
     }
 
-    /// Returns those inodes of `all` that `session` may change locally. These are the directories
-    /// delegated to the session, the files in them, and unused inode numbers that are reserved for
-    /// the session's local creates.
-    pub fn filter_inodes_delegated_to(
-        &self,
-        session: SessionId,
-        all: &[InodeId],
-    ) -> FsResult<Vec<InodeId>> {
-        let Some(record) = self.session(session)? else { return Ok(Vec::new()) };
-        let mut own = Vec::new();
-        for id in all {
-            let is_own = match self.find_inode(*id)? {
-                Some(n) if n.is_dir() => self.delegation_holder(&n)? == Some(session),
-                Some(n) => {
-                    self.delegation_holder_by_id_except(n.parent, SessionId(0))? == Some(session)
-                }
-                None => record
-                    .delegation_state
-                    .reserved_inodes
-                    .contains(id.with_pg_pool_and_shard_bits(0).0),
-            };
-            own.extend(is_own.then_some(*id));
-        }
-        Ok(own)
-    }
-
     /// Whether a directory and its parent have the same delegation holder; also `true` if neither
     /// is delegated. A client needs both delegations to change the directory's mode and owner
     /// locally. Without the parent's delegation, other clients could list the parent and see

@@ -216,16 +216,6 @@ impl StateReader<'_> {
         Ok(dirs)
     }
 
-    /// Returns the inodes that the prepared rename transaction `tx` moves to another metadata
-    /// shard.
-    pub fn inodes_moved_by_transaction(&self, tx: u128) -> FsResult<BTreeSet<InodeId>> {
-        let Some(prepared) = self.prepared_rename(tx)? else { return Ok(BTreeSet::new()) };
-        let Some(root) = self.find_inode(prepared.subtree_root)? else {
-            return Ok(BTreeSet::new());
-        };
-        Ok(BTreeSet::from_iter(self.subtree_inodes(&root)?))
-    }
-
     /// Number of renames from other shards so far.
     pub fn incoming_cross_shard_rename_count(&self) -> FsResult<u64> {
         self.counter(StateCounter::Renames)

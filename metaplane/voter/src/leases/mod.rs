@@ -47,15 +47,7 @@ pub type PendingInvalidationIds = Vec<u64>;
 /// Links a Raft command to the client request that caused it, so that the lease tables know which
 /// client sent the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum CommandId {
-    /// The command carries out a client's mutation, which has this session and request sequence
-    /// number. This is the usual case.
-    Request(SessionId, Sequence),
-    /// The command prepares or finishes a client's rename between metadata shards, in the source
-    /// shard. That shard never gets the client's request, so the rename's transaction id identifies
-    /// the command.
-    Transaction(u128),
-}
+pub struct CommandId(pub SessionId, pub Sequence);
 
 /// The table of clients' leases on cached metadata, shared by the tasks that apply commands and
 /// those that reply.

@@ -10,7 +10,7 @@ use super::layers::{KeyValuePair, LayeredKvStore};
 use super::state::redb_to_io_error;
 use crate::leases::{CommandId, PendingInvalidationIds, SharedCacheLeases};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::command::{PrepareCrossShardRename, ShardCommand};
+use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::{Command, CommandReply};
 use ebb_namespace::{Kv, KvRead, NamespaceStateMachine, footprint};
 use redb::{ReadOnlyTable, StorageError};
@@ -146,12 +146,8 @@ fn client_request_of(command: &Command) -> Option<CommandId> {
     match command {
         Command::Client { session, sequence, .. }
         | Command::Shard(ShardCommand::Commit { session, sequence, .. }) => {
-            Some(CommandId::Request(*session, *sequence))
+            Some(CommandId(*session, *sequence))
         }
-        Command::Shard(
-            ShardCommand::Prepare(PrepareCrossShardRename { transaction_id, .. })
-            | ShardCommand::Finish(transaction_id, _),
-        ) => Some(CommandId::Transaction(*transaction_id)),
         _ => None,
     }
 }
