@@ -82,10 +82,12 @@ pub enum HeartbeatError {
     Refused(String),
     /// The metadata plane has removed this node from the cluster, so the data on the node's devices
     /// no longer belongs to the cluster.
-    #[error("the metadata plane refuses this node: {why}")]
+    #[error(
+        "the metadata plane refuses this node: it was given up or removed, or the metadata that \
+         knew it was lost. Its devices may have the only copy of data that S3 lacks, so keep them. \
+         To join as a new node, move its directory away, or give it other devices"
+    )]
     Removed {
-        /// A message for the operator: why the metadata plane refuses the node, and what to do.
-        why: String,
         /// Whether the removed node's devices may hold the only copy of some dirty data. At its
         /// start, a removed node normally erases its devices and joins as a new node. If this is
         /// `true`, it does so only if it finds no dirty data on them.
@@ -139,12 +141,11 @@ pub(crate) async fn register(
             Ok(Response::Node(Err(FsError::Again { .. }))) => {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await
             }
-            Ok(Response::Node(Err(FsError::NotPermitted(why)))) if who.known_node_id.is_some() => {
-                return Err(HeartbeatError::Removed { why, may_be_needed: true });
+            Ok(Response::Node(Err(FsError::NotPermitted(_)))) if who.known_node_id.is_some() => {
+                return Err(HeartbeatError::Removed { may_be_needed: true });
             }
             Ok(Response::Node(Err(FsError::Stale))) if who.known_node_id.is_some() => {
-                let why = "it was removed, and other nodes have its groups".to_owned();
-                return Err(HeartbeatError::Removed { why, may_be_needed: false });
+                return Err(HeartbeatError::Removed { may_be_needed: false });
             }
             Ok(Response::Node(Err(FsError::NotSupported(why)))) => {
                 return Err(HeartbeatError::Refused(why));

@@ -154,7 +154,7 @@ pub async fn run_in<E: NodeEnvironment>(
             () = &mut shutdown => return Ok(()),
         };
         match registered {
-            Err(HeartbeatError::Removed { may_be_needed, .. })
+            Err(HeartbeatError::Removed { may_be_needed })
                 if !may_be_needed || files.iter().all(PreparedDeviceFile::has_no_dirty_data) =>
             {
                 tracing::info!("this node was removed, and has only copies: it begins anew");

@@ -221,7 +221,7 @@ fn print_abandon_report(node: u32, r: &NodeAbandonReport) -> Result<(), CliError
     let files = crate::files::revert::print_files_that_lose_data(r)?;
     match r.done {
         true => output::print_line(&format!(
-            "node {node} was given up: {files}. Delete its directory before you start it again"
+            "node {node} was given up: {files}. Move its directory away before you start it again"
         )),
         false => output::print_line(&format!(
             "node {node} has {} groups. If you give it up, {files}. \

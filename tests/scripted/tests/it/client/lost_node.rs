@@ -205,7 +205,7 @@ fn clean_files_are_served_by_a_replacement_and_dirty_ones_wait_until_they_are_gi
 
         // The old store can't join again. After it was deleted, the node can.
         let refused = node.start().await.expect("it ends").expect_err("it is refused");
-        assert!(refused.to_string().contains("wipe its directory"), "{refused}");
+        assert!(refused.to_string().contains("move its directory away"), "{refused}");
         node.wipe();
         drop(node.start());
         until("the wiped store joins", || async {
