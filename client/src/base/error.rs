@@ -21,7 +21,8 @@ pub enum ClientError {
     /// The cluster key does not match.
     #[error("{0}")]
     WrongKey(String),
-    /// The metadata servers are two or more releases apart from this client.
+    /// The metadata servers are two or more releases apart from this client, or so is the cluster
+    /// version.
     #[error("{0}")]
     Version(String),
     /// A read from a data node, or a write to one, has failed or timed out.

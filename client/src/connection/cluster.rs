@@ -25,7 +25,10 @@ use crate::metadata_cache::shared::MetadataCache;
 use crate::queue::{ChangeQueue, ClusterLink, SharedQueue};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::CallerRole;
-use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
+use ebb_dataplane_protocol::version::UnsupportedVersion;
+use ebb_dataplane_protocol::{
+    ClusterId, ClusterMap, InodeId, MapVersion, ProtocolVersion, RequestId, SessionId,
+};
 use ebb_metaplane_protocol::shards::shard_of_request;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
@@ -151,6 +154,11 @@ impl Cluster {
                 };
         }
         let session = Session::open(&meta, earlier, label, config.call_timeout).await?;
+        // Servers of the previous release may not have finished the upgrade before that.
+        if meta.cluster_version() < ProtocolVersion::OLDEST_PEER {
+            let unsupported = UnsupportedVersion(meta.cluster_version());
+            return Err(ClientError::Version(format!("the cluster {unsupported}")));
+        }
         let buffer_scale = BufferScale::new(config.buffer_scale_limit);
         let cluster_map_cache = ClusterMapCache::new(buffer_scale.clone());
         cluster_map_cache
