@@ -68,10 +68,10 @@ def upgrade_status(c):
     return json.loads(c.ebb("upgrade", "--json").stdout)
 
 
-def log_versions(c):
-    """The oldest protocol version in the log of each voter, of all shards."""
+def recorded_versions(c):
+    """The cluster version in the directory of each voter, of all shards."""
     identities = (json.loads(path.read_text()) for path in c.dir.glob("meta*/**/voter.json"))
-    return [identity.get("log_version", 1) for identity in identities]
+    return [identity["cluster_version"] for identity in identities]
 
 
 def serve_by_hand(c, program, kind, name):
@@ -360,22 +360,18 @@ def test_the_previous_release_is_upgraded_under_load_with_a_rollback():
             check_time(longest_call(writers) <= 3, f"a call took {longest_call(writers):.1f} s")
             check(upgrade_status(c)["cluster_version"] == before, "the version has risen")
         check(0 < upgrade_status(c)["finishes_in_ms"] <= 3_600_000, f"{upgrade_status(c)}")
-        new_command = ("zone", "set", "a", "--node", "node-1", "--meta", 1)
-        refused(c.ebb(*new_command, ok=False), 1, "needs protocol version 2", "finish the upgrade")
         c.ebb("upgrade", "hold")
         check(upgrade_status(c)["finishes_in_ms"] is None, f"{upgrade_status(c)}")
-        check(log_versions(c) == [before] * 6, f"before the finish: {log_versions(c)}")
+        check(recorded_versions(c) == [before] * 6, f"before the finish: {recorded_versions(c)}")
         with all_write_during(writers, "the finish"):
             c.ebb("upgrade", "finish")
-            wait_for("the purge of each log", lambda: log_versions(c) == [after] * 6)
-        snapshot_dirs = {path.parent for path in c.dir.glob("meta*/**/*.snapshot")}
-        check(len(snapshot_dirs) == 6, f"a voter has no snapshot: {snapshot_dirs}")
+            wait_for("each voter's raise", lambda: recorded_versions(c) == [after] * 6)
         status = upgrade_status(c)
         check(status["cluster_version"] == after and not status["is_held"], f"{status}")
         check(status["older_client_count"] == 2, f"the old mount and the old wheel: {status}")
         check(cached_bytes_are_hit(c, old_mount, data), "the cache is cold")
-        with all_write_during(writers, "a map with a new field"):
-            c.ebb(*new_command)
+        with all_write_during(writers, "a map of the new version"):
+            c.ebb("zone", "set", "a", "--node", "node-1", "--meta", 1)
             c.ebb("scale", 3, "--wait")
         subprocess.check_output([old, "status"], env=c.env())
         with all_write_during(writers, "a rollback that is too late"):
@@ -429,12 +425,9 @@ def test_old_servers_that_return_after_an_upgrade_end_and_change_nothing():
             c.ebb("upgrade", "finish")
             refused(serve_by_hand(c, old, "meta", name), 1, *advice)
             c.kill9("node-1")
-            # If the node has heard of the new version before its kill, its store says so first.
-            ended = serve_by_hand(c, old, "data", "node-1")
-            is_marked = "the store uses features" in ended.stderr
-            refused(ended, 1, *(["It is left as it is"] if is_marked else advice))
+            refused(serve_by_hand(c, old, "data", "node-1"), 1, *advice)
         wait_for("the servers", lambda: all(s["is_up"] for s in upgrade_status(c)["servers"]))
-        wait_for("the purge of each log", lambda: log_versions(c) == [after] * 3)
+        wait_for("each voter's raise", lambda: recorded_versions(c) == [after] * 3)
         # Now the voter's directory has the version.
         directory = Path(tomllib.loads((c.dir / f"run/{name}.toml").read_text())["dir"])
         with harness.paused_process(c.pid("controller")):
