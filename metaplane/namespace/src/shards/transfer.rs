@@ -33,7 +33,6 @@ use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FsError, FsResult, RetryReason, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// Maximum number of inodes that one rename moves to another metadata shard. The inodes travel in
 /// one Raft log entry, so `CROSS_SHARD_RENAME_BYTES_MAX` also limits their encoded size. A larger
