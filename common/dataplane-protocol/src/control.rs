@@ -496,6 +496,17 @@ pub enum ControlReply {
     FileUsage(FileUsage, Option<ChunkIndex>),
 }
 
+crate::reply_accessors! { ControlReply:
+    into_done -> () { Done {} => () }
+    into_sealed -> Vec<WriteGenerationSealReply> { Sealed(items) => items }
+    into_part -> S3UploadOutcome { Part(outcome) => outcome }
+    into_windows -> Vec<DedupEntry> { Windows(entries) => entries }
+    into_pg -> PgDirtyState { Pg(state) => state }
+    into_usage_scan -> FileUsageScanPage { UsageScan(page) => page }
+    into_stats -> CoreStats { Stats(stats) => stats }
+    into_file_usage -> (FileUsage, Option<ChunkIndex>) { FileUsage(usage, next) => (usage, next) }
+}
+
 /// The position in a paged listing of the files on a data node core, and of the space that each
 /// takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]

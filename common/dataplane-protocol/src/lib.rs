@@ -16,7 +16,7 @@
 //! `body`, and for bulk data a `payload`, which is received directly into an aligned buffer.
 //! Frequent requests have fixed little-endian bodies ([`data`]). All others use `rkyv` and are
 //! validated on arrival ([`codec`]). Every port starts with the same handshake ([`auth`], I12),
-//! which also agrees on a protocol [`version`].
+//! which also agrees on a protocol [`version`]. A caller names the [`reply`] that it expects.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -42,6 +42,7 @@ pub mod read_many;
 #[cfg(feature = "testing")]
 pub mod released;
 pub mod replica;
+pub mod reply;
 #[cfg(feature = "testing")]
 pub mod seeds;
 pub mod share;
@@ -59,5 +60,6 @@ pub use grant::{
 pub use header::{Header, Opcode};
 pub use ids::*;
 pub use map::{ClusterMap, ClusterMapUpdate, CoreRef, NodeInfo, NodeState, PgEntry, StorageMedium};
+pub use reply::WrongReply;
 pub use status::ReplyStatus;
 pub use version::{Program, ProtocolVersion, VersionRange};

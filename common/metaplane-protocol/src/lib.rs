@@ -21,6 +21,7 @@
 //! The other modules:
 //!
 //! - [`query`]: the calls that read metadata.
+//! - `reply`: the accessors that take the payload out of a reply.
 //! - [`node`]: the calls of data nodes.
 //! - [`admin`]: the calls of operators, with their data in [`bill`], [`check`], [`dump`],
 //!   [`history`], [`keep`], [`upgrade`], [`warm`] and [`warning`].
@@ -51,6 +52,7 @@ pub mod object;
 pub mod op;
 pub mod placement;
 pub mod query;
+mod reply;
 pub mod retry;
 pub mod rights;
 pub mod shards;

@@ -105,7 +105,7 @@ impl Lookups {
                         let inodes = known().map(|e| e.attr.inode).chain([dir]);
                         lease = self.grant_readdir_page_lease(session, inodes);
                     }
-                    Ok((page, (prefix, listing), delegation_holder, changing, lease))
+                    FsResult::Ok((page, (prefix, listing), delegation_holder, changing, lease))
                 })
                 .await
                 .map_err(fs_error)??;

@@ -56,7 +56,7 @@ impl StateReader<'_> {
     /// Returns the desired number of members of each placement group, and the number of in-sync
     /// members that a write needs.
     pub fn replica_and_min_in_sync_counts(&self) -> FsResult<(u8, u8)> {
-        let get = |c| Ok(self.counter(c)?.clamp(1, u64::from(u8::MAX)) as u8);
+        let get = |c| FsResult::Ok(self.counter(c)?.clamp(1, u64::from(u8::MAX)) as u8);
         Ok((get(StateCounter::Replicas)?, get(StateCounter::MinInSync)?))
     }
 }
