@@ -8,7 +8,7 @@
 
 use crate::BenchError;
 use ebb_dataplane_protocol::auth::CallerRole;
-use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
+use ebb_dataplane_protocol::control::ControlRequest;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef};
 use ebb_rpc::Credential;
 use ebb_rpc::{CallerIdentity, Connection};
@@ -97,14 +97,10 @@ impl Journals {
         let mut sum = Counted::default();
         for core in &self.cores {
             let reply = core.send_control_request(&ControlRequest::Stats, TIMEOUT).await;
-            match reply.map_err(|e| BenchError::Journal(e.to_string()))? {
-                ControlReply::Stats(stats) => {
-                    sum.batches += stats.journal_batches;
-                    sum.mutations += stats.journal_records;
-                    sum.dram_hits += stats.dram_hits;
-                }
-                other => return Err(BenchError::Journal(format!("unexpected reply {other:?}"))),
-            }
+            let stats = reply.map_err(|e| BenchError::Journal(e.to_string()))?.into_stats()?;
+            sum.batches += stats.journal_batches;
+            sum.mutations += stats.journal_records;
+            sum.dram_hits += stats.dram_hits;
         }
         Ok(sum)
     }

@@ -45,6 +45,9 @@ pub enum BenchError {
     /// A request to S3 failed.
     #[error(transparent)]
     S3(#[from] ebb_bucket::S3Error),
+    /// A server's reply doesn't fit the call.
+    #[error(transparent)]
+    WrongReply(#[from] ebb_dataplane_protocol::WrongReply),
     /// The options don't fit together.
     #[error("{0}")]
     Plan(String),

@@ -1,5 +1,6 @@
 //! Errors of a local cluster, each with advice for the operator.
 
+use ebb_dataplane_protocol::WrongReply;
 use std::path::PathBuf;
 
 /// An error of the controller while it sets up, runs or resizes a cluster.
@@ -52,6 +53,12 @@ pub enum ControllerError {
     /// The metadata plane refused a call.
     #[error("the metadata plane refused: {0}")]
     Refused(#[from] ebb_metaplane_protocol::FsError),
+}
+
+impl From<WrongReply> for ControllerError {
+    fn from(e: WrongReply) -> Self {
+        Self::Refused(e.into())
+    }
 }
 
 impl ControllerError {

@@ -18,7 +18,7 @@ use crate::sizer::{Autoscaler, NodeProvisioningLimits};
 use ebb_dataplane_protocol::auth::CallerRole as PeerRole;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, StorageMedium};
 use ebb_metaplane_protocol::admin::{AutoscaleLimits, VoterRole};
-use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, MetaClient};
 use nix::fcntl::{Flock, FlockArg};
@@ -505,10 +505,7 @@ pub async fn fetch_cluster_status_with_timeout(
     meta: &MetaClient,
     timeout: Duration,
 ) -> Result<ClusterStatus, Error> {
-    match admin_call_with_timeout(meta, AdminCall::Status, timeout).await? {
-        AdminReply::Status(status) => Ok(*status),
-        other => Err(unexpected_reply_error(&other)),
-    }
+    Ok(admin_call_with_timeout(meta, AdminCall::Status, timeout).await?.into_status()?)
 }
 
 /// Returns the labels of the mounts' sessions, up to 1,000: of the mounts on `dir`, on any machine,
@@ -521,10 +518,7 @@ pub async fn fetch_mount_labels(
     let rest = dir.map(|dir| format!("{dir}, pid")).unwrap_or_default();
     let call =
         AdminCall::Labels { prefix: format!("mount on {rest}"), is_cluster_key_required: false };
-    match admin_call_with_timeout(meta, call, timeout).await? {
-        AdminReply::Labels(labels) => Ok(labels),
-        other => Err(unexpected_reply_error(&other)),
-    }
+    Ok(admin_call_with_timeout(meta, call, timeout).await?.into_labels()?)
 }
 
 /// Fetches the cluster's status again and again. The leader sends the placement groups only when
@@ -538,11 +532,8 @@ impl StatusPoller {
     /// Like [`fetch_cluster_status`].
     pub async fn fetch(&mut self, meta: &MetaClient) -> Result<ClusterStatus, Error> {
         let known = (self.map.incarnation, self.map.version);
-        let mut status =
-            match send_admin_call(meta, AdminCall::PollStatus(known.0, known.1)).await? {
-                AdminReply::Status(status) => *status,
-                other => return Err(unexpected_reply_error(&other)),
-            };
+        let call = AdminCall::PollStatus(known.0, known.1);
+        let mut status = send_admin_call(meta, call).await?.into_status()?;
         if (status.map.incarnation, status.map.version) == known {
             status.map.clone_from(&self.map);
         } else {
@@ -563,14 +554,7 @@ pub async fn admin_call_with_timeout(
     call: AdminCall,
     timeout: Duration,
 ) -> Result<AdminReply, Error> {
-    match meta.call(&Request::Admin(call), timeout).await? {
-        Response::Admin(result) => Ok(result?),
-        other => Err(unexpected_reply_error(&other)),
-    }
-}
-
-fn unexpected_reply_error(reply: &dyn std::fmt::Debug) -> Error {
-    Error::Refused(ebb_metaplane_protocol::FsError::Io(format!("unexpected reply {reply:?}")))
+    Ok(meta.call(&Request::Admin(call), timeout).await?.into_admin()??)
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use ebb_dataplane_protocol::replica::{
 };
 use ebb_dataplane_protocol::{
     ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, Program, ProtocolVersion,
-    StorageMedium,
+    StorageMedium, WrongReply,
 };
 use ebb_metaplane_protocol::node::CachedPg;
 use ebb_metaplane_protocol::{
@@ -151,7 +151,10 @@ pub(crate) async fn register(
                 return Err(HeartbeatError::Refused(why));
             }
             Ok(Response::Node(Err(e))) => return Err(HeartbeatError::Refused(e.to_string())),
-            Ok(other) => return Err(HeartbeatError::Refused(format!("it answered {other:?}"))),
+            Ok(other) => {
+                let wrong = WrongReply::new("NodeReply::Registered", &other);
+                return Err(HeartbeatError::Refused(wrong.to_string()));
+            }
             Err(
                 e @ (RpcError::WrongKey { .. } | RpcError::Version { .. } | RpcError::Malformed(_)),
             ) => {

@@ -184,14 +184,6 @@ pub(crate) fn retry_later_error(why: &str) -> FsError {
     FsError::Again { retry_after_ms: 500, why: why.to_owned() }
 }
 
-/// The error for a reply whose variant doesn't fit the command.
-pub(crate) fn unexpected_reply_error(reply: &CommandReply) -> FsError {
-    match reply {
-        CommandReply::Refused(why) => FsError::Invalid(why.clone()),
-        other => FsError::Io(format!("the state machine answered {other:?}")),
-    }
-}
-
 /// When each session's last watch call came to this shard. Unlike a renewal, this is never assumed.
 #[derive(Debug, Default)]
 pub(crate) struct SessionContacts(Mutex<HashMap<SessionId, UnixNanos>>);
@@ -244,10 +236,7 @@ impl ShardContext {
     /// refuses the command, returns `FsError::Invalid`: that means a bug, or a race after which the
     /// caller retries.
     pub(crate) async fn submit_server_command(&self, command: Command) -> FsResult<CommandReply> {
-        match self.submit_command(command).await? {
-            CommandReply::Refused(why) => Err(FsError::Invalid(why)),
-            reply => Ok(reply),
-        }
+        self.submit_command(command).await?.unless_refused()
     }
 
     /// Raises this shard's cluster version, if another shard has named a higher one. Call this

@@ -5,9 +5,7 @@ use crate::base::{ShardContext, fs_error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_metaplane_protocol::admin::VoterStatus;
-use ebb_metaplane_protocol::shards::{
-    ShardCall, ShardIdentity, ShardReply, unexpected_shard_reply_error,
-};
+use ebb_metaplane_protocol::shards::{ShardCall, ShardIdentity, ShardReply};
 use ebb_metaplane_protocol::{FsError, FsResult, Request, Response};
 use ebb_rpc::{CallerIdentity, LeaderClient};
 use futures::future::join_all;
@@ -94,10 +92,8 @@ impl ShardContext {
             ShardCall::Prepare(..) => CROSS_SHARD_RENAME_PREPARE_TIMEOUT,
             _ => SHARD_CALL_TIMEOUT,
         };
-        match self.send_request_to_shard_leader(shard, &Request::Shard(call), timeout).await? {
-            Response::Shard(reply) => reply,
-            other => Err(FsError::Io(format!("unexpected reply of a metadata shard: {other:?}"))),
-        }
+        let request = Request::Shard(call);
+        self.send_request_to_shard_leader(shard, &request, timeout).await?.into_shard()?
     }
 
     pub(crate) async fn send_request_to_shard_leader(
@@ -150,10 +146,7 @@ impl ShardContext {
     /// Returns the status of the voters of every metadata shard, indexed by the shard's number.
     pub(crate) async fn voters_by_shard(&self) -> FsResult<Vec<Vec<VoterStatus>>> {
         let others = self.shard.other_shard_indexes().map(|shard| async move {
-            match self.call_shard_leader(shard, ShardCall::Voters).await? {
-                ShardReply::Voters(voters) => Ok(voters),
-                other => unexpected_shard_reply_error(&other),
-            }
+            Ok(self.call_shard_leader(shard, ShardCall::Voters).await?.into_voters()?)
         });
         let (own, others) = futures::join!(self.voters_of_this_shard(), join_all(others));
         [own].into_iter().chain(others).collect()

@@ -16,7 +16,7 @@ use ebb_dataplane_protocol::{
     PgEpoch, PgId, ProtocolVersion, ReplyStatus, Sequence, SessionId, SignedGrant, codec,
 };
 use ebb_metaplane_protocol::op::OpenMode;
-use ebb_metaplane_protocol::{FsError, Op, OpReply, Request, Response, SessionCall, SessionReply};
+use ebb_metaplane_protocol::{FsError, Op, Request, SessionCall};
 use ebb_rpc::Credential;
 use ebb_rpc::blocking::BlockingConnection;
 use ebb_rpc::{CallerIdentity, MetaClient};
@@ -34,10 +34,6 @@ const AGAIN_MAX: u32 = 100;
 
 fn failed(why: impl std::fmt::Display) -> BenchError {
     BenchError::Program { program: "the chunk server", why: why.to_string() }
-}
-
-fn unexpected_reply(answer: &Response) -> BenchError {
-    failed(format!("the metadata plane answered {answer:?}"))
 }
 
 /// A file that is open for reading.
@@ -76,16 +72,9 @@ impl Ours {
         );
         let label = format!("ebb bench engines, pid {}", std::process::id());
         let call = SessionCall::Open { client: u128::from_le_bytes(random()?), label };
-        let (session, ttl, pass) = match meta.call(&Request::Session(call), TIMEOUT).await {
-            Ok(Response::Session(Ok(SessionReply::Opened {
-                session,
-                ttl_ms,
-                data_node_credential,
-                ..
-            }))) => (session, Duration::from_millis(ttl_ms.max(30)), data_node_credential),
-            Ok(other) => return Err(unexpected_reply(&other)),
-            Err(e) => return Err(failed(e)),
-        };
+        let response = meta.call(&Request::Session(call), TIMEOUT).await.map_err(failed)?;
+        let (session, ttl_ms, _, pass) = response.into_session()?.map_err(failed)?.into_opened()?;
+        let ttl = Duration::from_millis(ttl_ms.max(30));
         let open = OpenMode::default();
         let request = Request::Mutate {
             session,
@@ -97,14 +86,13 @@ impl Ours {
         };
         let mut tries = 0;
         let opened = loop {
-            match meta.call(&request, TIMEOUT).await.map_err(failed)? {
-                Response::Op(Ok(OpReply::Opened(opened))) => break opened,
-                Response::Op(Err(FsError::Again { retry_after_ms, .. })) if tries < AGAIN_MAX => {
+            match meta.call(&request, TIMEOUT).await.map_err(failed)?.into_op()? {
+                Err(FsError::Again { retry_after_ms, .. }) if tries < AGAIN_MAX => {
                     tries += 1;
                     tokio::time::sleep(Duration::from_millis(u64::from(retry_after_ms.max(5))))
                         .await;
                 }
-                other => return Err(unexpected_reply(&other)),
+                reply => break reply.map_err(failed)?.into_opened()?,
             }
         };
         let grant = opened.grant.decode_unverified().map_err(failed)?;

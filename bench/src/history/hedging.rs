@@ -9,7 +9,7 @@ use super::rng::Rng;
 use super::{CallResult, Plan, worker};
 use crate::BenchError;
 use ebb_dataplane_protocol::auth::CallerRole;
-use ebb_dataplane_protocol::{HandleId, InodeId, ReplyStatus, Sequence, SessionId};
+use ebb_dataplane_protocol::{HandleId, InodeId, ReplyStatus, Sequence, SessionId, WrongReply};
 use ebb_history::client::{attr_answer, listed, opened, refused};
 use ebb_history::history::{Answer, Name, Operation};
 use ebb_metaplane_protocol::attr::SetAttr;
@@ -17,7 +17,7 @@ use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::{shard_of_request, shard_redirect_in_response};
 use ebb_metaplane_protocol::{
-    FsError, FsResult, Op, OpReply, Query, QueryReply, Request, Response, SessionCall, SessionReply,
+    FsError, FsResult, Op, OpReply, Query, QueryReply, Request, Response, SessionCall,
 };
 use ebb_rpc::{CallerIdentity, Connection, MetaClient, RpcError};
 use std::sync::Arc;
@@ -106,12 +106,16 @@ pub(super) fn query(operation: Operation) -> Query {
     }
 }
 
+fn unclear(error: WrongReply) -> CallResult {
+    CallResult::Unclear(error.to_string())
+}
+
 /// The result of a read.
 pub(super) fn result_of(reply: FsResult<QueryReply>) -> CallResult {
     match reply {
         Ok(QueryReply::Attr(attr)) => CallResult::Answer(attr_answer(&attr)),
         Ok(QueryReply::Page { entries, end }) => CallResult::Answer(listed(&entries, end)),
-        Ok(other) => CallResult::Unclear(format!("unexpected reply {other:?}")),
+        Ok(other) => unclear(WrongReply::new("attributes or a page", &other)),
         Err(e) => refused(&e),
     }
 }
@@ -130,9 +134,7 @@ impl Client {
         let label = format!("ebb bench history, hedging client {n}");
         let call = SessionCall::Open { client: u128::from_le_bytes(client), label };
         let opened = meta.call(&Request::Session(call), super::TIMEOUT).await.map_err(worker)?;
-        let Response::Session(Ok(SessionReply::Opened { session, ttl_ms, .. })) = opened else {
-            return Err(worker("no session"));
-        };
+        let (session, ttl_ms, ..) = opened.into_session()?.map_err(worker)?.into_opened()?;
         let every = Duration::from_millis(ttl_ms / 4);
         let renewing = tokio::spawn(async move {
             loop {
@@ -186,8 +188,7 @@ impl Client {
             Err(query) => {
                 let request = Request::Query { session: self.session, query };
                 return match self.call(recorder, &request, timeout).await {
-                    Ok(Response::Query(reply)) => result_of(reply),
-                    Ok(_) => CallResult::Unclear("unexpected reply".into()),
+                    Ok(response) => response.into_query().map_or_else(unclear, result_of),
                     Err(why) => CallResult::Unclear(why),
                 };
             }
@@ -199,7 +200,7 @@ impl Client {
                 self.handles.push(file.handle);
                 CallResult::Answer(opened(&file.attr, file.is_newly_created))
             }
-            Ok(Ok(_)) => CallResult::Unclear("unexpected reply".into()),
+            Ok(Ok(other)) => unclear(WrongReply::new("Done, Attr or Opened", &other)),
             Ok(Err(e)) => refused(&e),
             Err(why) => CallResult::Unclear(why),
         }
@@ -224,10 +225,9 @@ impl Client {
                 dropped_from_cache: Vec::new(),
                 recall_exempt: Vec::new(),
             };
-            match self.call(recorder, &request, timeout).await? {
-                Response::Op(Err(FsError::Elsewhere { .. })) => {}
-                Response::Op(reply) => return Ok(reply),
-                _ => return Err("unexpected reply".into()),
+            match self.call(recorder, &request, timeout).await?.into_op() {
+                Ok(Err(FsError::Elsewhere { .. })) => {}
+                reply => return reply.map_err(|e| e.to_string()),
             }
         }
     }

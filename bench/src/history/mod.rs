@@ -27,7 +27,7 @@ use crate::report::{Report, Row, ToReport};
 use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem, InodeId};
 use ebb_history::client::CallResult;
 use ebb_history::history::{Line, Operation};
-use ebb_metaplane_protocol::{AdminCall, AdminReply};
+use ebb_metaplane_protocol::AdminCall;
 use ebb_rpc::Credential;
 use record::Recorder;
 use rng::Rng;
@@ -109,10 +109,7 @@ async fn connect(
 
 /// The number of metadata shards.
 async fn shards(cluster: &Cluster) -> Result<u8, BenchError> {
-    match cluster.send_admin_call(AdminCall::Shards, TIMEOUT).await? {
-        AdminReply::Shards { count, .. } => Ok(count),
-        other => Err(worker(format!("unexpected reply {other:?}"))),
-    }
+    Ok(cluster.send_admin_call(AdminCall::Shards, TIMEOUT).await?.into_shards()?.0)
 }
 
 /// Records a history. Calls `begun` just before the clients begin.

@@ -10,8 +10,7 @@ use ebb_metaplane_protocol::op::{HANDLES_PER_RELEASE_MAX, OpenMode};
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_metaplane_protocol::{
-    AdminCall, AdminReply, FsError, FsResult, Op, OpReply, Query, QueryReply, Request, Response,
-    SessionCall, SessionReply,
+    AdminCall, AdminReply, FsError, FsResult, Op, OpReply, Query, QueryReply, Request, SessionCall,
 };
 use ebb_rpc::MetaClient;
 use futures::future::try_join_all;
@@ -32,10 +31,6 @@ pub(super) fn failed(e: impl std::fmt::Display) -> BenchError {
 
 fn refused<T>(result: FsResult<T>) -> Result<T, BenchError> {
     result.map_err(failed)
-}
-
-fn unexpected_reply() -> BenchError {
-    failed("unexpected reply")
 }
 
 /// A session with a connection of its own.
@@ -60,9 +55,7 @@ impl Client {
         let label = format!("ebb bench meta, pid {}", std::process::id());
         let call = SessionCall::Open { client: u128::from_le_bytes(random), label };
         let reply = meta.call(&Request::Session(call), TIMEOUT).await.map_err(failed)?;
-        let Response::Session(Ok(SessionReply::Opened { session, ttl_ms, .. })) = reply else {
-            return Err(unexpected_reply());
-        };
+        let (session, ttl_ms, ..) = refused(reply.into_session()?)?.into_opened()?;
         let (every, renewer) = (Duration::from_millis(ttl_ms.max(30) / 3), meta.clone());
         let renewing = tokio::spawn(async move {
             loop {
@@ -87,42 +80,28 @@ impl Client {
         };
         let begun = Instant::now();
         loop {
-            match self.meta.call(&request, TIMEOUT).await.map_err(failed)? {
-                Response::Op(Err(FsError::Again { retry_after_ms, .. }))
-                    if begun.elapsed() < TIMEOUT =>
-                {
+            match self.meta.call(&request, TIMEOUT).await.map_err(failed)?.into_op()? {
+                Err(FsError::Again { retry_after_ms, .. }) if begun.elapsed() < TIMEOUT => {
                     tokio::time::sleep(Duration::from_millis(retry_after_ms.into())).await;
                 }
-                Response::Op(result) => return Ok(result),
-                _ => return Err(unexpected_reply()),
+                result => return Ok(result),
             }
         }
     }
 
     async fn query(&self, query: Query) -> Result<QueryReply, BenchError> {
         let request = Request::Query { session: self.session, query };
-        match self.meta.call(&request, TIMEOUT).await.map_err(failed)? {
-            Response::Query(result) => refused(result),
-            _ => Err(unexpected_reply()),
-        }
+        refused(self.meta.call(&request, TIMEOUT).await.map_err(failed)?.into_query()?)
     }
 
-    /// The number of metadata shards.
-    async fn shards(&self) -> Result<u8, BenchError> {
-        let call = Request::Admin(AdminCall::Shards);
-        match self.meta.call(&call, TIMEOUT).await.map_err(failed)? {
-            Response::Admin(Ok(AdminReply::Shards { count, .. })) => Ok(count),
-            _ => Err(unexpected_reply()),
-        }
+    async fn admin(&self, call: AdminCall) -> Result<AdminReply, BenchError> {
+        refused(self.meta.call(&Request::Admin(call), TIMEOUT).await.map_err(failed)?.into_admin()?)
     }
 
     async fn mkdir(&self, parent: InodeId, name: &str) -> Result<InodeId, BenchError> {
         let name = name.as_bytes().to_vec();
         let op = Op::Mkdir { parent, name, mode: 0o700, uid: 0, gid: 0 };
-        match refused(self.mutate(op).await?)? {
-            OpReply::Attr(made) => Ok(made.inode),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(refused(self.mutate(op).await?)?.into_attr()?.inode)
     }
 
     async fn create(&self, parent: InodeId, name: String) -> Result<HandleId, BenchError> {
@@ -135,10 +114,7 @@ impl Client {
             exclusive: true,
             open: OpenMode { write: true, ..OpenMode::default() },
         };
-        match refused(self.mutate(op).await?)? {
-            OpReply::Opened(opened) => Ok(opened.handle),
-            _ => Err(unexpected_reply()),
-        }
+        Ok(refused(self.mutate(op).await?)?.into_opened()?.handle)
     }
 
     /// Releases the handles in one request if there are enough for a full one, or if `all` is set.
@@ -156,9 +132,7 @@ impl Client {
         loop {
             let begun = Instant::now();
             let query = Query::ReadDir { inode: dir, after, limit: DIR_PAGE_ENTRIES_MAX };
-            let QueryReply::Page { entries, end } = self.query(query).await? else {
-                return Err(unexpected_reply());
-            };
+            let (entries, end) = self.query(query).await?.into_page()?;
             let _ = took.record(us(begun));
             entries_seen += entries.len() as u64;
             match entries.into_iter().next_back() {
@@ -173,9 +147,7 @@ impl Client {
         loop {
             let query =
                 Query::ReadDir { inode: dir, after: Vec::new(), limit: DIR_PAGE_ENTRIES_MAX };
-            let QueryReply::Page { entries, .. } = self.query(query).await? else {
-                return Err(unexpected_reply());
-            };
+            let (entries, _) = self.query(query).await?.into_page()?;
             if entries.is_empty() {
                 break;
             }
@@ -253,9 +225,9 @@ pub(super) struct Clients {
 impl Clients {
     pub(super) async fn open(plan: &Plan, clients: u32) -> Result<Self, BenchError> {
         let sessions = try_join_all((0..clients).map(|_| Client::open(plan))).await?;
-        let Some(first) = sessions.first() else { return Err(unexpected_reply()) };
+        let Some(first) = sessions.first() else { return Err(failed("no clients")) };
         let mut tops = Vec::new();
-        let count = first.shards().await?;
+        let (count, _) = first.admin(AdminCall::Shards).await?.into_shards()?;
         let own = format!(".ebb-bench-meta-{}", std::process::id());
         for name in (0..count).map(|shard| name_in(&own, shard, count)) {
             let top = first.mkdir(InodeId::ROOT, &name).await?;
@@ -270,12 +242,8 @@ impl Clients {
     }
 
     pub(super) async fn voters(&self) -> Result<u32, BenchError> {
-        let Some((client, _)) = self.all.first() else { return Err(unexpected_reply()) };
-        let call = Request::Admin(AdminCall::Voters);
-        match client.meta.call(&call, TIMEOUT).await.map_err(failed)? {
-            Response::Admin(Ok(AdminReply::Voters(all))) => Ok(all.len() as u32),
-            _ => Err(unexpected_reply()),
-        }
+        let Some((client, _)) = self.all.first() else { return Err(failed("no clients")) };
+        Ok(client.admin(AdminCall::Voters).await?.into_voters()?.len() as u32)
     }
 
     /// The first `clients` clients carry out `operation` on all their files.
@@ -306,7 +274,7 @@ impl Clients {
         entries: u32,
         progress: &impl Fn(&str),
     ) -> Result<Large, BenchError> {
-        let Some((first, _)) = self.all.first() else { return Err(unexpected_reply()) };
+        let Some((first, _)) = self.all.first() else { return Err(failed("no clients")) };
         let dir = first.mkdir(self.tops[0].1, LARGE).await?;
         let next = Arc::new(AtomicU64::new(0));
         let mut rates = Vec::new();
@@ -380,9 +348,7 @@ impl Clients {
         loop {
             let query =
                 Query::ReadDir { inode: dir, after: Vec::new(), limit: DIR_PAGE_ENTRIES_MAX };
-            let QueryReply::Page { entries, .. } = first.query(query).await? else {
-                return Err(unexpected_reply());
-            };
+            let (entries, _) = first.query(query).await?.into_page()?;
             if entries.is_empty() {
                 break;
             }

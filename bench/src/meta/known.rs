@@ -8,7 +8,7 @@ use ebb_metaplane_protocol::dump::{
     DUMP_RECORDS_PER_PAGE_MAX, DumpLoadStep, DumpRecord, DumpedS3Object,
 };
 use ebb_metaplane_protocol::xattr::{S3_REVALIDATION_INTERVAL_XATTR, encode_xattrs};
-use ebb_metaplane_protocol::{AdminCall, FileKind, Request, Response, UnixNanos};
+use ebb_metaplane_protocol::{AdminCall, FileKind, Request, UnixNanos};
 use ebb_rpc::MetaClient;
 use std::time::Instant;
 
@@ -69,10 +69,7 @@ async fn step(
     records: Vec<DumpRecord>,
 ) -> Result<(), BenchError> {
     let call = Request::Admin(AdminCall::Load(step, records));
-    match meta.call(&call, TIMEOUT).await.map_err(failed)? {
-        Response::Admin(done) => done.map(drop).map_err(failed),
-        _ => Err(failed("unexpected reply")),
-    }
+    meta.call(&call, TIMEOUT).await.map_err(failed)?.into_admin()?.map(drop).map_err(failed)
 }
 
 /// Loads `plan.known` files into a cluster without files.

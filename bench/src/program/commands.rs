@@ -11,7 +11,7 @@ use ebb_cli::{find, output};
 use ebb_client::{ClientConfig, Cluster, FileSystem, InodeId};
 use ebb_controller::ClusterDir;
 use ebb_dataplane_protocol::auth::CallerRole;
-use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, Request};
 use ebb_rpc::Credential;
 use ebb_rpc::{CallerIdentity, MetaClient};
 use serde::Serialize;
@@ -120,12 +120,8 @@ async fn run_beside(target: &GlobalOptions, args: &Chunk) -> Result<chunk::Besid
     let plan = plan(target, args)?;
     let side = async |addresses: Vec<String>, key: Credential| {
         let fs = connect(addresses, key.clone(), plan.deepest()).await?;
-        let replicas = match fs.cluster().send_admin_call(AdminCall::Status, STATUS_TIMEOUT).await?
-        {
-            AdminReply::Status(status) => status.replicas,
-            other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
-        };
-        Ok(chunk::Side { fs, key, replicas: replicas.into() })
+        let reply = fs.cluster().send_admin_call(AdminCall::Status, STATUS_TIMEOUT).await?;
+        Ok::<_, CliError>(chunk::Side { fs, key, replicas: reply.into_status()?.replicas.into() })
     };
     let dir = args.beside.as_deref().unwrap_or(Path::new("."));
     let (this, other) =
@@ -165,15 +161,11 @@ async fn connect(
 /// Flushes everything to S3.
 pub(crate) async fn flush(meta: &MetaClient) -> Result<(), String> {
     let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
-    match meta.call(&call, FLUSH_TIMEOUT).await.map_err(|e| e.to_string())? {
-        Response::Admin(Ok(AdminReply::Flushed(report))) => {
-            match report.failed_paths_and_reasons.first() {
-                None => Ok(()),
-                Some((path, why)) => Err(format!("{path}: {why}")),
-            }
-        }
-        Response::Admin(Err(e)) => Err(e.to_string()),
-        other => Err(format!("unexpected reply {other:?}")),
+    let response = meta.call(&call, FLUSH_TIMEOUT).await.map_err(|e| e.to_string())?;
+    let reply = response.into_admin().map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+    match reply.into_flushed().map_err(|e| e.to_string())?.failed_paths_and_reasons.first() {
+        None => Ok(()),
+        Some((path, why)) => Err(format!("{path}: {why}")),
     }
 }
 

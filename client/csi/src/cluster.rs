@@ -2,10 +2,11 @@
 
 use crate::grpc::Result;
 use ebb_client::{ClientConfig, ClientError, Credential, FileSystem};
+use ebb_dataplane_protocol::WrongReply;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_metaplane_protocol::user_table::{User, UserTableChange, VolumeStatus};
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request};
 use ebb_rpc::{CallerIdentity, MetaClient};
 use std::time::Duration;
 use tonic::Status;
@@ -42,8 +43,8 @@ pub(crate) fn to_grpc_status(e: impl Into<ClientError>) -> Status {
     }
 }
 
-fn unexpected_reply_error<T>() -> Result<T> {
-    Err(Status::internal("the metadata leader has sent an unexpected reply"))
+fn internal_error(e: WrongReply) -> Status {
+    Status::internal(format!("Ebbtide: {e}"))
 }
 
 impl ClusterClient {
@@ -59,10 +60,8 @@ impl ClusterClient {
     async fn send_admin_call(&self, call: AdminCall) -> Result<AdminReply> {
         let request = Request::Admin(call);
         let response = self.meta_client.call_until_decided(&request, CALL_TIMEOUT).await;
-        match response.map_err(to_grpc_status)? {
-            Response::Admin(reply) => reply.map_err(to_grpc_status),
-            _ => unexpected_reply_error(),
-        }
+        let reply = response.map_err(to_grpc_status)?.into_admin().map_err(internal_error)?;
+        reply.map_err(to_grpc_status)
     }
 
     pub(crate) async fn change_user_table(&self, change: UserTableChange) -> Result<()> {
@@ -70,26 +69,18 @@ impl ClusterClient {
     }
 
     pub(crate) async fn fetch_volumes(&self) -> Result<Vec<VolumeStatus>> {
-        let AdminReply::Volumes(all) = self.send_admin_call(AdminCall::Volumes).await? else {
-            return unexpected_reply_error();
-        };
-        Ok(all)
+        self.send_admin_call(AdminCall::Volumes).await?.into_volumes().map_err(internal_error)
     }
 
     pub(crate) async fn fetch_shard_count(&self) -> Result<u8> {
-        let AdminReply::Shards { count, .. } = self.send_admin_call(AdminCall::Shards).await?
-        else {
-            return unexpected_reply_error();
-        };
-        Ok(count)
+        Ok(self.send_admin_call(AdminCall::Shards).await?.into_shards().map_err(internal_error)?.0)
     }
 
     /// Adds a user, unless it exists. Fails if the user is revoked, or if the user is new and its
     /// Kubernetes namespace already has `USERS_PER_K8S_NAMESPACE_MAX` users.
     pub(crate) async fn add_user_if_missing(&self, name: &str) -> Result<()> {
-        let AdminReply::Users(all) = self.send_admin_call(AdminCall::Users).await? else {
-            return unexpected_reply_error();
-        };
+        let all =
+            self.send_admin_call(AdminCall::Users).await?.into_users().map_err(internal_error)?;
         let home = |name: &str| name.rsplit_once('@').map(|(_, namespace)| namespace.to_owned());
         match all.iter().find(|user| user.name == name) {
             Some(User { is_revoked: true, .. }) => Err(Status::permission_denied(format!(
@@ -124,11 +115,8 @@ impl ClusterClient {
         id: String,
         mut caveats: Vec<Caveat>,
     ) -> Result<Token> {
-        let AdminReply::Token(text) =
-            self.send_admin_call(AdminCall::Token(user.to_owned())).await?
-        else {
-            return unexpected_reply_error();
-        };
+        let reply = self.send_admin_call(AdminCall::Token(user.to_owned())).await?;
+        let text = reply.into_token().map_err(internal_error)?;
         caveats.insert(0, Caveat::Id(id));
         let narrow = |token| caveats.into_iter().try_fold(token, Token::with_caveat);
         let token = Token::parse(&text).and_then(narrow);

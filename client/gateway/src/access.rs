@@ -15,7 +15,7 @@ use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
 use ebb_http::access::RequireSignature;
 use ebb_metaplane_protocol::rights::TokenRights;
 pub(crate) use ebb_metaplane_protocol::user_table::AccessRight;
-use ebb_metaplane_protocol::{FsError, Query, QueryReply};
+use ebb_metaplane_protocol::{FsError, Query};
 use hyper::header::AUTHORIZATION;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
@@ -245,11 +245,7 @@ impl Gateway {
             return Ok(cached_rights);
         }
         let asked = Instant::now();
-        let QueryReply::Rights(rights) =
-            fs.cluster().query(Query::Rights(Some(text.clone()))).await?
-        else {
-            return Err(ClientError::Metadata("no rights in the reply".into()));
-        };
+        let rights = fs.cluster().query(Query::Rights(Some(text.clone()))).await?.into_rights()?;
         let (mut cached_rights, rights) =
             (lock(&self.access.cached_rights_by_claims), Arc::new(rights));
         if cached_rights.len() >= CACHED_TOKENS_MAX {

@@ -10,7 +10,7 @@ use crate::server::Gateway;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_metaplane_protocol::admin::{AdminCall, AdminReply};
+use ebb_metaplane_protocol::admin::AdminCall;
 use ebb_rpc::tls::{client_config_for_server_key, public_key};
 use hyper::body::Incoming;
 use hyper::header::EXPECT;
@@ -45,9 +45,7 @@ pub(crate) async fn other_gateway_addresses(gateway: &Gateway) -> S3Result<BTree
     let reply = Box::pin(cluster.send_admin_call(call, gateway.cluster_call_timeout))
         .await
         .map_err(from_client_error)?;
-    let AdminReply::Labels(labels) = reply else {
-        return Err(s3_error!(InternalError, "the leader has not named the gateways"));
-    };
+    let labels = reply.into_labels().map_err(|e| s3_error!(InternalError, "{e}"))?;
     let all = labels
         .iter()
         .filter_map(|label| label.split_once(SESSION_LABEL_BEFORE_PEER_ADDRESS)?.1.parse().ok());

@@ -1,7 +1,7 @@
 //! Errors of the library, each with one errno.
 
-use ebb_dataplane_protocol::{ReplyStatus, RequestId};
-use ebb_metaplane_protocol::{FsError, Response};
+use ebb_dataplane_protocol::{ReplyStatus, RequestId, WrongReply};
+use ebb_metaplane_protocol::FsError;
 use ebb_rpc::RpcError;
 
 /// Why a call failed. Cloneable: one failed background write may be reported through several
@@ -159,18 +159,10 @@ impl ClientError {
     }
 }
 
-/// Builds the error for a reply whose type doesn't match the request. The cause is a bug, or a
-/// server of another version.
-pub(crate) fn unexpected_reply_error(response: &Response) -> ClientError {
-    let kind = match response {
-        Response::Op(_) | Response::Leased(..) => "an operation",
-        Response::Query(_) => "a query",
-        Response::Session(_) => "a session",
-        Response::Node(_) => "a node",
-        Response::Admin(_) => "an operator's call",
-        Response::Shard(_) => "a metadata shard",
-    };
-    ClientError::Metadata(format!("unexpected reply: it belongs to {kind}"))
+impl From<WrongReply> for ClientError {
+    fn from(e: WrongReply) -> Self {
+        Self::Metadata(e.to_string())
+    }
 }
 
 impl From<RpcError> for ClientError {

@@ -268,9 +268,7 @@ impl FileSystem {
         reply: OpReply,
         session_epoch: u64,
     ) -> Result<OpenResult> {
-        let OpReply::Opened(opened) = reply else {
-            return Err(ClientError::Metadata("no handle in the reply".into()));
-        };
+        let opened = reply.into_opened()?;
         let inode = self.acquire_open_inode_ref(&opened.attr, opened.object_lineage);
         // If the signed access grant in the reply is malformed, the open fails. The handle that the
         // metadata leader created for this open is not released then; it ends with the session.

@@ -3,13 +3,12 @@
 
 use crate::Result;
 use crate::base::budget::BufferReservation;
-use crate::base::error::ClientError;
 use crate::base::scale::ScaledSemaphore;
 use crate::base::stats::ClientStats;
 use crate::connection::cluster::Cluster;
 use crate::open::file::{FileHandle, FileOwner};
 use crate::open::inode::{InodeState, OpenInode};
-use crate::open::shared::{FileSystemState, missing_attr_error};
+use crate::open::shared::FileSystemState;
 use crate::open::unsent::Resize;
 use crate::queue::delegations::{NewInodeSpec, QueuedContentKind};
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
@@ -104,10 +103,8 @@ impl FileSystem {
         let cluster = &self.state.cluster;
         let session = cluster.session.id_and_epoch().0;
         match cluster.query_leader_uncached(session, Query::GetAttr(inode)).await? {
-            QueryReply::Attr(attr)
-            | QueryReply::Leased(Some(attr), _)
-            | QueryReply::LeasedRoot(attr, _) => Ok(attr),
-            _ => Err(missing_attr_error()),
+            QueryReply::Leased(Some(attr), _) | QueryReply::LeasedRoot(attr, _) => Ok(attr),
+            reply => Ok(reply.into_attr()?),
         }
     }
 
@@ -274,17 +271,13 @@ impl FileSystem {
                 delegations.request_delegations_ahead_of_rm(dir, now)
             })
             .await?;
-        match self.state.cluster.query(query).await? {
-            QueryReply::Page { mut entries, end } => {
-                for entry in &mut entries {
-                    if let Some(open) = self.state.find_open_inode(entry.attr.inode) {
-                        open.state().apply_uncommitted_changes(&mut entry.attr);
-                    }
-                }
-                Ok((entries, end))
+        let (mut entries, end) = self.state.cluster.query(query).await?.into_page()?;
+        for entry in &mut entries {
+            if let Some(open) = self.state.find_open_inode(entry.attr.inode) {
+                open.state().apply_uncommitted_changes(&mut entry.attr);
             }
-            _ => Err(ClientError::Metadata("no page in the reply".into())),
         }
+        Ok((entries, end))
     }
 
     /// Creates a directory.
@@ -375,10 +368,7 @@ impl FileSystem {
 
     /// The target of a symbolic link.
     pub async fn readlink(&self, inode: InodeId) -> Result<Vec<u8>> {
-        match self.state.cluster.query(Query::ReadLink(inode)).await? {
-            QueryReply::Link(target) => Ok(target),
-            _ => Err(ClientError::Metadata("no target in the reply".into())),
-        }
+        Ok(self.state.cluster.query(Query::ReadLink(inode)).await?.into_link()?)
     }
 
     /// Removes a file or a symbolic link. An open file can still be used.
@@ -422,10 +412,7 @@ impl FileSystem {
 
     /// Returns the file system's used space and its number of inodes, as for statfs(2).
     pub async fn statfs(&self) -> Result<StatFs> {
-        match self.state.cluster.query(Query::StatFs).await? {
-            QueryReply::StatFs(s) => Ok(s),
-            _ => Err(ClientError::Metadata("no counts in the reply".into())),
-        }
+        Ok(self.state.cluster.query(Query::StatFs).await?.into_statfs()?)
     }
 
     /// Returns the bytes in the write buffer, and the bytes of readahead data. Tests use this to

@@ -18,7 +18,7 @@ use crate::open::owners::{LockHolder, RecordedLockRequest};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lock::{ConflictingLock, LockMode, RangeLockRequest};
-use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply, RetryAfter, RetryReason};
+use ebb_metaplane_protocol::{FsError, Op, Query, RetryAfter, RetryReason};
 use std::time::Duration;
 
 /// Pause before a request for a file lock is repeated. A blocking lock request normally waits at
@@ -39,10 +39,7 @@ impl FileSystem {
     /// Asks the leader for a file's attributes, whatever is cached. Leased attributes may not show
     /// that the file is dirty, because a write grant recalls no lease (R248).
     pub async fn attr_from_leader(&self, inode: InodeId) -> Result<Attr> {
-        match self.state.cluster.query(Query::Version(inode)).await? {
-            QueryReply::Attr(attr) => Ok(attr),
-            _ => Err(ClientError::Metadata("no attributes in the reply".into())),
-        }
+        Ok(self.state.cluster.query(Query::Version(inode)).await?.into_attr()?)
     }
 
     /// Locks or unlocks a range of an open file. Without `wait`, returns [`FsError::Locked`] if
@@ -204,10 +201,7 @@ impl FileSystem {
         lock: RangeLockRequest,
     ) -> Result<Option<ConflictingLock>> {
         let file = self.file(handle)?;
-        match self.state.cluster.query(Query::Locked(file.inode.id, lock)).await? {
-            QueryReply::Locked(locked) => Ok(locked),
-            _ => Err(ClientError::Metadata("no lock in the reply".into())),
-        }
+        Ok(self.state.cluster.query(Query::Locked(file.inode.id, lock)).await?.into_locked()?)
     }
 
     /// Releases all locks of an owner that closes an open file. Sends nothing if there are none.

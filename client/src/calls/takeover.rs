@@ -713,11 +713,8 @@ async fn fetch_session_state_from_leader(
         for shard in 0..shared.meta_client.shard_count() {
             let mut after = None;
             loop {
-                let QueryReply::Handles(page) =
-                    shared.query_leader_uncached(session, Query::Handles { shard, after }).await?
-                else {
-                    return Err(ClientError::Metadata("no handles in the reply".into()));
-                };
+                let query = Query::Handles { shard, after };
+                let page = shared.query_leader_uncached(session, query).await?.into_handles()?;
                 after = page.last().map(|last| (last.inode, last.handle));
                 leader.handles.extend(page.iter().map(|h| ((h.inode, h.handle), *h)));
                 if page.len() < DIR_PAGE_ENTRIES_MAX as usize {

@@ -5,7 +5,6 @@
 //! cached attributes say that the file has none. The values of extended attributes are not cached.
 
 use crate::Result;
-use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
@@ -18,10 +17,7 @@ impl FileSystem {
         if self.cache_shows_no_xattrs(inode) {
             return Ok(Xattrs::new());
         }
-        match self.state.cluster.query(Query::Xattrs(inode)).await? {
-            QueryReply::Xattrs(xattrs) => Ok(xattrs),
-            _ => Err(ClientError::Metadata("no extended attributes in the reply".into())),
-        }
+        Ok(self.state.cluster.query(Query::Xattrs(inode)).await?.into_xattrs()?)
     }
 
     /// Whether an inode is write-through: its changes are in the bucket when their calls return.

@@ -1,7 +1,7 @@
 //! Sends changes to the metadata plane, each exactly once (I7), and cancels them (R131).
 
 use crate::Result;
-use crate::base::error::{ClientError, unexpected_reply_error};
+use crate::base::error::ClientError;
 use crate::connection::cluster::{ClusterClientState, pause_before_retry};
 use crate::journal::call::{
     Syscall, check_interrupt_before_modifying_fs, classify_non_idempotent_op,
@@ -195,16 +195,15 @@ impl ClusterClientState {
                 let sent = std::time::Instant::now();
                 let called = self.meta_client.call(&request, SYNC_S3_FLUSH_TIMEOUT).await;
                 self.request_counters.write_through_s3_flushes.record_request(sent, 0);
-                match called? {
-                    Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
+                match called?.into_admin()? {
+                    Err(FsError::Again { .. } | FsError::Elsewhere { .. }) => {
                         tokio::time::sleep(SYNC_S3_FLUSH_RETRY_DELAY).await;
                     }
-                    Response::Admin(Err(outage @ FsError::S3Unavailable(_))) => {
+                    Err(outage @ FsError::S3Unavailable(_)) => {
                         let deadline = *outage_deadline.get_or_insert(self.new_call_deadline());
                         pause_before_retry(deadline, outage).await?;
                     }
-                    Response::Admin(reply) => return Ok(reply.map(drop)?),
-                    other => return Err(unexpected_reply_error(&other)),
+                    reply => return Ok(reply.map(drop)?),
                 }
             }
         };
@@ -248,20 +247,18 @@ impl ClusterClientState {
                 dropped_from_cache: dropped,
                 recall_exempt,
             };
+            let leader = self.meta_client.client_for_shard(shard);
             let reply = loop {
-                match self
-                    .meta_client
-                    .client_for_shard(shard)
-                    .call(&request, deadline.time_remaining())
-                    .await?
-                {
-                    Response::Op(Ok(reply)) | Response::Leased(reply, _) => break Some(reply),
-                    Response::Op(Err(e @ (FsError::Again { .. } | FsError::ShuttingDown))) => {
+                let reply = match leader.call(&request, deadline.time_remaining()).await? {
+                    Response::Leased(reply, _) => Ok(reply),
+                    response => response.into_op()?,
+                };
+                match reply {
+                    Err(e @ (FsError::Again { .. } | FsError::ShuttingDown)) => {
                         pause_before_retry(deadline, e).await?;
                     }
-                    Response::Op(Err(e @ FsError::SessionExpired)) => return Err(e.into()),
-                    Response::Op(Err(_)) => break None,
-                    other => return Err(unexpected_reply_error(&other)),
+                    Err(e @ FsError::SessionExpired) => return Err(e.into()),
+                    reply => break reply.ok(),
                 }
             };
             made = made.or(reply);
@@ -387,7 +384,6 @@ impl ClusterClientState {
             let (response, has_lost_reply) =
                 called.map_err(|e| ClientError::from(e).with_request_id(id))?;
             let reply = match response {
-                Response::Op(reply) => reply,
                 Response::Leased(reply, changed) => {
                     self.metadata_cache.store_mutation_reply(
                         cache_invalidations,
@@ -397,7 +393,7 @@ impl ClusterClientState {
                     );
                     Ok(reply)
                 }
-                other => return Err(unexpected_reply_error(&other)),
+                response => response.into_op()?,
             };
             match reply {
                 Err(e) if reason.is_some() && e.retry_reason().as_ref() == reason => {

@@ -6,7 +6,7 @@ use crate::base::backoff::InlineDataBackoff;
 use crate::base::budget::BufferMemory;
 use crate::base::config::ClientConfig;
 use crate::base::deadline::lock_with_moving_deadline;
-use crate::base::error::{ClientError, unexpected_reply_error};
+use crate::base::error::ClientError;
 use crate::base::scale::BufferScale;
 use crate::base::stats::{ClientStatsCounters, LocalCacheStats};
 use crate::connection::map::ClusterMapCache;
@@ -30,9 +30,7 @@ use ebb_dataplane_protocol::{
     ClusterId, ClusterMap, InodeId, MapVersion, ProtocolVersion, RequestId, SessionId,
 };
 use ebb_metaplane_protocol::shards::shard_of_request;
-use ebb_metaplane_protocol::{
-    AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
-};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Query, QueryReply, Request};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, Credential, MetaClient, QueueProgress};
 use std::sync::{Arc, OnceLock, PoisonError, Weak};
@@ -144,14 +142,9 @@ impl Cluster {
         let mut synthetic_dir_table = None;
         if credential.token().is_some() {
             let rights = Request::Query { session: SessionId(0), query: Query::Rights(None) };
+            let response = meta.call_until_decided(&rights, config.call_timeout).await?;
             synthetic_dir_table =
-                match meta.call_until_decided(&rights, config.call_timeout).await? {
-                    Response::Query(Ok(QueryReply::Rights(rights))) => {
-                        Some(SyntheticDirTable::new(rights))
-                    }
-                    Response::Query(Err(e)) => return Err(e.into()),
-                    other => return Err(unexpected_reply_error(&other)),
-                };
+                Some(SyntheticDirTable::new(response.into_query()??.into_rights()?));
         }
         let session = Session::open(&meta, earlier, label, config.call_timeout).await?;
         // Servers of the previous release may not have finished the upgrade before that.
@@ -279,10 +272,8 @@ impl Cluster {
     /// durable.
     pub async fn send_admin_call(&self, call: AdminCall, timeout: Duration) -> Result<AdminReply> {
         self.state.queue().sync(self.state.new_call_deadline()).await?;
-        match self.state.meta_client.call_until_decided(&Request::Admin(call), timeout).await? {
-            Response::Admin(reply) => Ok(reply?),
-            other => Err(unexpected_reply_error(&other)),
-        }
+        let request = Request::Admin(call);
+        Ok(self.state.meta_client.call_until_decided(&request, timeout).await?.into_admin()??)
     }
 
     /// Hits and misses of the local cache, if the client has one.
@@ -460,16 +451,17 @@ impl ClusterClientState {
         let called =
             self.meta_client.call(request, self.postponed(deadline).time_remaining()).await;
         self.request_counters.leader_queries.record_request(sent, 0);
-        let reply = match called {
-            Ok(Response::Query(Err(e @ (FsError::Again { .. } | FsError::S3Unavailable(_))))) => {
+        let result =
+            called.map_err(ClientError::from).and_then(|response| Ok(response.into_query()?));
+        let reply = match result {
+            Ok(Err(e @ (FsError::Again { .. } | FsError::S3Unavailable(_)))) => {
                 pause_before_retry(self.postponed(deadline), e).await.map(|()| None)
             }
-            Ok(Response::Query(reply)) => {
+            Ok(reply) => {
                 self.record_finished_step(deadline);
                 reply.map(Some).map_err(ClientError::from)
             }
-            Ok(other) => Err(unexpected_reply_error(&other)),
-            Err(e) => Err(e.into()),
+            Err(e) => Err(e),
         };
         reply.map_err(|e| e.with_request_id(id))
     }

@@ -2,9 +2,8 @@
 //! is removed when no client keeps the job alive any more (docs/use/JOBS.md).
 
 use crate::Result;
-use crate::base::error::ClientError;
 use crate::connection::cluster::Cluster;
-use ebb_metaplane_protocol::{JobHints, JobInfo, Op, OpReply, Query, QueryReply};
+use ebb_metaplane_protocol::{JobHints, JobInfo, Op, Query};
 use std::time::Duration;
 
 impl Cluster {
@@ -50,19 +49,13 @@ impl Cluster {
 
     /// All jobs, oldest first, including those whose files are being removed.
     pub async fn jobs(&self) -> Result<Vec<JobInfo>> {
-        match self.state.query(Query::Jobs).await? {
-            QueryReply::Jobs(jobs) => Ok(jobs),
-            _ => Err(ClientError::Metadata("no jobs in the reply".into())),
-        }
+        Ok(self.state.query(Query::Jobs).await?.into_jobs()?)
     }
 
     /// Sends `Op::BeginJob` or `Op::HoldJob` to the metadata leader, and returns the job's
     /// description from the reply.
     async fn send_job_op(&self, op: Op) -> Result<JobInfo> {
-        match self.state.mutate_metadata(op, None).await? {
-            (OpReply::Job(job), _) => Ok(*job),
-            _ => Err(ClientError::Metadata("no job in the reply".into())),
-        }
+        Ok(self.state.mutate_metadata(op, None).await?.0.into_job()?)
     }
 }
 

@@ -4,11 +4,11 @@
 
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
-use crate::base::error::{ClientError, unexpected_reply_error};
+use crate::base::error::ClientError;
 use crate::base::scale::BufferScale;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{ClusterMap, ClusterMapUpdate, MapVersion};
-use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
+use ebb_metaplane_protocol::{Query, Request};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -78,11 +78,6 @@ async fn fetch_map_update(
 ) -> Result<ClusterMapUpdate> {
     let query = Query::Map { known_version, wake };
     let request = Request::Query { session: ebb_dataplane_protocol::SessionId(0), query };
-    match meta.call_until_decided(&request, deadline.time_remaining()).await? {
-        Response::Query(reply) => match reply? {
-            QueryReply::Map(update) => Ok(update),
-            _ => Err(ClientError::Metadata("no map in the reply".into())),
-        },
-        other => Err(unexpected_reply_error(&other)),
-    }
+    let response = meta.call_until_decided(&request, deadline.time_remaining()).await?;
+    Ok(response.into_query()??.into_map()?)
 }

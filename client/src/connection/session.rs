@@ -3,11 +3,11 @@
 
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
-use crate::base::error::{ClientError, unexpected_reply_error};
+use crate::base::error::ClientError;
 use crate::journal::file::JournalRecordGuard;
 use crate::journal::saved::{ClientJournalRecord, SessionRecord};
 use ebb_dataplane_protocol::{SessionId, UserId};
-use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
+use ebb_metaplane_protocol::{FsError, Request, SessionCall};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -51,24 +51,11 @@ async fn request_session(
     let client = client.unwrap_or(u128::from_le_bytes(random));
     let request = Request::Session(SessionCall::Open { client, label: label.to_owned() });
     // A repeated request has the same identity, so it opens no second session.
-    match meta.call_until_decided(&request, timeout).await? {
-        Response::Session(reply) => match reply? {
-            SessionReply::Opened { session, ttl_ms, shards, data_node_credential } => {
-                meta.set_shard_count(shards);
-                Ok(SessionState {
-                    client_id: client,
-                    id: session,
-                    session_epoch: 1,
-                    ttl: Duration::from_millis(ttl_ms.max(30)),
-                    data_node_credential,
-                })
-            }
-            SessionReply::Done | SessionReply::Watch(_) => {
-                Err(ClientError::Metadata("no session in the reply".into()))
-            }
-        },
-        other => Err(unexpected_reply_error(&other)),
-    }
+    let reply = meta.call_until_decided(&request, timeout).await?.into_session()??;
+    let (id, ttl_ms, shards, data_node_credential) = reply.into_opened()?;
+    meta.set_shard_count(shards);
+    let ttl = Duration::from_millis(ttl_ms.max(30));
+    Ok(SessionState { client_id: client, id, session_epoch: 1, ttl, data_node_credential })
 }
 
 impl Session {
@@ -182,10 +169,9 @@ impl Session {
     pub(crate) async fn close(&self, meta: &MetaClient, timeout: Duration) -> Result<()> {
         *lock_with_deadline(&self.is_closed, Instant::now() + timeout).await? = true;
         let request = Request::Session(SessionCall::Close(self.state().id));
-        match meta.call_until_decided(&request, timeout).await? {
-            Response::Session(Ok(_) | Err(FsError::SessionExpired)) => Ok(()),
-            Response::Session(Err(e)) => Err(e.into()),
-            other => Err(unexpected_reply_error(&other)),
+        match meta.call_until_decided(&request, timeout).await?.into_session()? {
+            Ok(_) | Err(FsError::SessionExpired) => Ok(()),
+            Err(e) => Err(e.into()),
         }
     }
 }

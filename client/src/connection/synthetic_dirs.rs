@@ -172,11 +172,8 @@ impl ClusterClientState {
         age_max: Duration,
     ) -> Result<Arc<TokenRights>> {
         if synthetic.lock_state().token_rights_fetched_at.elapsed() >= age_max {
-            let QueryReply::Rights(rights) =
-                self.query_leader_uncached(SessionId(0), Query::Rights(None)).await?
-            else {
-                return Err(ClientError::Metadata("no rights in the reply".into()));
-            };
+            let reply = self.query_leader_uncached(SessionId(0), Query::Rights(None)).await?;
+            let rights = reply.into_rights()?;
             let mut state = synthetic.lock_state();
             if state.token_rights.user_table_version != rights.user_table_version {
                 state.volume_roots_by_path.clear();
@@ -290,11 +287,7 @@ impl ClusterClientState {
             return Ok(attr);
         }
         let names = path.split('/').map(|name| name.as_bytes().to_vec()).collect();
-        let QueryReply::Attr(attr) =
-            self.query_cache_or_leader(Query::Resolve { path: names }).await?
-        else {
-            return Err(ClientError::Metadata("no attributes in the reply".into()));
-        };
+        let attr = self.query_cache_or_leader(Query::Resolve { path: names }).await?.into_attr()?;
         let (parent, mut state) = (synthetic.inode_for_path(dir), synthetic.lock_state());
         if state.parent_dir_by_volume_root.len() >= CACHED_VOLUME_ROOTS_MAX {
             (state.volume_roots_by_path, state.parent_dir_by_volume_root) = Default::default();

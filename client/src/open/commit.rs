@@ -176,18 +176,18 @@ impl OpenInode {
                 .send_size_and_attrs_commit(&op, change_count, remote.session_epoch, deadline)
                 .await;
             match reply {
-                Ok((
-                    ref reply @ (OpReply::Attr(ref attr) | OpReply::WriteThrough(ref attr)),
-                    _,
-                )) => {
-                    self.state().is_write_through |= matches!(reply, OpReply::WriteThrough(_));
+                Ok((reply, _)) => {
+                    let (attr, is_write_through) = match reply {
+                        OpReply::WriteThrough(attr) => (attr, true),
+                        reply => (reply.into_attr()?, false),
+                    };
+                    self.state().is_write_through |= is_write_through;
                     // Store the reply's attributes before clearing the local pending changes. In
                     // the other order, a `stat` in between would return the old size and times.
-                    self.state().update_attr(attr);
+                    self.state().update_attr(&attr);
                     self.record_successful_commit(&commit, change_count);
                     return Ok(());
                 }
-                Ok(_) => return Err(ClientError::Metadata("no attributes in the reply".into())),
                 Err(ClientError::Fs(FsError::SessionExpired)) => {}
                 // `Op::Publish` gives a complete file its name. For this operation, `NotFound`
                 // means that the target name or directory is missing, not the file. So don't treat

@@ -11,7 +11,7 @@ use crate::open::phase::OpenFileStateAtLeader;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{HandleId, InodeId};
 use ebb_metaplane_protocol::op::{OpenFileReply, OpenMode};
-use ebb_metaplane_protocol::{FsError, Op, OpReply};
+use ebb_metaplane_protocol::{FsError, Op};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 
@@ -126,8 +126,7 @@ impl OpenInode {
                 .mutate_metadata_with_deadline(op, Some(remote.session_epoch), deadline)
                 .await
             {
-                Ok((OpReply::Opened(opened), epoch)) => return Ok((opened, epoch)),
-                Ok(_) => return Err(ClientError::Metadata("no grant in the reply".into())),
+                Ok((reply, epoch)) => return Ok((reply.into_opened()?, epoch)),
                 Err(ClientError::Fs(FsError::SessionExpired)) => continue,
                 Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
                     if self.is_handle_released(&remote) {
@@ -259,8 +258,7 @@ impl OpenInode {
         };
         let (opened, epoch) =
             match self.fs_state.cluster.mutate_metadata_with_deadline(op, None, deadline).await {
-                Ok((OpReply::Opened(opened), epoch)) => (opened, epoch),
-                Ok(_) => return Err(ClientError::Metadata("no handle in the reply".into())),
+                Ok((reply, epoch)) => (reply.into_opened()?, epoch),
                 Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
                     self.mark_stale();
                     return Ok(None);

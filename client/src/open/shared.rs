@@ -4,7 +4,6 @@
 use crate::Result;
 use crate::base::budget::MemoryBudget;
 use crate::base::config::READAHEAD_DATA_AGE_MAX;
-use crate::base::error::ClientError;
 use crate::base::scale::ScaledSemaphore;
 use crate::base::turns::ReadTurns;
 use crate::connection::cluster::{self};
@@ -18,7 +17,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::op::HANDLES_PER_RELEASE_MAX;
-use ebb_metaplane_protocol::{Op, OpReply, Query, QueryReply};
+use ebb_metaplane_protocol::{Op, OpReply, Query};
 use futures::future::BoxFuture;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -85,10 +84,6 @@ pub(crate) struct FileSystemState {
     last_local_unlink_at: Mutex<Option<Instant>>,
     /// Notified when a file is opened or closed, to wake the maintenance task of an idle client.
     pub(crate) maintenance_needed: Arc<Notify>,
-}
-
-pub(crate) fn missing_attr_error() -> ClientError {
-    ClientError::Metadata("no attributes in the reply".into())
 }
 
 impl FileSystemState {
@@ -183,10 +178,7 @@ impl FileSystemState {
     }
 
     pub(crate) async fn query_attr(&self, query: Query) -> Result<Attr> {
-        match self.cluster.query(query).await? {
-            QueryReply::Attr(attr) => Ok(self.merge_attr_with_open_inode(attr)),
-            _ => Err(missing_attr_error()),
-        }
+        Ok(self.merge_attr_with_open_inode(self.cluster.query(query).await?.into_attr()?))
     }
 
     pub(crate) async fn getattr(&self, inode: InodeId) -> Result<Attr> {
@@ -208,11 +200,10 @@ impl FileSystemState {
     /// file is write-through, also waits for its flush to S3.
     pub(crate) async fn mutate_returning_attr(&self, op: Op) -> Result<Attr> {
         match self.cluster.mutate_metadata(op, None).await?.0 {
-            OpReply::Attr(attr) => Ok(self.merge_attr_with_open_inode(attr)),
             OpReply::WriteThrough(attr) => {
                 self.cluster.flush_to_s3_and_wait(attr.inode).await.map(|()| attr)
             }
-            _ => Err(missing_attr_error()),
+            reply => Ok(self.merge_attr_with_open_inode(reply.into_attr()?)),
         }
     }
 

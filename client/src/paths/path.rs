@@ -121,10 +121,8 @@ impl FileSystem {
             return Ok(false);
         }
         // Only the incarnation is needed, so ask for no changes of the map.
-        match ask(Query::Map { known_version: MapVersion(u64::MAX), wake: false }).await? {
-            QueryReply::Map(map) => Ok(inode.cluster_incarnation() == u64::from(map.incarnation.0)),
-            _ => Err(ClientError::Metadata("no map in the reply".into())),
-        }
+        let reply = ask(Query::Map { known_version: MapVersion(u64::MAX), wake: false }).await?;
+        Ok(inode.cluster_incarnation() == u64::from(reply.into_map()?.incarnation.0))
     }
 
     /// The inode at a path; symbolic links are not followed.

@@ -150,19 +150,18 @@ impl<'a> BatchSender<'a> {
             };
             let has_replacements = staged_writes.iter().any(|w| !files.contains_key(&w.inode));
             let op = Op::Batch(ChangeBatch { staged_writes, ..batch.clone() });
-            match queue.send_until_answered(&op, dropped_cache_leases).await?.0 {
-                OpReply::Batched(reply) if !reply.outcome.must_stage_again => {
-                    if has_replacements {
-                        // The leader recalls nothing from a batch's sender, so the cache may still
-                        // have the old inodes under these names.
-                        queue.shared.metadata_cache.reset();
-                        queue.shared.replacing_batches.fetch_add(1, Ordering::Relaxed);
-                    }
-                    return Ok(*reply);
+            let reply =
+                queue.send_until_answered(&op, dropped_cache_leases).await?.0.into_batched()?;
+            if !reply.outcome.must_stage_again {
+                if has_replacements {
+                    // The leader recalls nothing from a batch's sender, so the cache may still
+                    // have the old inodes under these names.
+                    queue.shared.metadata_cache.reset();
+                    queue.shared.replacing_batches.fetch_add(1, Ordering::Relaxed);
                 }
-                OpReply::Batched(_) => tokio::time::sleep(BATCH_RETRY_DELAY).await,
-                _ => return Err(ClientError::Metadata("no batch in the reply".into())),
+                return Ok(reply);
             }
+            tokio::time::sleep(BATCH_RETRY_DELAY).await;
         }
     }
 }

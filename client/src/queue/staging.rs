@@ -6,15 +6,14 @@
 //! whose node is silent (`node_failure.rs`). A file that gets no grant is a loss (`loss.rs`).
 
 use crate::Result;
-use crate::base::error::ClientError;
 use crate::queue::delegations::{QueuedContentKind, StagedBytes};
 use crate::queue::node_failure::WritesInFlight;
 use crate::queue::pending::StagedFiles;
 use crate::queue::sender::{BATCH_RETRY_DELAY, BatchSender};
 use crate::queue::state::ChangeQueue;
 use ebb_dataplane_protocol::{ChunkIndex, InlineData, InodeId, SignedGrant};
+use ebb_metaplane_protocol::Op;
 use ebb_metaplane_protocol::staging::{STAGED_FILE_BYTES_MAX, StageRequest, StagedWrite};
-use ebb_metaplane_protocol::{Op, OpReply};
 
 impl ChangeQueue<'_> {
     /// Chooses how the queue carries the `size` bytes of a new file. `None`: it shouldn't, because
@@ -73,11 +72,9 @@ impl BatchSender<'_> {
                 self.silent_nodes.clear();
             }
             request.silent_nodes.clone_from(&self.silent_nodes);
-            let (OpReply::Staged(grants), epoch) =
-                queue.send_until_answered(&Op::Stage(request.clone()), &[]).await?
-            else {
-                return Err(ClientError::Metadata("no grants in the reply".into()));
-            };
+            let (reply, epoch) =
+                queue.send_until_answered(&Op::Stage(request.clone()), &[]).await?;
+            let grants = reply.into_staged()?;
             // All writes leave at once, so that they share the nodes' syncs.
             let in_flight = WritesInFlight::default();
             let mut writes = Vec::new();

@@ -20,7 +20,7 @@ use crate::placement::splitmix64;
 use crate::query::{DirEntry, Query};
 use crate::rights::SessionTokenInfo;
 use crate::user_table::{UserTable, VolumeUsageInShard};
-use crate::{FsError, FsResult, Request, Response};
+use crate::{FsError, Request, Response};
 use ebb_dataplane_protocol::auth::SessionListVersion;
 use ebb_dataplane_protocol::codec::{Needs, Since};
 use ebb_dataplane_protocol::{
@@ -614,11 +614,6 @@ pub enum ShardReply {
     },
     /// A page of sorted keys, each with the inode that has left it. An empty page is the last.
     OldKeys(#[rkyv(with = Needs<2>)] Vec<(String, InodeId)>),
-}
-
-/// Returns the error for a reply of the wrong kind, which means a bug or a peer of another version.
-pub fn unexpected_shard_reply_error<T>(reply: &ShardReply) -> FsResult<T> {
-    Err(FsError::Io(format!("a metadata shard sent a reply of another kind: {reply:?}")))
 }
 
 #[cfg(test)]

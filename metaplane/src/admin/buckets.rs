@@ -18,9 +18,7 @@ use ebb_dataplane_protocol::{BucketId, VolumeId};
 use ebb_metaplane_protocol::buckets::{
     AddedBucket, BucketCall, BucketCommand, BucketPhase, BucketState, BucketStatus,
 };
-use ebb_metaplane_protocol::shards::{
-    ShardCall, ShardReply, shard_of_root_dir_entry, unexpected_shard_reply_error,
-};
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, shard_of_root_dir_entry};
 use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_namespace::{BucketRecord, RECORDS_FORGOTTEN_PER_COMMAND_MAX, RemovalBlocker};
@@ -165,8 +163,7 @@ impl BucketAdmin {
                 self.send_bucket_call_to_shard(shard, BucketCall::List, version).await?;
                 Ok(left)
             }
-            ShardReply::Buckets(left) => Ok(left),
-            other => unexpected_shard_reply_error(&other),
+            reply => Ok(reply.into_buckets()?),
         }
     }
 
@@ -186,10 +183,8 @@ impl BucketAdmin {
 
     async fn list_buckets_of_shard(&self, shard: u8) -> FsResult<Vec<BucketStatus>> {
         let version = self.context.user_table()?.version;
-        match self.send_bucket_call_to_shard(shard, BucketCall::List, version).await? {
-            ShardReply::Buckets(all) => Ok(all),
-            other => unexpected_shard_reply_error(&other),
-        }
+        let reply = self.send_bucket_call_to_shard(shard, BucketCall::List, version).await?;
+        Ok(reply.into_buckets()?)
     }
 
     async fn list_all_buckets(&self) -> FsResult<Vec<BucketStatus>> {

@@ -14,7 +14,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
+use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_namespace::{S3KeyScan, StateReader};
 use ebb_rpc::awake::Instant;
 use std::collections::BTreeSet;
@@ -314,18 +314,15 @@ impl RequestedFlushes {
 
     /// Whether changes of a shard wait for files (R280), and none of its uploads fails or stalls.
     async fn are_blockers_moving_in_shard(&self, shard: u8) -> FsResult<bool> {
-        let problems = match self.context.call_shard_leader(shard, ShardCall::Counts).await? {
-            ShardReply::Counts(stats) => stats.write_back_problems,
-            other => return unexpected_shard_reply_error(&other),
-        };
+        let stats =
+            self.context.call_shard_leader(shard, ShardCall::Counts).await?.into_counts()?;
+        let problems = stats.write_back_problems;
         Ok(!problems.order.waits.is_empty() && problems.overdue_flush_warnings.is_empty())
     }
 
     async fn old_keys_in_shard(&self, shard: u8, after: &str) -> FsResult<Vec<(String, InodeId)>> {
-        match self.context.call_shard_leader(shard, ShardCall::OldKeys(after.to_owned())).await? {
-            ShardReply::OldKeys(keys) => Ok(keys),
-            other => unexpected_shard_reply_error(&other),
-        }
+        let call = ShardCall::OldKeys(after.to_owned());
+        Ok(self.context.call_shard_leader(shard, call).await?.into_old_keys()?)
     }
 
     /// Waits until other metadata shards have deleted the old S3 objects of the files that were

@@ -17,7 +17,7 @@ use crate::flush::{Flusher, REQUESTED_FLUSH_STALL_TIMEOUT};
 use crate::peers::FORWARDED_ADMIN_CALL_TIMEOUT;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::FlushReport;
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, FsResult, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, FsError, FsResult, Request};
 use ebb_namespace::{ChangeId, S3KeyScan, StateReader, SubtreeWalkCursor};
 use ebb_rpc::awake::Instant;
 use futures::future::join_all;
@@ -483,15 +483,11 @@ impl RequestedFlushes {
                 &request,
                 FORWARDED_ADMIN_CALL_TIMEOUT,
             );
-            match asked.await? {
-                Response::Admin(Ok(AdminReply::Flushed(report))) => return Ok(report),
-                Response::Admin(Err(FsError::Stale)) => return Ok(FlushReport::default()),
-                Response::Admin(Err(FsError::Elsewhere { shard: next, .. })) => shard = next,
-                Response::Admin(Err(FsError::Again { .. })) => {}
-                Response::Admin(Err(error)) => return Err(error),
-                other => {
-                    return Err(FsError::Io(format!("unexpected reply of a shard: {other:?}")));
-                }
+            match asked.await?.into_admin()? {
+                Err(FsError::Stale) => return Ok(FlushReport::default()),
+                Err(FsError::Elsewhere { shard: next, .. }) => shard = next,
+                Err(FsError::Again { .. }) => {}
+                reply => return Ok(reply?.into_flushed()?),
             }
             tokio::time::sleep(MOVED_INODE_RETRY_DELAY).await;
         }

@@ -14,7 +14,7 @@ use ebb_dataplane_protocol::{CoreRef, InodeId, PgId};
 use ebb_metaplane_protocol::check::{
     FINDINGS_PER_CALL_MAX, FsckFinding, FsckProgress, StrayDirtyData, StrayDirtyDataReport,
 };
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
+use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{NamespaceChecker, StateReader};
 use ebb_rpc::awake::Instant;
@@ -205,25 +205,17 @@ impl Fsck {
         }
         let map = &map;
         let ask = |(core, pg): (CoreRef, PgId)| async move {
-            (
-                core,
-                pg,
-                self.nodes
-                    .core_connections
-                    .call(map, core, &ControlRequest::PgStatus(pg), PG_STATUS_CALL_TIMEOUT)
-                    .await,
-            )
+            let (cores, request) = (&self.nodes.core_connections, ControlRequest::PgStatus(pg));
+            let call =
+                cores.call(map, core, &request, PG_STATUS_CALL_TIMEOUT, ControlReply::into_pg);
+            (core, pg, call.await)
         };
         let answers = futures::stream::iter(held.into_iter().map(ask));
         let mut answers = answers.buffer_unordered(CONCURRENT_PG_STATUS_CALLS_MAX);
         let mut found = StrayDirtyDataReport::default();
         while let Some((core, pg, answer)) = answers.next().await {
             let holding = match answer {
-                Ok(ControlReply::Pg(holding)) => holding,
-                Ok(other) => {
-                    found.silent.push(format!("core {}.{}: {other:?}", core.node, core.core));
-                    continue;
-                }
+                Ok(holding) => holding,
                 Err(e) => {
                     found.silent.push(e.to_string());
                     continue;
@@ -278,10 +270,7 @@ impl Fsck {
             .call_other_shard_leaders(&ShardCall::Dirty(pg_inode_pairs.to_vec()))
             .await?
         {
-            let ShardReply::Dirty(theirs) = reply else {
-                return unexpected_shard_reply_error(&reply);
-            };
-            for (known, (dirty, there)) in known.iter_mut().zip(theirs) {
+            for (known, (dirty, there)) in known.iter_mut().zip(reply.into_dirty()?) {
                 *known = (known.0 || dirty, known.1 || there);
             }
         }

@@ -16,7 +16,7 @@ use crate::users::bill::Billing;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::{FlushReport, UNCONFIRMED_SHUTDOWN_TIMEOUT};
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
+use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
@@ -367,8 +367,7 @@ impl Shutdown {
     async fn count_other_shards_shutdown_blockers(&self) -> FsResult<u64> {
         let mut left = 0;
         for reply in self.context.call_other_shard_leaders(&ShardCall::Drain).await? {
-            let ShardReply::Number(n) = reply else { return unexpected_shard_reply_error(&reply) };
-            left += n;
+            left += reply.into_number()?;
         }
         Ok(left)
     }

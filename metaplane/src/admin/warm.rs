@@ -25,7 +25,7 @@ use ebb_dataplane_protocol::{
 };
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::warm::WarmProgress;
-use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, QueryReply};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult};
 use ebb_namespace::{DirPage, S3ListingState};
 use ebb_rpc::awake::Instant;
 use std::collections::{BTreeMap, HashSet};
@@ -204,10 +204,8 @@ impl Warmer {
         }
         let listed =
             self.lookups.readdir_in_this_shard(NO_SESSION, dir, after, DIR_PAGE_ENTRIES_MAX, false);
-        match Box::pin(listed).await? {
-            QueryReply::Page { entries, end } => Ok(DirPage { entries, is_last_page: end }),
-            _ => Err(FsError::Io("a listing without a session has returned a lease".into())),
-        }
+        let (entries, is_last_page) = Box::pin(listed).await?.into_page()?;
+        Ok(DirPage { entries, is_last_page })
     }
 
     /// Has the primaries fetch each file of the queue. Returns when all calls have ended.

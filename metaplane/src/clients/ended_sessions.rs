@@ -6,9 +6,7 @@ use crate::base::StopSignal;
 use ebb_dataplane_protocol::SessionId;
 use ebb_dataplane_protocol::auth::SessionListVersion;
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::shards::{
-    EndedSessions, ShardCall, ShardReply, unexpected_shard_reply_error,
-};
+use ebb_metaplane_protocol::shards::{EndedSessions, ShardCall};
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -68,10 +66,8 @@ impl Sessions {
         }
         let asked = confirmed.unconfirmed(all);
         let call = ShardCall::Ended(asked.clone(), confirmed.version);
-        let ended = match self.context.call_shard_leader(0, call).await? {
-            ShardReply::Sessions(reply) => confirmed.apply_reply(asked, reply),
-            other => return unexpected_shard_reply_error(&other),
-        };
+        let reply = self.context.call_shard_leader(0, call).await?.into_sessions()?;
+        let ended = confirmed.apply_reply(asked, reply);
         if ended.is_empty() { Ok(()) } else { self.end_sessions(ended).await }
     }
 }

@@ -5,7 +5,7 @@ use super::lookups::Lookups;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::CacheLease;
 use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, DirEntry};
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
+use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{Attr, FsResult, Query, QueryReply};
 use futures::future::join_all;
 
@@ -43,10 +43,9 @@ impl Lookups {
         session: SessionId,
     ) -> FsResult<(Attr, Vec<CacheLease>)> {
         let asked = self.context.shard.other_shard_indexes().map(|shard| async move {
-            match self.context.call_shard_leader(shard, ShardCall::Root(session)).await? {
-                ShardReply::Root(attr, lease) => Ok((shard, attr, lease)),
-                other => unexpected_shard_reply_error(&other),
-            }
+            let reply = self.context.call_shard_leader(shard, ShardCall::Root(session)).await?;
+            let (attr, lease) = reply.into_root()?;
+            FsResult::Ok((shard, attr, lease))
         });
         let own = self.getattr_in_this_shard(session, InodeId::ROOT);
         let (own, others) = futures::join!(own, join_all(asked));
@@ -96,10 +95,7 @@ impl Lookups {
         let limit = limit.clamp(1, DIR_PAGE_ENTRIES_MAX);
         let asked = self.context.shard.other_shard_indexes().map(|shard| async move {
             let call = ShardCall::Names { after: after.to_vec(), limit, with_attrs };
-            match self.context.call_shard_leader(shard, call).await? {
-                ShardReply::Names { entries, end } => Ok((entries, end)),
-                other => unexpected_shard_reply_error(&other),
-            }
+            FsResult::Ok(self.context.call_shard_leader(shard, call).await?.into_names()?)
         });
         let own = self.read_local_part_of_root_dir(after, limit, with_attrs);
         let (own, others) = futures::join!(own, join_all(asked));

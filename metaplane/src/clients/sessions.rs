@@ -8,7 +8,7 @@ use super::renewals::SessionRenewals;
 use crate::base::{ShardContext, StopSignal, fs_error, increment_counter};
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::command::ShardCommand;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
+use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_rpc::awake::Instant;
 use futures::StreamExt;
@@ -145,14 +145,10 @@ impl Sessions {
         if self.context.shard.is_first_shard() {
             return Ok(false);
         }
-        match self.context.call_shard_leader(0, ShardCall::Session(session)).await? {
-            ShardReply::Session(None) => Ok(false),
-            ShardReply::Session(Some((client, label, holder))) => {
-                let admit = ShardCommand::AdmitSession { session, client, label, holder };
-                self.context.submit_server_command(Command::Shard(admit)).await?;
-                Ok(true)
-            }
-            other => unexpected_shard_reply_error(&other),
-        }
+        let reply = self.context.call_shard_leader(0, ShardCall::Session(session)).await?;
+        let Some((client, label, holder)) = reply.into_session()? else { return Ok(false) };
+        let admit = ShardCommand::AdmitSession { session, client, label, holder };
+        self.context.submit_server_command(Command::Shard(admit)).await?;
+        Ok(true)
     }
 }

@@ -12,7 +12,7 @@ use crate::base::{fs_error, retry_later_error};
 use crate::nodes::abandon::INODES_ABANDONED_PER_COMMAND_MAX;
 use ebb_dataplane_protocol::{InodeId, NodeId};
 use ebb_metaplane_protocol::admin::{FileAtRiskOfLoss, NodeAbandonReport};
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
+use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::SmallFileBytes;
 use ebb_rpc::awake::Instant;
@@ -65,21 +65,13 @@ impl Flusher {
         for (shard, sequence_at_expiry) in
             self.node_manager.shard_sequences_at_lease_expiry(node).await?
         {
-            match self
-                .call_shard_leader(
-                    shard,
-                    ShardCall::Abandon {
-                        node,
-                        command_sequence_at_lease_end: sequence_at_expiry,
-                        map: map.version,
-                        yes: is_confirmed,
-                    },
-                )
-                .await?
-            {
-                ShardReply::Abandoned(theirs) => report.merge(theirs),
-                other => return unexpected_shard_reply_error(&other),
-            }
+            let call = ShardCall::Abandon {
+                node,
+                command_sequence_at_lease_end: sequence_at_expiry,
+                map: map.version,
+                yes: is_confirmed,
+            };
+            report.merge(self.call_shard_leader(shard, call).await?.into_abandoned()?);
         }
         report.merge(
             self.abandon_dirty_data_if_confirmed(node, sequence_at_expiry, is_confirmed).await?,

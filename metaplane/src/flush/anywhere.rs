@@ -59,10 +59,7 @@ impl Flusher {
         own: impl Future<Output = FsResult<u64>>,
     ) -> u64 {
         let (own, others) = futures::join!(own, self.call_other_shard_leaders(&call));
-        let failed = |reply| match reply {
-            ShardReply::Number(failed) => failed,
-            _ => 1,
-        };
+        let failed = |reply: ShardReply| reply.into_number().unwrap_or(1);
         own.unwrap_or(1) + others.map_or(1, |all| all.into_iter().map(failed).sum())
     }
 

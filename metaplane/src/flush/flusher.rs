@@ -25,7 +25,7 @@ use crate::bucket::open::OpenBucket;
 use crate::nodes::seal::{GenerationToSeal, SealedGenerationRanges};
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::flush::*;
-use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{Command, FsResult, UnixNanos};
 use ebb_namespace::{DirtyInode, FlushStage, StateReader};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
@@ -522,8 +522,7 @@ impl Flusher {
     ) -> FsResult<Vec<PlannedUpload>> {
         let via_temporary_key = order == Order::Spill;
         let begin = Command::FlushBegin { inodes: inodes.to_vec(), via_temporary_key };
-        let reply = self.submit_server_command(begin).await?;
-        let CommandReply::Tickets(tickets) = reply else { return Err(unexpected_reply(&reply)) };
+        let tickets = self.submit_server_command(begin).await?.into_tickets()?;
         let to_seal: Vec<GenerationToSeal> = tickets
             .iter()
             .filter(|t| t.may_have_dirty_data)
@@ -591,8 +590,7 @@ impl Flusher {
             return Ok(Vec::new());
         }
         let order: Vec<InodeId> = seals.iter().map(|s| s.inode).collect();
-        let reply = self.submit_server_command(Command::FlushSealed(seals)).await?;
-        let CommandReply::Plans(plans) = reply else { return Err(unexpected_reply(&reply)) };
+        let plans = self.submit_server_command(Command::FlushSealed(seals)).await?.into_plans()?;
         let mut uploads = Vec::new();
         for (inode, plan) in order.into_iter().zip(plans) {
             let sealed_ranges = seal_results.remove(&inode).unwrap_or_default();
@@ -623,10 +621,6 @@ impl Flusher {
         }
         Ok(uploads)
     }
-}
-
-fn unexpected_reply(reply: &CommandReply) -> FsError {
-    FsError::Io(format!("the state machine answered {reply:?}"))
 }
 
 /// Whether a dirty inode's flush may begin: no flush is in progress, and the data nodes have

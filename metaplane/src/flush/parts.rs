@@ -497,16 +497,11 @@ impl Flusher {
                 });
                 let (connections, begun) = (&self.node_manager.core_connections, Instant::now());
                 let reply = connections.send_transfer_rpc_with_keepalive(map, core, &request).await;
-                if let Ok(ControlReply::Part(S3UploadOutcome::Stored { .. })) = reply {
+                let outcome = cores::unpack_reply(core, reply, ControlReply::into_part);
+                if let Ok(S3UploadOutcome::Stored { .. }) = outcome {
                     self.record_upload_speed(part_bytes.into(), begun.elapsed());
                 }
-                return match reply {
-                    Ok(ControlReply::Part(outcome)) => outcome,
-                    Ok(other) => {
-                        S3UploadOutcome::Failed(cores::unexpected_reply(core, &other).to_string())
-                    }
-                    Err(e) => S3UploadOutcome::Failed(e.to_string()),
-                };
+                return outcome.unwrap_or_else(|e| S3UploadOutcome::Failed(e.to_string()));
             }
             // The stripe is a hole and has no primary, so the leader uploads the zeros itself. A
             // primary can be missing while the cluster scales down to zero nodes, because placement

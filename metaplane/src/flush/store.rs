@@ -23,7 +23,7 @@ use ebb_dataplane_protocol::control::{
 };
 use ebb_dataplane_protocol::{
     AccessGrantMode, BackingObject, BucketId, ByteRange, ClusterMap, CoreRef, FILE_BYTES_MAX,
-    FileAccessGrant, InodeId, SessionId, SignedGrant, StripeIndex,
+    FileAccessGrant, InodeId, SessionId, SignedGrant, StripeIndex, WrongReply,
 };
 use ebb_metaplane_protocol::flush::{
     BackingObjectChange, LateWrittenS3Object, ObjectUploadPlan, S3MutationResult,
@@ -260,15 +260,9 @@ impl Flusher {
                 // Give the call twice the time that this function waits in total, so that the
                 // call's own timeout never fires. A call that times out closes its connection, and
                 // uploads share that connection.
-                self.node_manager
-                    .core_connections
-                    .send_control_expecting_ack(
-                        map,
-                        core,
-                        &request,
-                        2 * INLINE_DATA_CACHE_WARMING_TIMEOUT,
-                    )
-                    .await
+                let (cores, timeout) =
+                    (&self.node_manager.core_connections, 2 * INLINE_DATA_CACHE_WARMING_TIMEOUT);
+                cores.call(map, core, &request, timeout, ControlReply::into_done).await
             });
         }
         let all =
@@ -411,8 +405,8 @@ impl Flusher {
         {
             Ok(ControlReply::Stored(outcomes)) if outcomes.len() == n => Some(outcomes),
             Ok(other) => {
-                let why = cores::unexpected_reply(core, &other).to_string();
-                tracing::error!(error = why, "uploading a batch: unexpected reply");
+                let error = WrongReply::new("an outcome for each object", &other);
+                tracing::error!(?core, %error, "uploading a batch failed");
                 None
             }
             Err(cores::DataNodeCallError::Call { source, .. })

@@ -2,7 +2,7 @@
 //! for the quotas (R123).
 
 use crate::base::{ShardContext, StopSignal, fs_error};
-use crate::nodes::{DataNodeManager, cores};
+use crate::nodes::DataNodeManager;
 use crate::users::bill::{Billing, CONCURRENT_USAGE_READS_MAX};
 use crate::users::limits::PerUserLimiter;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, FileUsage, UsageScanCursor};
@@ -133,18 +133,12 @@ impl UsageScanner {
         });
         let mut files = Vec::new();
         while let Some(at) = next.take() {
-            match self
-                .nodes
-                .core_connections
-                .call(map, core, &ControlRequest::UsageScan(at), USAGE_SCAN_CALL_TIMEOUT)
-                .await
-            {
-                Ok(ControlReply::UsageScan(page)) => {
+            let (cores, request) = (&self.nodes.core_connections, ControlRequest::UsageScan(at));
+            let accessor = ControlReply::into_usage_scan;
+            match cores.call(map, core, &request, USAGE_SCAN_CALL_TIMEOUT, accessor).await {
+                Ok(page) => {
                     files.extend(page.files);
                     next = page.next_page_cursor;
-                }
-                Ok(other) => {
-                    tracing::warn!(error = %cores::unexpected_reply(core, &other), "no usage scan")
                 }
                 Err(error) => tracing::debug!(%error, "no usage scan"),
             }

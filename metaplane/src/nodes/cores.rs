@@ -6,6 +6,7 @@ use ebb_dataplane_protocol::auth::CoreToCoreHello;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::{
     BucketId, CHUNKS_PER_STRIPE, ChunkIndex, ClusterMap, CoreId, CoreRef, NodeId, StripeIndex,
+    WrongReply,
 };
 use ebb_rpc::awake::timeout_excluding_stalls;
 use ebb_rpc::{CallerIdentity, Connection, RpcError};
@@ -161,16 +162,17 @@ impl CoreConnections {
         Ok(connection)
     }
 
-    /// Sends a request to a core and returns the reply.
-    pub(crate) async fn call(
+    /// Sends a request to a core. Returns the payload that `accessor` takes out of the reply.
+    pub(crate) async fn call<T>(
         &self,
         map: &ClusterMap,
         core: CoreRef,
         request: &ControlRequest,
         timeout: Duration,
-    ) -> Result<ControlReply, DataNodeCallError> {
+        accessor: fn(ControlReply) -> Result<T, WrongReply>,
+    ) -> Result<T, DataNodeCallError> {
         let slot = self.connection_entry(map, core, request);
-        self.call_on(map, core, &slot, request, timeout).await
+        unpack_reply(core, self.call_on(map, core, &slot, request, timeout).await, accessor)
     }
 
     async fn call_on(
@@ -229,25 +231,15 @@ impl CoreConnections {
             never = pings => never,
         }
     }
-
-    /// Sends a request to a core, and fails unless the reply is `Done`.
-    pub(crate) async fn send_control_expecting_ack(
-        &self,
-        map: &ClusterMap,
-        core: CoreRef,
-        request: &ControlRequest,
-        timeout: Duration,
-    ) -> Result<(), DataNodeCallError> {
-        match self.call(map, core, request, timeout).await? {
-            ControlReply::Done => Ok(()),
-            other => Err(unexpected_reply(core, &other)),
-        }
-    }
 }
 
-/// Builds the error for a core's reply whose kind doesn't fit the request.
-pub(crate) fn unexpected_reply(core: CoreRef, reply: &ControlReply) -> DataNodeCallError {
-    DataNodeCallError::Refused { core, why: format!("unexpected reply: {reply:?}") }
+/// Applies `accessor` to a core's reply. A reply of the wrong kind counts as a refusal.
+pub(crate) fn unpack_reply<T>(
+    core: CoreRef,
+    reply: Result<ControlReply, DataNodeCallError>,
+    accessor: fn(ControlReply) -> Result<T, WrongReply>,
+) -> Result<T, DataNodeCallError> {
+    accessor(reply?).map_err(|e| DataNodeCallError::Refused { core, why: e.to_string() })
 }
 
 /// Returns the primaries that are responsible for the first `limit` bytes of a file. Each 16 MiB
@@ -310,8 +302,9 @@ mod tests {
         let core = CoreRef { node: NodeId(1), core: CoreId(0) };
         let connections =
             CoreConnections::new(CallerIdentity::new(ClusterKey::new([1; 32]), CallerRole::Meta));
-        let request = ControlRequest::Stats;
-        let calls = (0..20).map(|_| connections.call(&map, core, &request, CONNECT_TIMEOUT));
+        let (request, accessor) = (ControlRequest::Stats, ControlReply::into_stats);
+        let calls =
+            (0..20).map(|_| connections.call(&map, core, &request, CONNECT_TIMEOUT, accessor));
         let results = futures::future::join_all(calls).await;
         let without_attempt = results.iter().filter(|result| {
             matches!(

@@ -122,7 +122,7 @@ impl DataNodeManager {
         request: &ControlRequest,
     ) -> FsResult<()> {
         self.core_connections
-            .send_control_expecting_ack(map, core, request, CONTROL_REQUEST_TIMEOUT)
+            .call(map, core, request, CONTROL_REQUEST_TIMEOUT, ControlReply::into_done)
             .await
             .map_err(|e| retry_later_error(&e.to_string()))
     }
@@ -135,13 +135,10 @@ impl DataNodeManager {
         core: CoreRef,
         pg: PgId,
     ) -> FsResult<PgDirtyState> {
-        let reply = self
-            .core_connections
-            .call(map, core, &ControlRequest::PgStatus(pg), CONTROL_REQUEST_TIMEOUT)
-            .await;
-        match reply.map_err(|e| retry_later_error(&e.to_string()))? {
-            ControlReply::Pg(holding) => Ok(holding),
-            other => Err(retry_later_error(&cores::unexpected_reply(core, &other).to_string())),
-        }
+        let request = ControlRequest::PgStatus(pg);
+        self.core_connections
+            .call(map, core, &request, CONTROL_REQUEST_TIMEOUT, ControlReply::into_pg)
+            .await
+            .map_err(|e| retry_later_error(&e.to_string()))
     }
 }

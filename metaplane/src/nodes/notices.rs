@@ -12,7 +12,7 @@ use super::seal;
 use super::seal::GenerationToSeal;
 use crate::base::{StopSignal, fs_error};
 use ebb_dataplane_protocol::control::{
-    ControlRequest, FlushCommitNotification, INODES_PER_REQUEST_MAX,
+    ControlReply, ControlRequest, FlushCommitNotification, INODES_PER_REQUEST_MAX,
 };
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InlineData, InodeId, MapVersion, SignedGrant};
 use ebb_metaplane_protocol::flush::{NotificationToPrimary, WriteGenerationSealResult};
@@ -253,16 +253,9 @@ impl DataNodeManager {
                     continue;
                 }
                 let request = m.payload.into_control_request(map_ref.version);
-                if let Err(e) = self
-                    .core_connections
-                    .send_control_expecting_ack(
-                        map_ref,
-                        core,
-                        &request,
-                        PRIMARY_NOTIFICATION_TIMEOUT,
-                    )
-                    .await
-                {
+                let (cores, timeout) = (&self.core_connections, PRIMARY_NOTIFICATION_TIMEOUT);
+                let call = cores.call(map_ref, core, &request, timeout, ControlReply::into_done);
+                if let Err(e) = call.await {
                     tracing::debug!(error = %e, "a notice was not delivered");
                     failed = true;
                     missed.extend(m.notification_ids);

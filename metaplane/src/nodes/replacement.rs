@@ -20,7 +20,7 @@ use crate::base::{fs_error, increment_counter, retry_later_error};
 use ebb_dataplane_protocol::control::ControlRequest;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::admin::UnreachableNode;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
+use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -92,18 +92,14 @@ impl DataNodeManager {
             let sequence_at_expiry = match self.liveness.shard_expiry_command_sequence(node, shard)
             {
                 Some(sequence_at_expiry) => sequence_at_expiry,
-                None => match self.call_shard_leader(shard, ShardCall::Sequence).await? {
-                    ShardReply::Number(command_sequence) => self
-                        .liveness
-                        .record_shard_expiry_command_sequence(
-                            node,
-                            self.lease_time_with_margin(),
-                            shard,
-                            command_sequence,
-                        )
-                        .ok_or_else(|| retry_later_error("the node is back"))?,
-                    other => return unexpected_shard_reply_error(&other),
-                },
+                None => {
+                    let sequence =
+                        self.call_shard_leader(shard, ShardCall::Sequence).await?.into_number()?;
+                    let lease = self.lease_time_with_margin();
+                    self.liveness
+                        .record_shard_expiry_command_sequence(node, lease, shard, sequence)
+                        .ok_or_else(|| retry_later_error("the node is back"))?
+                }
             };
             found.push((shard, sequence_at_expiry));
         }
@@ -129,11 +125,8 @@ impl DataNodeManager {
         }
         let mut held = Vec::new();
         for (shard, groups) in by_shard {
-            match self.call_shard_leader(shard, ShardCall::GroupsAwaitingLostMember(groups)).await?
-            {
-                ShardReply::Groups(theirs) => held.extend(theirs),
-                other => return unexpected_shard_reply_error(&other),
-            }
+            let call = ShardCall::GroupsAwaitingLostMember(groups);
+            held.extend(self.call_shard_leader(shard, call).await?.into_groups()?);
         }
         held.sort_unstable();
         held.dedup();

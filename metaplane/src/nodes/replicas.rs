@@ -88,13 +88,8 @@ impl DataNodeManager {
         let done = match frozen.await {
             Err(e) => Err(e),
             Ok(()) => {
-                match self
-                    .submit_command(Command::TakeOver { pg, from, to, keeps_old_primary: true })
-                    .await?
-                {
-                    CommandReply::Refused(why) => Err(FsError::Invalid(why)),
-                    _ => Ok(()),
-                }
+                let command = Command::TakeOver { pg, from, to, keeps_old_primary: true };
+                self.submit_command(command).await?.unless_refused().map(drop)
             }
         };
         if let Err(e) = done {

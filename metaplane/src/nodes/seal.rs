@@ -78,12 +78,8 @@ impl DataNodeManager {
                 .map(<[WriteGenerationSealRequest]>::to_vec)
                 .map(|batch| async move {
                     let request = ControlRequest::Seal(map.version, batch.clone());
-                    let reply = self.core_connections.call(map, core, &request, timeout).await;
-                    let sealed = reply.and_then(|reply| match reply {
-                        ControlReply::Sealed(items) => Ok(items),
-                        other => Err(cores::unexpected_reply(core, &other)),
-                    });
-                    (batch, sealed)
+                    let (cores, accessor) = (&self.core_connections, ControlReply::into_sealed);
+                    (batch, cores.call(map, core, &request, timeout, accessor).await)
                 })
                 .collect::<Vec<_>>()
         });

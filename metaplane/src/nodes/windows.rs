@@ -12,7 +12,6 @@
 //! to the donor meanwhile.
 
 use super::DataNodeManager;
-use super::cores;
 use crate::base::{fs_error, retry_later_error};
 use ebb_dataplane_protocol::control::{
     ControlReply, ControlRequest, DEDUP_ENTRIES_PER_PAGE_MAX, DedupEntry,
@@ -67,7 +66,7 @@ impl DataNodeManager {
                 let next = PgEpoch(group.epoch.0 + 1);
                 let take = ControlRequest::TakeWindows(pg, next, page.clone());
                 self.core_connections
-                    .send_control_expecting_ack(map, *core, &take, DEDUP_TRANSFER_CALL_TIMEOUT)
+                    .call(map, *core, &take, DEDUP_TRANSFER_CALL_TIMEOUT, ControlReply::into_done)
                     .await
                     .map_err(|e| retry_later_error(&e.to_string()))?;
             }
@@ -86,10 +85,9 @@ impl DataNodeManager {
         after: Option<(SessionId, Sequence)>,
     ) -> FsResult<Vec<DedupEntry>> {
         let ask = ControlRequest::Windows(pg, group.epoch, after);
-        let reply = self.core_connections.call(map, donor, &ask, DEDUP_TRANSFER_CALL_TIMEOUT).await;
-        match reply.map_err(|e| retry_later_error(&e.to_string()))? {
-            ControlReply::Windows(entries) => Ok(entries),
-            other => Err(retry_later_error(&cores::unexpected_reply(donor, &other).to_string())),
-        }
+        self.core_connections
+            .call(map, donor, &ask, DEDUP_TRANSFER_CALL_TIMEOUT, ControlReply::into_windows)
+            .await
+            .map_err(|e| retry_later_error(&e.to_string()))
     }
 }

@@ -4,7 +4,7 @@
 use crate::admin::flush::FLUSH_RETRY_DELAY_MIN;
 use crate::base::fs_error;
 use crate::service::MetadataShardService;
-use ebb_dataplane_protocol::control::{ControlRequest, INODES_PER_REQUEST_MAX};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, INODES_PER_REQUEST_MAX};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, NodeId, NodeState};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_rpc::awake::Instant;
@@ -67,7 +67,7 @@ impl MetadataShardService {
         let evict = |core: CoreRef| async move {
             let cores = &self.nodes.core_connections;
             let call =
-                cores.send_control_expecting_ack(map, core, request, CACHE_EVICT_CALL_TIMEOUT);
+                cores.call(map, core, request, CACHE_EVICT_CALL_TIMEOUT, ControlReply::into_done);
             call.await.map_err(|e| (core.node, e.to_string()))
         };
         let nodes = map.nodes.iter().filter(|node| node.state != NodeState::Gone);

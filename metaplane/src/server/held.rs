@@ -46,13 +46,9 @@ impl MetadataShardService {
         let (mut bytes, mut next) = (0, Some(ChunkIndex(0)));
         while let Some(from) = next {
             let request = ControlRequest::FileUsage(attr.inode, attr.content_id, from);
-            let reply = self
-                .nodes
-                .core_connections
-                .call(map, core, &request, CORE_CACHE_USAGE_CALL_TIMEOUT)
-                .await
-                .ok()?;
-            let ControlReply::FileUsage(part, after) = reply else { return None };
+            let (cores, timeout) = (&self.nodes.core_connections, CORE_CACHE_USAGE_CALL_TIMEOUT);
+            let call = cores.call(map, core, &request, timeout, ControlReply::into_file_usage);
+            let (part, after) = call.await.ok()?;
             (bytes, next) = (bytes + part.stored_bytes, after);
         }
         Some(bytes)

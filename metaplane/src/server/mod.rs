@@ -40,7 +40,7 @@ mod uploadable;
 mod write_through;
 
 use self::audit::RequestAudit;
-use crate::base::{increment_counter, unexpected_reply_error};
+use crate::base::increment_counter;
 use crate::bucket::fair_queue::S3Requester;
 use crate::service::{MetadataShardService, MutationRequestId};
 use crate::users::limits::UserConcurrencyLimits;
@@ -54,8 +54,8 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::batch::CHANGES_PER_BATCH_MAX;
 use ebb_metaplane_protocol::lease::{CACHE_DROPS_PER_MUTATION_MAX, CACHE_LEASE_DURATION};
 use ebb_metaplane_protocol::{
-    AdminCall, Command, CommandReply, FsError, FsResult, NodeCall, Op, Query, QueryReply, Request,
-    Response, SessionCall, SessionReply,
+    AdminCall, Command, FsError, FsResult, NodeCall, Op, Query, QueryReply, Request, Response,
+    SessionCall, SessionReply,
 };
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::Frame;
@@ -528,11 +528,8 @@ impl MetadataShardService {
                 }
                 let (holder, sessions_max) = (token_info.cloned(), self.config.clients_max);
                 let open = Command::OpenSession { client, label, holder, sessions_max };
-                let reply = self.submit_command(open).await?;
-                let CommandReply::Session(opened) = reply else {
-                    return Err(unexpected_reply_error(&reply));
-                };
-                let session = opened?;
+                let session =
+                    self.submit_command(open).await?.unless_refused()?.into_session()??;
                 self.clients.sessions.renewals.renew(session);
                 self.clients
                     .sessions

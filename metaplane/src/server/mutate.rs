@@ -20,8 +20,7 @@ use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::warning::DELETE_DENIED_MESSAGE;
 use ebb_metaplane_protocol::xattr::S3_REVALIDATION_INTERVAL_XATTR;
 use ebb_metaplane_protocol::{
-    Attr, Command, CommandReply, FsError, FsResult, Op, OpReply, OpenFileReply, RetryAfter,
-    RetryReason,
+    Attr, Command, FsError, FsResult, Op, OpReply, OpenFileReply, RetryAfter, RetryReason,
 };
 use ebb_namespace::LookupWithoutS3Result;
 use std::sync::Arc;
@@ -220,10 +219,7 @@ impl MetadataShardService {
             true => None,
             false => self.command_permits.acquire().await.ok(),
         };
-        match self.submit_command(command).await? {
-            CommandReply::Op(decided) => Ok(decided),
-            other => Err(crate::base::unexpected_reply_error(&other)),
-        }
+        Ok(self.submit_command(command).await?.unless_refused()?.into_op()?)
     }
 
     /// Commits to the Raft log that an operation failed with `error`, so that a retry gets the same
@@ -251,10 +247,7 @@ impl MetadataShardService {
             lowest_unanswered_sequence,
             error,
         };
-        match self.submit_command(Command::Shard(refuse)).await? {
-            CommandReply::Op(decided) => Ok(decided),
-            other => Err(crate::base::unexpected_reply_error(&other)),
-        }
+        Ok(self.submit_command(Command::Shard(refuse)).await?.unless_refused()?.into_op()?)
     }
 
     /// Refuses an operation that the caller's token doesn't allow (R116).

@@ -9,7 +9,7 @@ use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::VersionRange;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_metaplane_protocol::admin::RequestTotals;
-use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, NodeCall, NodeReply};
+use ebb_metaplane_protocol::{Command, FsError, FsResult, NodeCall, NodeReply};
 use ebb_rpc::awake::Instant;
 use ebb_voter::raft::clock;
 use std::time::Duration;
@@ -24,10 +24,7 @@ impl MetadataShardService {
             NodeCall::Register { boot, .. } => {
                 let logged_in = self.voter.cluster_version();
                 let reply = self.submit_command(Command::RegisterNode(call)).await?;
-                let CommandReply::Node(node) = reply else {
-                    return Err(crate::base::unexpected_reply_error(&reply));
-                };
-                let node = node?;
+                let node = reply.unless_refused()?.into_node()??;
                 self.nodes.liveness.record_node_registration(node, boot);
                 self.nodes.cluster_counters.record_process_totals(
                     ReportingProcessId::Node(boot),

@@ -9,9 +9,7 @@ use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::MapVersion;
 use ebb_metaplane_protocol::command::ShardCommand;
-use ebb_metaplane_protocol::shards::{
-    ClusterWideState, ShardCall, ShardReply, unexpected_shard_reply_error,
-};
+use ebb_metaplane_protocol::shards::{ClusterWideState, ShardCall};
 use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use std::sync::Arc;
@@ -80,11 +78,8 @@ impl MetadataShardService {
     ) -> FsResult<ClusterWideState> {
         let table_version =
             self.voter.read_local_state(|_, r| r.user_table_version()).map_err(fs_error)??;
-        match self.call_shard_leader(0, ShardCall::Follow(known_map_version, table_version)).await?
-        {
-            ShardReply::FirstShardState(followed) => Ok(*followed),
-            other => unexpected_shard_reply_error(&other),
-        }
+        let call = ShardCall::Follow(known_map_version, table_version);
+        Ok(self.call_shard_leader(0, call).await?.into_first_shard_state()?)
     }
 
     async fn apply_user_table_of_first_shard(&self, table: Option<UserTable>) -> FsResult<()> {

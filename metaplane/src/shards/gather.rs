@@ -6,12 +6,8 @@ use crate::peers::FORWARDED_ADMIN_CALL_TIMEOUT;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::FlushReport;
-use ebb_metaplane_protocol::shards::{
-    ShardCall, ShardReply, ShardStats, unexpected_shard_reply_error,
-};
-use ebb_metaplane_protocol::{
-    AdminCall, AdminReply, FsError, FsResult, Request, Response, UnixNanos,
-};
+use ebb_metaplane_protocol::shards::{ShardCall, ShardStats};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, FsResult, Request, UnixNanos};
 use ebb_namespace::NamespaceStatus;
 use ebb_voter::raft::clock::now;
 use futures::future::join_all;
@@ -84,7 +80,7 @@ impl MetadataShardService {
     ) -> FsResult<Vec<ShardStats>> {
         let mut all = Vec::new();
         for reply in self.call_other_shard_leaders(&ShardCall::Counts).await? {
-            let ShardReply::Counts(c) = reply else { return unexpected_shard_reply_error(&reply) };
+            let c = reply.into_counts()?;
             // Each metadata shard counts the root directory as an inode, but it must be counted
             // only once.
             own.inode_count += c.inode_count.saturating_sub(1);
@@ -114,8 +110,7 @@ impl MetadataShardService {
     async fn stats_of_all_shards(&self) -> FsResult<Vec<ShardStats>> {
         let mut all = vec![self.collect_shard_stats().await?];
         for reply in self.call_other_shard_leaders(&ShardCall::Counts).await? {
-            let ShardReply::Counts(c) = reply else { return unexpected_shard_reply_error(&reply) };
-            all.push(c);
+            all.push(reply.into_counts()?);
         }
         Ok(all)
     }
@@ -177,10 +172,7 @@ impl MetadataShardService {
     async fn send_admin_call_to_shard(&self, shard: u8, call: &AdminCall) -> FsResult<AdminReply> {
         let request = Request::Admin(call.clone());
         let sent = self.send_request_to_shard_leader(shard, &request, FORWARDED_ADMIN_CALL_TIMEOUT);
-        match sent.await? {
-            Response::Admin(reply) => reply,
-            other => Err(FsError::Io(format!("unexpected reply of a shard: {other:?}"))),
-        }
+        sent.await?.into_admin()?
     }
 
     /// Forwards an operator's call to the other metadata shards that it concerns. Returns the

@@ -13,13 +13,11 @@ use ebb_metaplane_protocol::command::{
     AbsentNames, OpOutcome, PrepareCrossShardRename, ShardCommand,
 };
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
-use ebb_metaplane_protocol::shards::{
-    CrossShardRenameRequester, ShardCall, ShardMessage, ShardReply, unexpected_shard_reply_error,
-};
+use ebb_metaplane_protocol::shards::{CrossShardRenameRequester, ShardCall, ShardMessage};
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{
-    Command, CommandReply, FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response,
-    RetryAfter, RetryReason, UnixNanos,
+    Command, FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response, RetryAfter,
+    RetryReason, UnixNanos,
 };
 use ebb_namespace::{OutgoingCrossShardRename, StateReader};
 use ebb_voter::raft::clock::now;
@@ -104,8 +102,7 @@ impl MetadataShardService {
                 source_name: name.clone(),
             };
             match self.call_shard_leader(source, ShardCall::Prepare(prepare, renamer)).await {
-                Ok(ShardReply::Payload(payload, _)) => break payload,
-                Ok(other) => return unexpected_shard_reply_error(&other),
+                Ok(reply) => break reply.into_payload()?,
                 // The source name has moved to a third metadata shard, so send the prepare request
                 // there. If the name has instead moved into this shard, the rename no longer
                 // crosses shards, and `Elsewhere` is returned to the caller. So it is if the
@@ -131,10 +128,8 @@ impl MetadataShardService {
         // If submitting the `Commit` command fails, the command may still be applied. So this
         // function returns without telling the source shard an outcome. The source shard will ask
         // for the outcome later.
-        let (decided, committed) = match self.submit_command(Command::Shard(commit)).await? {
-            CommandReply::Committed(decided, committed) => (decided, committed),
-            other => return Err(crate::base::unexpected_reply_error(&other)),
-        };
+        let reply = self.submit_command(Command::Shard(commit)).await?;
+        let (decided, committed) = reply.unless_refused()?.into_committed()?;
         let service = Arc::clone(self);
         // After a commit the source shard is told in the background. That is safe: the source keeps
         // the old name locked until it learns the outcome, so clients can't see the old state.
@@ -194,10 +189,8 @@ impl MetadataShardService {
         if self.running_cross_shard_renames.lock_transaction_ids().contains(&tx) {
             return Err(FsError::again(RetryReason::InodeMoving, RetryAfter::Millis(500)));
         }
-        match self.submit_command(Command::Shard(ShardCommand::Decide(tx))).await? {
-            CommandReply::Decided(committed) => Ok(committed),
-            other => Err(crate::base::unexpected_reply_error(&other)),
-        }
+        let decide = Command::Shard(ShardCommand::Decide(tx));
+        Ok(self.submit_server_command(decide).await?.into_decided()?)
     }
 
     async fn inject_rename_step_delay(&self) {
@@ -240,10 +233,7 @@ impl MetadataShardService {
         loop {
             let prepared =
                 self.submit_command(Command::Shard(ShardCommand::Prepare(p.clone()))).await?;
-            let CommandReply::Op(outcome) = prepared else {
-                return Err(crate::base::unexpected_reply_error(&prepared));
-            };
-            let error = match outcome {
+            let error = match prepared.unless_refused()?.into_op()? {
                 Ok(_) => break,
                 // The file may have been evicted since the lookup. The retry looks it up again.
                 Err(FsError::NotFound) if inode.is_some() => {
@@ -321,11 +311,10 @@ impl MetadataShardService {
             .map_err(fs_error)??;
         for (tx, OutgoingCrossShardRename { destination_shard, .. }) in undecided {
             match self.call_shard_leader(destination_shard, ShardCall::Decide(tx)).await {
-                Ok(ShardReply::Decided(committed)) => {
-                    let finish = ShardCommand::Finish(tx, committed);
+                Ok(reply) => {
+                    let finish = ShardCommand::Finish(tx, reply.into_decided()?);
                     self.submit_server_command(Command::Shard(finish)).await?;
                 }
-                Ok(other) => return unexpected_shard_reply_error(&other),
                 Err(e) if e.retry_reason() == Some(RetryReason::InodeMoving) => {}
                 Err(e) => return Err(e),
             }

@@ -9,7 +9,7 @@ use ebb_bucket::ListRequest;
 use ebb_dataplane_protocol::UserId;
 use ebb_metaplane_protocol::bill::{BILL_LINES_MAX, BillLine, BillLinesByHour, hours_since_epoch};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
+use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{Command, FsError, FsResult, UnixNanos};
 use ebb_voter::raft::clock::now;
 use futures::StreamExt;
@@ -143,10 +143,9 @@ impl Billing {
         for shard in 0..self.context.shard.shard_count {
             let hours = match shard == self.context.shard.index {
                 true => self.shard_billing_lines().await?,
-                false => match self.context.call_shard_leader(shard, ShardCall::Hours).await? {
-                    ShardReply::Hours(hours) => hours,
-                    other => return unexpected_shard_reply_error(&other),
-                },
+                false => {
+                    self.context.call_shard_leader(shard, ShardCall::Hours).await?.into_hours()?
+                }
             };
             for (hour, lines) in hours.into_iter().filter(|(hour, _)| *hour >= first) {
                 known.insert(self.billing_object_key(hour, shard)?);

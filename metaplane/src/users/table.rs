@@ -9,9 +9,7 @@ use crate::clients::sessions::Sessions;
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::token::Token;
 use ebb_metaplane_protocol::rights::TokenRights;
-use ebb_metaplane_protocol::shards::{
-    ShardCall, ShardReply, shard_of_s3_key, unexpected_shard_reply_error,
-};
+use ebb_metaplane_protocol::shards::{ShardCall, shard_of_s3_key};
 use ebb_metaplane_protocol::user_table::{
     TokenStatus, UserTable, UserTableChange, Volume, VolumeStatus,
 };
@@ -217,10 +215,7 @@ impl UserTableAdmin {
         let mut uses =
             self.context.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??;
         for reply in self.context.call_other_shard_leaders(&ShardCall::VolumeUsage).await? {
-            let ShardReply::VolumeUsage(theirs) = reply else {
-                return unexpected_shard_reply_error(&reply);
-            };
-            uses.extend(theirs);
+            uses.extend(reply.into_volume_usage()?);
         }
         let uses: HashMap<_, _> = uses.into_iter().map(|used| (used.id, used)).collect();
         let table = self.context.user_table()?;

@@ -48,14 +48,8 @@ pub async fn send_admin_call_to_leader(
 }
 
 fn admin_reply(response: Response) -> Result<AdminReply, CliError> {
-    match response {
-        Response::Admin(Err(FsError::Invalid(why))) => Err(CliError::new(why)),
-        Response::Admin(reply) => Ok(reply?),
-        other => Err(unexpected_reply_error(&other)),
+    match response.into_admin()? {
+        Err(FsError::Invalid(why)) => Err(CliError::new(why)),
+        reply => Ok(reply?),
     }
-}
-
-/// Returns the error for a server's reply whose type doesn't match the request.
-pub fn unexpected_reply_error(reply: &impl std::fmt::Debug) -> CliError {
-    CliError::new(format!("unexpected reply {reply:?}"))
 }

@@ -13,7 +13,7 @@
 use super::output::{print_note_lines, replace_control_chars};
 use ebb_client::ClientError;
 use ebb_controller::ControllerError;
-use ebb_dataplane_protocol::ReplyStatus;
+use ebb_dataplane_protocol::{ReplyStatus, WrongReply};
 use ebb_metaplane_protocol::FsError;
 use ebb_rpc::RpcError;
 use std::process::ExitCode;
@@ -147,6 +147,12 @@ impl From<FsError> for CliError {
             FsError::Denied(_) => Self::with_code(e.to_string(), EXIT_CODE_DENIED),
             e => Self::new(e.to_string()),
         }
+    }
+}
+
+impl From<WrongReply> for CliError {
+    fn from(e: WrongReply) -> Self {
+        Self::new(e.to_string())
     }
 }
 

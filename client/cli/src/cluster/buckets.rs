@@ -4,13 +4,13 @@
 use super::bucket_options::BucketOptions;
 use clap::{Args, Subcommand};
 use ebb_bucket::{BUCKET_URL_FORMS, BucketConfig};
-use ebb_cli::admin::{send_admin_call_with_timeout, unexpected_reply_error};
+use ebb_cli::admin::send_admin_call_with_timeout;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::ClusterDir;
+use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::buckets::{BucketCall, BucketState, BucketStatus};
-use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::collections::HashSet;
@@ -105,10 +105,8 @@ pub(super) async fn call(
     meta: &MetaClient,
     call: BucketCall,
 ) -> Result<Vec<BucketStatus>, CliError> {
-    match send_admin_call_with_timeout(meta, AdminCall::Bucket(call), BUCKET_CALL_TIMEOUT).await? {
-        AdminReply::Buckets(all) => Ok(all),
-        other => Err(unexpected_reply_error(&other)),
-    }
+    let call = AdminCall::Bucket(call);
+    Ok(send_admin_call_with_timeout(meta, call, BUCKET_CALL_TIMEOUT).await?.into_buckets()?)
 }
 
 /// Returns the configuration with which a command itself reaches an added bucket. The servers'

@@ -13,8 +13,8 @@ use ebb_controller::run::{
 };
 use ebb_controller::voters::process_name;
 use ebb_controller::{process, program};
+use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::admin::FlushReport;
-use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use futures::future::join_all;
@@ -275,11 +275,10 @@ async fn flush_until_clean(
         let call_timeout = timeout.saturating_sub(last_progress.elapsed());
         let call_timeout = call_timeout.clamp(SHUTDOWN_CALL_TIMEOUT_MIN, SHUTDOWN_CALL_TIMEOUT);
         let report = match admin_call_with_timeout(meta, call, call_timeout).await {
-            Ok(AdminReply::Flushed(report)) => {
+            Ok(reply) => {
                 first_error = None;
-                report
+                reply.into_flushed()?
             }
-            Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
             // The call may have failed during a leader election, so retry until `--timeout` has
             // passed without progress.
             Err(e) if last_progress.elapsed() < timeout => {

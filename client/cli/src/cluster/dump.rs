@@ -7,12 +7,12 @@ use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::crc32c_append;
+use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::buckets::BucketCall;
 use ebb_metaplane_protocol::dump::{
     DUMP_RECORD_BYTES_MAX, DUMP_RECORDS_PER_PAGE_MAX, DUMP_VERSION, DumpHeader, DumpLoadStep,
     DumpPage, DumpRecord, DumpTrailer,
 };
-use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 use serde_json::json;
 use std::fs::File;
@@ -202,10 +202,8 @@ async fn fetch_dump_page(
     shard: u8,
     from: Option<(u64, Vec<u8>)>,
 ) -> Result<DumpPage, CliError> {
-    match send_admin_call_to_shard(meta, shard, AdminCall::Dump(from), LEADER_CALL_TIMEOUT).await? {
-        AdminReply::Dump(page) => Ok(page),
-        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
-    }
+    let call = AdminCall::Dump(from);
+    Ok(send_admin_call_to_shard(meta, shard, call, LEADER_CALL_TIMEOUT).await?.into_dump()?)
 }
 
 /// Starts a dump on each metadata shard, and returns each shard's first page of records. The

@@ -8,14 +8,14 @@
 use super::dump;
 use super::ports::find_free_ports;
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{send_admin_call_to_leader, unexpected_reply_error};
+use ebb_cli::admin::send_admin_call_to_leader;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::ClusterDir;
 use ebb_controller::voters::{LocalVoters, process_name};
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use serde::Serialize;
@@ -134,10 +134,8 @@ fn print_voter_added_or_removed(cli: &GlobalOptions, what: &str, id: u64) -> Res
 
 /// Returns the number of metadata shards, and the number of renames between them so far.
 pub(crate) async fn fetch_sharding_stats(meta: &MetaClient) -> Result<(u8, u64), CliError> {
-    match send_admin_call_to_first_shard(meta, AdminCall::Shards, META_LEADER_CALL_TIMEOUT).await? {
-        AdminReply::Shards { count, renames } => Ok((count, renames)),
-        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
-    }
+    let reply = send_admin_call_to_first_shard(meta, AdminCall::Shards, META_LEADER_CALL_TIMEOUT);
+    Ok(reply.await?.into_shards()?)
 }
 
 /// The summary that `ebb status` shows for a cluster with more than one metadata shard.
@@ -209,11 +207,8 @@ pub(crate) async fn fetch_voters_of_shard(
     meta: &MetaClient,
     shard: u8,
 ) -> Result<Vec<VoterStatus>, CliError> {
-    match send_admin_call_to_shard(meta, shard, AdminCall::Voters, META_LEADER_CALL_TIMEOUT).await?
-    {
-        AdminReply::Voters(voters) => Ok(voters),
-        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
-    }
+    let reply = send_admin_call_to_shard(meta, shard, AdminCall::Voters, META_LEADER_CALL_TIMEOUT);
+    Ok(reply.await?.into_voters()?)
 }
 
 /// A voter, with the metadata shard in which it votes.
@@ -341,12 +336,11 @@ async fn add_voter_elsewhere(cli: &GlobalOptions, id: u64, address: &str) -> Res
     let add = Request::Admin(AdminCall::AddVoter { id, address: address.to_owned() });
     let (leader, mut last_reason) = (meta.client_for_shard(0), String::new());
     loop {
-        let why = match leader.call(&add, VOTER_CATCH_UP_TIMEOUT).await? {
-            Response::Admin(Ok(_)) => return Ok(()),
-            Response::Admin(Err(FsError::Again { why, .. })) => why,
-            Response::Admin(Err(FsError::Invalid(why))) => return Err(CliError::new(why)),
-            Response::Admin(Err(e)) => return Err(e.into()),
-            other => return Err(unexpected_reply_error(&other)),
+        let why = match leader.call(&add, VOTER_CATCH_UP_TIMEOUT).await?.into_admin()? {
+            Ok(_) => return Ok(()),
+            Err(FsError::Again { why, .. }) => why,
+            Err(FsError::Invalid(why)) => return Err(CliError::new(why)),
+            Err(e) => return Err(e.into()),
         };
         if begun.elapsed() > VOTER_CATCH_UP_TIMEOUT {
             return Err(CliError::new(format!("{why}. Run the command again to continue")));

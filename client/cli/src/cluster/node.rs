@@ -2,9 +2,7 @@
 //! which loses the data that only this node had (PROTOCOL R24).
 
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{
-    STATUS_TIMEOUT, send_admin_call, send_long_admin_call, unexpected_reply_error,
-};
+use ebb_cli::admin::{STATUS_TIMEOUT, send_admin_call, send_long_admin_call};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
@@ -12,7 +10,7 @@ use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::NodeAbandonReport;
 use ebb_metaplane_protocol::shards::SHARDS_MAX;
-use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus};
+use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::MetaClient;
 use serde::Serialize;
 use std::time::Duration;
@@ -207,10 +205,7 @@ async fn drain_node(cli: &GlobalOptions, name: &str, wait: bool) -> Result<(), C
 async fn abandon_node(cli: &GlobalOptions, args: &NodeAbandonArgs) -> Result<(), CliError> {
     let call = AdminCall::Abandon { node: NodeId(args.node), yes: args.yes };
     let meta = find::admin_meta_client(cli)?;
-    let report = match send_long_admin_call(&meta, call, ABANDON_TIMEOUT).await? {
-        AdminReply::Abandoned(report) => report,
-        other => return Err(unexpected_reply_error(&other)),
-    };
+    let report = send_long_admin_call(&meta, call, ABANDON_TIMEOUT).await?.into_abandoned()?;
     if cli.json {
         return output::print_json(&report);
     }

@@ -10,7 +10,7 @@ use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict};
 use ebb_metaplane_protocol::buckets::BucketStatus;
-use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, ClusterStatus, FsError, Request};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
@@ -133,11 +133,11 @@ pub(crate) async fn flush_subtrees(
     let mut sum = FlushReport::default();
     for &inode in subtrees {
         let call = Request::Admin(AdminCall::Flush { inode, wait });
-        match flush_report_from_reply(meta.call_long(&call, FLUSH_TIMEOUT).await?) {
+        match meta.call_long(&call, FLUSH_TIMEOUT).await?.into_admin()? {
             // Skip a volume that the user's token may only read, so that the user's other volumes
             // are still flushed.
-            Err(e) if e.code() == EXIT_CODE_DENIED && subtrees.len() > 1 => {}
-            report => sum.merge(report?),
+            Err(FsError::Denied(_)) if subtrees.len() > 1 => {}
+            reply => sum.merge(reply?.into_flushed()?),
         }
     }
     Ok(sum)
@@ -158,14 +158,6 @@ fn s3_key_conflicts(status: Option<ClusterStatus>) -> Vec<S3KeyConflict> {
 pub(crate) async fn print_recent_conflicts(meta: &MetaClient) -> Result<(), CliError> {
     let conflicts = s3_key_conflicts(fetch_status(meta).await);
     conflicts.iter().try_for_each(|conflict| output::print_line(&conflict.description))
-}
-
-pub(super) fn flush_report_from_reply(reply: Response) -> Result<FlushReport, CliError> {
-    match reply {
-        Response::Admin(Ok(AdminReply::Flushed(report))) => Ok(report),
-        Response::Admin(Err(e)) => Err(e.into()),
-        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
-    }
 }
 
 /// Polls and shows the progress of the flush. Returns an error when there was no progress for
@@ -281,8 +273,8 @@ pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(),
         return Ok(());
     }
     let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
-    let report =
-        flush_report_from_reply(meta.call_long(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?)?;
+    let response = meta.call_long(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?;
+    let report = response.into_admin()??.into_flushed()?;
     if report.dirty_inode_count == 0 {
         return Ok(());
     }
@@ -319,11 +311,10 @@ pub(crate) async fn send_admin_call_per_subtree(
     call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
     for &inode in subtrees {
-        match meta.call_long(&Request::Admin(call(inode)), RECURSIVE_ADMIN_CALL_TIMEOUT).await? {
-            Response::Admin(Ok(_)) => {}
-            Response::Admin(Err(FsError::Denied(_))) if subtrees.len() > 1 => {}
-            Response::Admin(Err(e)) => return Err(e.into()),
-            other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
+        let request = Request::Admin(call(inode));
+        match meta.call_long(&request, RECURSIVE_ADMIN_CALL_TIMEOUT).await?.into_admin()? {
+            Err(FsError::Denied(_)) if subtrees.len() > 1 => {}
+            reply => drop(reply?),
         }
     }
     Ok(())

@@ -1,14 +1,14 @@
 //! `ebb revert` undoes the changes that S3 refuses. With `--drop-data`, it gives up file data that
 //! can't be uploaded.
 
-use super::flush::{RECURSIVE_ADMIN_CALL_TIMEOUT, flush_report_from_reply};
+use super::flush::RECURSIVE_ADMIN_CALL_TIMEOUT;
 use super::session::{error_with_path, strip_ebb_prefix, with_session};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_metaplane_protocol::admin::NodeAbandonReport;
-use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, Request};
 
 /// The command-line arguments of `ebb revert`.
 #[derive(Args, Debug)]
@@ -32,9 +32,9 @@ pub(crate) async fn revert_command(cli: &GlobalOptions, args: &RevertArgs) -> Re
 
 async fn revert_refused_changes(cli: &GlobalOptions) -> Result<(), CliError> {
     let call = Request::Admin(AdminCall::Revert);
-    let report = flush_report_from_reply(
-        find::admin_meta_client(cli)?.call_long(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?,
-    )?;
+    let meta = find::admin_meta_client(cli)?;
+    let response = meta.call_long(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?;
+    let report = response.into_admin()??.into_flushed()?;
     if cli.json {
         output::print_json(&serde_json::json!({
             "reverted": report.flushed_inode_count, "remaining": report.dirty_inode_count, "failed": report.failed_paths_and_reasons,
@@ -65,11 +65,8 @@ async fn drop_stuck_data(cli: &GlobalOptions, path: &str, yes: bool) -> Result<(
     });
     let call = Request::Admin(AdminCall::DropStuckData { inode: top.await?.inode, yes });
     let meta = find::admin_meta_client(cli)?;
-    let report = match meta.call_long(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await? {
-        Response::Admin(Ok(AdminReply::Abandoned(report))) => report,
-        Response::Admin(Err(e)) => return Err(e.into()),
-        other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
-    };
+    let response = meta.call_long(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?;
+    let report = response.into_admin()??.into_abandoned()?;
     if cli.json {
         output::print_json(&report)?;
     } else {

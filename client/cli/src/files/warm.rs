@@ -11,7 +11,7 @@ use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::InodeId;
 use ebb_fuse::MountStats;
 use ebb_metaplane_protocol::warm::WarmProgress;
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, FsError, Request};
 use ebb_rpc::MetaClient;
 use futures::{StreamExt, stream};
 use std::collections::BTreeSet;
@@ -202,19 +202,16 @@ async fn fetch_progress(meta: &MetaClient, subtrees: &[InodeId]) -> Result<WarmP
     let mut sum = WarmProgress { is_listed: true, is_done: true, ..WarmProgress::default() };
     for &inode in subtrees {
         let call = Request::Admin(AdminCall::WarmProgress { inode });
-        let progress = match meta.call_until_decided(&call, PROGRESS_CALL_TIMEOUT).await? {
-            Response::Admin(Ok(AdminReply::Warming(Some(progress)))) => progress,
-            Response::Admin(Ok(AdminReply::Warming(None))) => {
-                send_admin_call_per_subtree(meta, &[inode], |inode| AdminCall::Warm { inode })
-                    .await?;
-                WarmProgress::default()
-            }
+        let response = meta.call_until_decided(&call, PROGRESS_CALL_TIMEOUT).await?;
+        let progress = match response.into_admin()? {
             // As in `send_admin_call_per_subtree`.
-            Response::Admin(Err(FsError::Denied(_))) if subtrees.len() > 1 => continue,
-            Response::Admin(Err(e)) => return Err(e.into()),
-            other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
+            Err(FsError::Denied(_)) if subtrees.len() > 1 => continue,
+            reply => reply?.into_warming()?,
         };
-        sum = sum.merged_with(progress);
+        if progress.is_none() {
+            send_admin_call_per_subtree(meta, &[inode], |inode| AdminCall::Warm { inode }).await?;
+        }
+        sum = sum.merged_with(progress.unwrap_or_default());
     }
     Ok(sum)
 }

@@ -8,7 +8,7 @@ use ebb_cli::target::{GlobalOptions, parse_bytes};
 use ebb_cli::{find, output};
 use ebb_client::{FileKind, InodeId, JobHints, JobInfo};
 use ebb_dataplane_protocol::SessionId;
-use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
+use ebb_metaplane_protocol::{Query, Request};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Timeout of the query that lists all jobs.
@@ -347,11 +347,6 @@ pub(crate) fn job_json(job: &JobInfo) -> serde_json::Value {
 /// Lists all jobs. The query needs no session, so it works during a shutdown.
 pub(crate) async fn fetch_all_jobs(cli: &GlobalOptions) -> Result<Vec<JobInfo>, CliError> {
     let query = Request::Query { session: SessionId(0), query: Query::Jobs };
-    match find::admin_meta_client(cli)?.call_until_decided(&query, LIST_JOBS_TIMEOUT).await? {
-        Response::Query(reply) => match reply? {
-            QueryReply::Jobs(jobs) => Ok(jobs),
-            other => Err(CliError::new(format!("unexpected reply {other:?}"))),
-        },
-        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
-    }
+    let meta = find::admin_meta_client(cli)?;
+    Ok(meta.call_until_decided(&query, LIST_JOBS_TIMEOUT).await?.into_query()??.into_jobs()?)
 }

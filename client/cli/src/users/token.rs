@@ -3,15 +3,15 @@
 use super::limit::none_if_unlimited;
 use super::volume::{fetch_volumes, parse_volume_path};
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{send_admin_call, unexpected_reply_error};
+use ebb_cli::admin::send_admin_call;
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{GlobalOptions, parse_seconds};
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::token::{Caveat, MACHINE_ID_PREFIX, Token, is_token_id};
+use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::user_table::{TokenStatus, UserTableChange, VolumeStatus};
-use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 
 /// The subcommands of `ebb token`.
@@ -80,10 +80,7 @@ pub(crate) async fn token_command(
 }
 
 async fn fetch_tokens(meta: &MetaClient) -> Result<Vec<TokenStatus>, CliError> {
-    match send_admin_call(meta, AdminCall::Tokens(())).await? {
-        AdminReply::Tokens(tokens) => Ok(tokens),
-        other => Err(unexpected_reply_error(&other)),
-    }
+    Ok(send_admin_call(meta, AdminCall::Tokens(())).await?.into_tokens()?)
 }
 
 async fn print_tokens(cli: &GlobalOptions) -> Result<(), CliError> {
@@ -175,13 +172,12 @@ async fn fetch_token_for_user(
     }
     let user = user.or(requested.first().and_then(|volume| volume.owner.as_deref()));
     let user = user.ok_or_else(|| CliError::usage("a token is for a user: give --user"))?;
-    let token = match send_admin_call(&meta, AdminCall::Token(user.to_owned())).await? {
-        AdminReply::Token(text) => Token::parse(&text).map_err(|e| unexpected_reply_error(&e))?,
-        _ => return Err(CliError::new("no token in the reply")),
-    };
+    let text = send_admin_call(&meta, AdminCall::Token(user.to_owned())).await?.into_token()?;
+    let unusable = |e| CliError::new(format!("the leader's token is unusable: {e}"));
+    let token = Token::parse(&text).map_err(unusable)?;
     let id = getrandom::u64().map_err(|e| CliError::new(format!("no random id: {e}")))?;
     let with_id = token.with_caveat(Caveat::Id(format!("{id:016x}")));
-    let token = with_id.map_err(|e| unexpected_reply_error(&e))?;
+    let token = with_id.map_err(unusable)?;
     let addresses = meta.configured_addresses().to_vec();
     let identity = ebb_rpc::CallerIdentity::new(
         token.clone(),

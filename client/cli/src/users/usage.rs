@@ -3,14 +3,14 @@
 use super::volume::fetch_volumes;
 use crate::files::session::resolve_subtree_roots;
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{send_admin_call, send_admin_call_with_timeout, unexpected_reply_error};
+use ebb_cli::admin::{send_admin_call, send_admin_call_with_timeout};
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{GlobalOptions, parse_seconds};
 use ebb_cli::{find, output};
 use ebb_client::{JobInfo, UnixNanos};
+use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::bill::{BillLine, StorageByteMillis};
-use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -148,10 +148,7 @@ pub(crate) async fn fetch_bill(
     user: Option<String>,
 ) -> Result<Vec<BillLine>, CliError> {
     let since = UnixNanos(i64::try_from(since).unwrap_or(i64::MAX).saturating_mul(1_000_000_000));
-    match send_admin_call(meta, AdminCall::Usage { since, user }).await? {
-        AdminReply::Usage(lines) => Ok(lines),
-        other => Err(unexpected_reply_error(&other)),
-    }
+    Ok(send_admin_call(meta, AdminCall::Usage { since, user }).await?.into_usage()?)
 }
 
 /// Runs the command `ebb usage`.

@@ -3,12 +3,12 @@
 use super::limit::{none_if_unlimited, parse_byte_limit, parse_count_limit};
 use super::volume::fetch_volumes;
 use clap::Subcommand;
-use ebb_cli::admin::{send_admin_call, unexpected_reply_error};
+use ebb_cli::admin::send_admin_call;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
+use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::user_table::{OidcIdentity, QuotaLimits, User, UserTableChange};
-use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 
 /// The subcommands of `ebb user`.
@@ -92,10 +92,7 @@ pub(crate) async fn user_command(
 }
 
 async fn print_users(cli: &GlobalOptions, meta: &MetaClient) -> Result<(), CliError> {
-    let users = match send_admin_call(meta, AdminCall::Users).await? {
-        AdminReply::Users(users) => users,
-        other => return Err(unexpected_reply_error(&other)),
-    };
+    let users = send_admin_call(meta, AdminCall::Users).await?.into_users()?;
     if cli.json {
         return output::print_json(&users.iter().map(user_json).collect::<Vec<_>>());
     }

@@ -3,14 +3,14 @@
 use super::limit::{none_if_unlimited, parse_byte_limit, parse_count_limit};
 use crate::files::session::{error_with_path, parse_cluster_path, with_session};
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{send_admin_call, unexpected_reply_error};
+use ebb_cli::admin::send_admin_call;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_client::{ClientError, FileOwner};
 use ebb_dataplane_protocol::token::is_volume_path;
 use ebb_metaplane_protocol::user_table::{AccessRight, QuotaLimits, UserTableChange, VolumeStatus};
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
+use ebb_metaplane_protocol::{AdminCall, FsError};
 use ebb_rpc::MetaClient;
 use std::time::{Duration, Instant};
 
@@ -187,10 +187,7 @@ async fn delete_volume(
 
 /// The volumes that the caller may use.
 pub(crate) async fn fetch_volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliError> {
-    match send_admin_call(meta, AdminCall::Volumes).await? {
-        AdminReply::Volumes(all) => Ok(all),
-        other => Err(unexpected_reply_error(&other)),
-    }
+    Ok(send_admin_call(meta, AdminCall::Volumes).await?.into_volumes()?)
 }
 
 /// Creates a volume's directory and its parents. The operator's command does this, because the

@@ -7,11 +7,11 @@ use crate::cluster::meta::{
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
+use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::check::{
     FINDINGS_PER_CALL_MAX, FsckFinding, FsckProgress, FsckScanCounts, Repair, StrayDirtyData,
     StrayDirtyDataReport,
 };
-use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -113,12 +113,8 @@ async fn fetch_check_progress(
     shard: u8,
     check: Option<u64>,
 ) -> Result<FsckProgress, CliError> {
-    match send_admin_call_to_shard(meta, shard, AdminCall::Check(check), LEADER_CALL_TIMEOUT)
-        .await?
-    {
-        AdminReply::Check(progress) => Ok(progress),
-        other => Err(CliError::new(format!("unexpected reply {other:?}"))),
-    }
+    let call = AdminCall::Check(check);
+    Ok(send_admin_call_to_shard(meta, shard, call, LEADER_CALL_TIMEOUT).await?.into_check()?)
 }
 
 async fn check_all_shards(
@@ -160,11 +156,8 @@ async fn find_stray_data_on_nodes(
     let spinner = output::spinner("comparing with the data nodes", cli.json);
     let mut last: Option<StrayDirtyDataReport> = None;
     for _ in 0..STRAY_DATA_SCANS_MAX {
-        let AdminReply::StrayData(mut now) =
-            send_admin_call_to_first_shard(meta, AdminCall::StrayData, LEADER_CALL_TIMEOUT).await?
-        else {
-            return Err(CliError::new("unexpected reply to the comparison with the data nodes"));
-        };
+        let reply = send_admin_call_to_first_shard(meta, AdminCall::StrayData, LEADER_CALL_TIMEOUT);
+        let mut now = reply.await?.into_stray_data()?;
         if let Some(before) = &last {
             now.strays.retain(|s| before.strays.contains(s));
         }

@@ -7,14 +7,13 @@
 use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
 use crate::files::commands::file_attrs_json;
 use crate::files::flush::{flush_subtrees, send_admin_call_per_subtree};
-use ebb_cli::admin::unexpected_reply_error;
 use ebb_cli::exit::CliError;
 use ebb_cli::output::{self, format_count};
 use ebb_client::path::components;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::user_table::is_path_within;
-use ebb_metaplane_protocol::{AdminCall, Attr, FileKind, FsError, Query, QueryReply};
+use ebb_metaplane_protocol::{AdminCall, Attr, FileKind, FsError, Query};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 use std::time::Duration;
@@ -114,11 +113,9 @@ impl ClusterWatcher {
 
     async fn resolve_path(&self, path: &str) -> Result<InodeId, CliError> {
         let (names, text) = split_path(path)?;
-        match query_meta_leader(&self.meta_client, Query::Resolve { path: names }, LIST_TIMEOUT)
-            .await?
-        {
-            Ok(QueryReply::Attr(attr)) => Ok(attr.inode),
-            Ok(other) => Err(unexpected_reply_error(&other)),
+        let query = Query::Resolve { path: names };
+        match query_meta_leader(&self.meta_client, query, LIST_TIMEOUT).await? {
+            Ok(reply) => Ok(reply.into_attr()?.inode),
             Err(e) => Err(CliError::from(e).context(format!("/{text}"))),
         }
     }
@@ -133,10 +130,10 @@ impl ClusterWatcher {
         match query_meta_leader(&self.meta_client, Query::BytesOnNodes(id), LEADER_CALL_TIMEOUT)
             .await?
         {
-            Ok(QueryReply::BytesOnNodes(attr, cached_bytes)) => {
+            Ok(reply) => {
+                let (attr, cached_bytes) = reply.into_bytes_on_nodes()?;
                 Ok(Some(FileBrowserEntry { name, attr: Some(attr), cached_bytes }))
             }
-            Ok(other) => Err(unexpected_reply_error(&other)),
             Err(FsError::Stale | FsError::NotFound) => Ok(None),
             Err(e) => Err(e.into()),
         }
@@ -174,8 +171,7 @@ impl ClusterWatcher {
             let page = Query::ReadNames { inode, after: after.clone(), limit };
             let (entries, end) =
                 match query_meta_leader(&self.meta_client, page, LIST_TIMEOUT).await? {
-                    Ok(QueryReply::Page { entries, end }) => (entries, end),
-                    Ok(other) => return Err(unexpected_reply_error(&other)),
+                    Ok(reply) => reply.into_page()?,
                     Err(e) => return Err(CliError::from(e).context(format!("/{text}"))),
                 };
             let Some(last) = entries.last() else { break };

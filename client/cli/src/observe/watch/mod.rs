@@ -34,14 +34,14 @@ pub(crate) use safety::{DataSafetyLevel, DataSafetyReport};
 
 use crate::cluster::local::check_machine_capacity_if_local;
 use crate::cluster::scale::admin_call_for_node_count;
-use ebb_cli::admin::{STATUS_TIMEOUT, send_admin_call_with_timeout, unexpected_reply_error};
+use ebb_cli::admin::{STATUS_TIMEOUT, send_admin_call_with_timeout};
 use ebb_cli::exit::CliError;
 use ebb_cli::output::format_count;
 use ebb_controller::ClusterDir;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, SessionId};
 use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::{
-    AdminCall, AdminReply, ClusterStatus, FsResult, Query, QueryReply, Request, Response,
+    AdminCall, AdminReply, ClusterStatus, FsResult, Query, QueryReply, Request,
 };
 use ebb_rpc::MetaClient;
 use std::time::Duration;
@@ -71,10 +71,7 @@ async fn query_meta_leader(
     timeout: Duration,
 ) -> Result<FsResult<QueryReply>, CliError> {
     let request = Request::Query { session: SessionId(0), query };
-    match meta.call_until_decided(&request, timeout).await? {
-        Response::Query(reply) => Ok(reply),
-        other => Err(unexpected_reply_error(&other)),
-    }
+    Ok(meta.call_until_decided(&request, timeout).await?.into_query()?)
 }
 
 impl ClusterWatcher {
@@ -85,14 +82,10 @@ impl ClusterWatcher {
         let Some(user) = user else {
             return Ok(Self { meta_client, user_and_rights: None, request_limit_permit: None });
         };
-        match query_meta_leader(&meta_client, Query::Rights(None), LEADER_CALL_TIMEOUT).await?? {
-            QueryReply::Rights(rights) => Ok(Self {
-                meta_client,
-                user_and_rights: Some((user.into(), rights)),
-                request_limit_permit: None,
-            }),
-            other => Err(unexpected_reply_error(&other)),
-        }
+        let reply =
+            query_meta_leader(&meta_client, Query::Rights(None), LEADER_CALL_TIMEOUT).await??;
+        let user_and_rights = Some((user.into(), reply.into_rights()?));
+        Ok(Self { meta_client, user_and_rights, request_limit_permit: None })
     }
 
     fn token_rights(&self) -> Option<&TokenRights> {
@@ -106,18 +99,9 @@ impl ClusterWatcher {
     /// Fetches the cluster map, which every user may see. Returns `None` if the cluster has no map
     /// yet.
     pub(crate) async fn fetch_cluster_map(&self) -> Result<Option<ClusterMap>, CliError> {
-        match query_meta_leader(
-            &self.meta_client,
-            Query::Map { known_version: MapVersion(0), wake: false },
-            LEADER_CALL_TIMEOUT,
-        )
-        .await??
-        {
-            QueryReply::Map(whole) => {
-                Ok(ClusterMap::default().updated(whole).filter(|map| !map.pgs.is_empty()))
-            }
-            other => Err(unexpected_reply_error(&other)),
-        }
+        let query = Query::Map { known_version: MapVersion(0), wake: false };
+        let reply = query_meta_leader(&self.meta_client, query, LEADER_CALL_TIMEOUT).await??;
+        Ok(ClusterMap::default().updated(reply.into_map()?).filter(|map| !map.pgs.is_empty()))
     }
 
     async fn send_admin_call(&self, call: AdminCall) -> Result<AdminReply, CliError> {
@@ -127,12 +111,9 @@ impl ClusterWatcher {
     async fn fetch_status(&self) -> Result<ClusterStatus, CliError> {
         // `STATUS_TIMEOUT` is longer than `LEADER_CALL_TIMEOUT`. The leader collects the status
         // from all metadata shards, so a shard that doesn't answer delays the reply.
-        match send_admin_call_with_timeout(&self.meta_client, AdminCall::Status, STATUS_TIMEOUT)
-            .await?
-        {
-            AdminReply::Status(status) => Ok(*status),
-            other => Err(unexpected_reply_error(&other)),
-        }
+        let call = AdminCall::Status;
+        let reply = send_admin_call_with_timeout(&self.meta_client, call, STATUS_TIMEOUT).await?;
+        Ok(reply.into_status()?)
     }
 
     /// Sets the number of data nodes, as `ebb scale` does; `None` turns autoscaling on. Returns a

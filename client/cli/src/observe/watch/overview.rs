@@ -5,7 +5,7 @@ use super::safety::DataSafetyReport;
 use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
 use crate::users::user::user_json;
 use crate::users::volume::volume_json;
-use ebb_cli::admin::{send_admin_call_with_timeout, unexpected_reply_error};
+use ebb_cli::admin::send_admin_call_with_timeout;
 use ebb_cli::exit::CliError;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, StorageMedium};
@@ -15,7 +15,7 @@ use ebb_metaplane_protocol::history::{AutoscaleDecision, ClusterLoadHistory, Clu
 use ebb_metaplane_protocol::job::JobInfo;
 use ebb_metaplane_protocol::keep::KeptStatus;
 use ebb_metaplane_protocol::user_table::{User, VolumeStatus};
-use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Query, QueryReply};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Query};
 use serde::Serialize;
 use serde_json::Value;
 use std::cmp::Reverse;
@@ -296,21 +296,11 @@ impl ClusterWatcher {
             self.send_admin_call(AdminCall::Users),
         )?;
         let buckets = self.fetch_buckets_if_several(&status).await;
-        match (voters, history, users) {
-            (
-                AdminReply::Voters(voters),
-                AdminReply::History(history),
-                AdminReply::Users(users),
-            ) => {
-                let weakest =
-                    super::fetch_voters_of_weakest_shard(&self.meta_client, &voters).await;
-                let overview = OperatorOverview::from_status_and_history(
-                    status, &voters, &weakest, history, buckets,
-                );
-                Ok((Some(overview), users))
-            }
-            other => Err(unexpected_reply_error(&other)),
-        }
+        let (voters, history) = (voters.into_voters()?, history.into_history()?);
+        let weakest = super::fetch_voters_of_weakest_shard(&self.meta_client, &voters).await;
+        let overview =
+            OperatorOverview::from_status_and_history(status, &voters, &weakest, history, buckets);
+        Ok((Some(overview), users.into_users()?))
     }
 
     /// Fetches the buckets with their counts of dirty files. The status has no such counts, because
@@ -346,8 +336,7 @@ impl ClusterWatcher {
         // warning and still sees the rest of the overview.
         let lists = jobs.and_then(|jobs| Ok((jobs?, volumes?)));
         let (mut jobs, mut volumes) = match (lists, &mut cluster) {
-            (Ok((QueryReply::Jobs(jobs), AdminReply::Volumes(volumes))), _) => (jobs, volumes),
-            (Ok(other), _) => return Err(unexpected_reply_error(&other)),
+            (Ok((jobs, volumes)), _) => (jobs.into_jobs()?, volumes.into_volumes()?),
             (Err(e), None) => return Err(e),
             (Err(e), Some(cluster)) => {
                 cluster.safety.add_warnings([format!("jobs and volumes are not shown: {e}")]);
