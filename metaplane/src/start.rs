@@ -350,23 +350,30 @@ async fn serve_shards(
     };
     let result = match began {
         Ok(Some(are_new)) => {
+            let (refusals, mut refusal) = tokio::sync::mpsc::channel(1);
             let lead = |s: &Arc<MetadataShardService>| {
-                tokio::spawn(crate::leader::run(Arc::clone(s), stop.clone()))
+                tokio::spawn(crate::leader::run(Arc::clone(s), stop.clone(), refusals.clone()))
             };
             let leading: Vec<_> = shards.iter().map(lead).collect();
             ready.store(true, Ordering::Release);
-            if are_new {
-                // In a new cluster, the server reports that it is ready only when all metadata
-                // shards are formatted, because callers will use all of them.
-                let _ =
-                    ending.run_until_cancelled(wait_for_other_shards_to_initialize(&shards)).await;
-            }
+            // In a new cluster, the server reports that it is ready only when all metadata shards
+            // are formatted, because callers will use all of them.
+            let refused = match are_new {
+                true => tokio::select! {
+                    biased;
+                    () = ending.cancelled() => None,
+                    () = wait_for_other_shards_to_initialize(&shards) => None,
+                    error = refusal.recv() => error,
+                },
+                false => None,
+            };
             monitor.set_metrics_source(ServerMetrics::new(
                 &shards,
                 &shared.meta_addresses,
                 &shared.rpc_identity,
             ));
-            let written = write_ready_file(&service.config, address, &monitor);
+            let written =
+                refused.map_or_else(|| write_ready_file(&service.config, address, &monitor), Err);
             let ended = if written.is_ok() {
                 tracing::info!(address, cluster = %cluster, "the metadata server serves");
                 let failed =
@@ -380,6 +387,7 @@ async fn serve_shards(
                         Ok(())
                     }
                     (why, ..) = failed => Err(MetaError::Failed(why)),
+                    Some(error) = refusal.recv() => Err(error),
                     (error, ..) = &mut unsupported_version => Err(error.into()),
                 }
             } else {

@@ -35,6 +35,7 @@ mod users;
 pub(crate) mod walks;
 
 use crate::base::StopSignal;
+use crate::error::MetaError;
 use crate::service::MetadataShardService;
 use buckets::BucketLoops;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
@@ -45,6 +46,7 @@ use shares::ShareEnforcer;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use usage_scan::UsageScanner;
@@ -76,7 +78,13 @@ const LEADERSHIP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Each Raft term counts as a separate leadership, even if this voter leads in two consecutive
 /// terms. A leader that reaches no majority stops serving at once, since another voter may lead by
 /// now. If no other voter is elected, this leader resumes when it reaches a majority again.
-pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: CancellationToken) {
+///
+/// If an operator must act before a new cluster can begin, the reason goes to `refusals`.
+pub(crate) async fn run(
+    service: Arc<MetadataShardService>,
+    shutdown: CancellationToken,
+    refusals: mpsc::Sender<MetaError>,
+) {
     let mut changes = service.voter.raft_state_changes();
     let mut lead: Option<Leadership> = None;
     let began = Instant::now();
@@ -118,7 +126,7 @@ pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: Cancellati
                 service.end_leadership(lead);
                 lead.is_serving = false;
             }
-            let is_confirmed = !lead.is_serving && heard && service.can_serve().await;
+            let is_confirmed = !lead.is_serving && heard && service.can_serve(&refusals).await;
             if is_confirmed {
                 // Heartbeats change no file, so they needn't wait for clients' old leases (R185).
                 service.term_open_to_heartbeats.store(lead.term, Ordering::Release);
@@ -242,7 +250,7 @@ impl MetadataShardService {
     ///
     /// If the state machine is still empty, tries to initialise it, and returns `false`. That
     /// happens when a new cluster's first leader has died before initialising it.
-    async fn can_serve(self: &Arc<Self>) -> bool {
+    async fn can_serve(self: &Arc<Self>, refusals: &mpsc::Sender<MetaError>) -> bool {
         // This is a linearizable read, so everything that earlier leaders committed is applied
         // first.
         let formatted = self.voter.read(|_, r| r.is_formatted());
@@ -258,11 +266,14 @@ impl MetadataShardService {
             _ => return false,
         }
         let formatted = match self.shard.is_first_shard() {
-            true => self
-                .bucket_manager
-                .acquire_bucket_and_format_shard(true)
-                .await
-                .map_err(|e| e.to_string()),
+            true => match self.bucket_manager.acquire_bucket_and_format_shard(true).await {
+                // No retry helps, and a server that goes on would hide the reason.
+                Err(refusal @ MetaError::Config(_)) => {
+                    let _ = refusals.try_send(refusal);
+                    Ok(())
+                }
+                result => result.map_err(|e| e.to_string()),
+            },
             false => self.initialize_shard_state().await.map_err(|e| e.to_string()),
         };
         if let Err(error) = formatted {
