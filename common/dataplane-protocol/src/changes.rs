@@ -42,6 +42,8 @@ pub enum ProtocolChange {
     BucketLossIsLogged,
     /// A cluster signs each user table that it writes.
     UserTableIsSigned,
+    /// A dump may be loaded over names that the cluster has imported from its bucket by itself.
+    LoadReplacesImportedNames,
 }
 
 impl ProtocolChange {
@@ -64,6 +66,7 @@ impl ProtocolChange {
             | Self::AbandonPairsOldAndNewInode
             | Self::BucketLossIsLogged
             | Self::UserTableIsSigned => ProtocolVersion(2),
+            Self::LoadReplacesImportedNames => ProtocolVersion(3),
         }
     }
 

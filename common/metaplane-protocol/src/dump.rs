@@ -172,8 +172,8 @@ pub struct DumpPage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum DumpLoadStep {
     /// Begins to load a dump, or resumes an unfinished load. Until the load ends, the state machine
-    /// refuses new sessions and imports from S3. A new load is refused unless the namespace is
-    /// empty and has no session.
+    /// refuses new sessions and imports from S3. A new load is refused if there is a session, or a
+    /// name that isn't merely imported from the bucket.
     Begin,
     /// Adds the next records of the dump to the namespace. Skips records whose path exists already.
     Records,

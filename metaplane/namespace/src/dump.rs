@@ -15,6 +15,9 @@
 //!
 //! Evicted files are not in a dump either. Their directories are dumped as not listed, so the new
 //! cluster finds and counts them in the bucket.
+//!
+//! A new cluster imports its volumes and kept paths from the bucket before any client asks. A load
+//! first drops those names, if nothing else has happened in the cluster.
 
 use crate::StateReader;
 use crate::flush::walks::SubtreeWalkCursor;
@@ -24,7 +27,7 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{BackingObject, BucketId, ContentId, InodeId};
+use ebb_dataplane_protocol::{BackingObject, BucketId, ContentId, InodeId, ProtocolChange};
 use ebb_metaplane_protocol::attr::{HARD_LINKS_PER_INODE_MAX, Permissions};
 use ebb_metaplane_protocol::dump::{DumpLoadStep, DumpRecord, DumpedS3Object};
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
@@ -54,6 +57,18 @@ impl StateReader<'_> {
                 "a dump is being loaded: repeat `ebb meta load` to finish it".into(),
             )),
         }
+    }
+
+    /// Whether a load has begun, but can't take records before further `Begin` commands.
+    pub fn is_dropping_imported_names(&self) -> FsResult<bool> {
+        Ok(self.counter(StateCounter::DroppingImportedNames)? != 0)
+    }
+
+    /// Whether no client has ever used this shard, and the bucket has all that it knows.
+    pub fn has_only_imports(&self) -> FsResult<bool> {
+        use StateCounter::*;
+        let counters = [NextSession, Sessions, SessionsEnded, DirtyInodes, PendingKeys, LostFiles];
+        counters.into_iter().try_fold(true, |all, counter| Ok(all && self.counter(counter)? == 0))
     }
 
     /// Returns the dump record of the root directory, which [`Self::next_dump_records`] doesn't
@@ -172,12 +187,16 @@ pub(crate) struct DumpLoader<'a, 'k> {
 impl DumpLoader<'_, '_> {
     pub(crate) fn load(&mut self, step: DumpLoadStep, records: &[DumpRecord]) -> FsResult<()> {
         match step {
-            DumpLoadStep::Begin => self.begin_load(),
+            DumpLoadStep::Begin => self.begin_load().and_then(|()| self.drop_imported_names()),
             DumpLoadStep::Records => {
-                if self.context.reader().counter(StateCounter::Loading)? == 0 {
+                let r = self.context.reader();
+                if r.counter(StateCounter::Loading)? == 0 || r.is_dropping_imported_names()? {
                     return Err(FsError::Invalid("no load has begun".into()));
                 }
                 records.iter().try_for_each(|r| self.load_record(r))
+            }
+            DumpLoadStep::End if self.context.reader().is_dropping_imported_names()? => {
+                Err(FsError::Invalid("no load has begun".into()))
             }
             DumpLoadStep::End => {
                 self.context.kv.set_counter(StateCounter::Loading, 0);
@@ -199,7 +218,9 @@ impl DumpLoader<'_, '_> {
         let own = if r.entry(InodeId::ROOT, RESERVED_DIR_NAME)?.is_some() { 3 } else { 1 };
         let own = own + r.bucket_records()?.len() as u64;
         let names = r.counter(StateCounter::Inodes)?.saturating_sub(own);
-        if names > 0 {
+        let replaces_names =
+            r.has_change(ProtocolChange::LoadReplacesImportedNames) && r.has_only_imports()?;
+        if names > 0 && !replaces_names {
             return Err(FsError::Invalid(format!(
                 "the namespace has {names} names already: load a dump into a new cluster, before it is mounted"
             )));
@@ -208,6 +229,19 @@ impl DumpLoader<'_, '_> {
             return Err(FsError::Invalid("the file system is mounted: unmount it first".into()));
         }
         self.context.kv.set_counter(StateCounter::Loading, 1);
+        if names > 0 {
+            self.context.kv.set_counter(StateCounter::DroppingImportedNames, 1);
+        }
+        Ok(())
+    }
+
+    /// Drops some of the imported names. The leader repeats `Begin` until none is left.
+    fn drop_imported_names(&mut self) -> FsResult<()> {
+        if self.context.reader().is_dropping_imported_names()?
+            && self.context.forget_tree(InodeId::ROOT, false)?
+        {
+            self.context.kv.set_counter(StateCounter::DroppingImportedNames, 0);
+        }
         Ok(())
     }
 

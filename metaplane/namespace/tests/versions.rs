@@ -9,7 +9,7 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::bill::BillLine;
 use ebb_metaplane_protocol::command::ShardCommand;
-use ebb_metaplane_protocol::dump::DumpLoadStep;
+use ebb_metaplane_protocol::dump::{DumpLoadStep, DumpRecord};
 use ebb_metaplane_protocol::flush::MultipartUploadRef;
 use ebb_metaplane_protocol::upgrade::ServerId;
 use ebb_metaplane_protocol::zones::ZoneAssignment;
@@ -256,4 +256,51 @@ fn a_configured_zone_has_precedence_and_an_assigned_one_outlives_a_restart() {
         let assigned = w.read().assigned_voter_zones().expect("readable");
         assert_eq!(assigned.get(&7).map(String::as_str), Some(zone).filter(|z| !z.is_empty()));
     }
+}
+
+/// A new cluster that has read a bucket with more names than one command drops, and the dump of the
+/// cluster that wrote the bucket. In the dump, a file has a name that the bucket lacks.
+fn imports_and_dump(version: u8) -> (World, Vec<DumpRecord>) {
+    let mut old = World::new();
+    old.check_every = usize::MAX;
+    let s = old.session();
+    let dir = old.mkdir(s, InodeId::ROOT, "volume").expect("made");
+    let file = old.put_file(s, dir, "before", b"bytes");
+    old.link(s, file, dir, "link").expect("linked");
+    for n in 0..600 {
+        old.mkdir(s, dir, &format!("dir{n}")).expect("made");
+    }
+    old.settle_all();
+    let (name, new_name) = (b"before".to_vec(), b"after".to_vec());
+    old.op(s, Op::Rename { parent: dir, name, new_parent: dir, new_name, flags: 0 })
+        .expect("moved");
+    let mut new = World::format_in_version(true, ProtocolVersion(version));
+    new.check_every = usize::MAX;
+    new.volume("volume", u64::MAX, u64::MAX).expect("made");
+    (new.with_bucket(&old.bucket, 0), dump(&old.kv, 100))
+}
+
+#[test]
+fn a_dump_replaces_imported_names_from_version_3_unless_a_client_was_there() {
+    let begin = || Command::Load(DumpLoadStep::Begin, Vec::new());
+    let (mut older, _) = imports_and_dump(2);
+    assert!(matches!(older.apply(begin()), CommandReply::Refused(_)));
+    let (mut used, _) = imports_and_dump(3);
+    let session = used.session();
+    used.done(Command::EndSessions(vec![session]));
+    assert!(matches!(used.apply(begin()), CommandReply::Refused(_)));
+
+    let (mut w, records) = imports_and_dump(3);
+    w.done(begin());
+    for step in [DumpLoadStep::Records, DumpLoadStep::End] {
+        let too_early = w.apply(Command::Load(step, records.clone()));
+        assert!(matches!(too_early, CommandReply::Refused(_)), "{step:?}");
+    }
+    while w.read().is_dropping_imported_names() == Ok(true) {
+        w.done(begin());
+    }
+    w.done(Command::Load(DumpLoadStep::Records, records.clone()));
+    w.check_every = 1;
+    w.done(Command::Load(DumpLoadStep::End, Vec::new()));
+    assert_eq!(dump(&w.kv, 100), records);
 }

@@ -2,12 +2,13 @@
 //! system stays writable meanwhile.
 //!
 //! Each page comes with a cursor, which the caller sends back to get the next page. The leader
-//! keeps one snapshot at a time, until no caller asks for it any more.
+//! keeps one snapshot at a time, until no caller asks for it any more. It also begins
+//! `ebb meta load`.
 
 use crate::base::{ShardContext, fs_error};
-use ebb_dataplane_protocol::{InodeId, ProtocolVersion, codec};
-use ebb_metaplane_protocol::dump::{DUMP_RECORDS_PER_PAGE_MAX, DumpPage};
-use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_dataplane_protocol::{InodeId, ProtocolChange, ProtocolVersion, codec};
+use ebb_metaplane_protocol::dump::{DUMP_RECORDS_PER_PAGE_MAX, DumpLoadStep, DumpPage};
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::{StateReader, SubtreeWalkCursor};
 use ebb_rpc::awake::Instant;
 use ebb_voter::raft::kv::PointInTimeStateView;
@@ -63,6 +64,28 @@ impl MetadataDump {
             self.drop_snapshot(dump_number);
         }
         Ok(page)
+    }
+
+    /// Begins the load of a dump, and returns when the namespace takes its records.
+    pub(crate) async fn begin_load(&self) -> FsResult<CommandReply> {
+        let needs_upgrade = self.context.read_state(|r| {
+            Ok(!r.has_change(ProtocolChange::LoadReplacesImportedNames) && r.has_only_imports()?)
+        })?;
+        loop {
+            let begin = Command::Load(DumpLoadStep::Begin, Vec::new());
+            let reply = self.context.submit_server_command(begin).await;
+            let reply = reply.map_err(|refusal| match refusal {
+                FsError::Invalid(_) if needs_upgrade => FsError::Invalid(
+                    "the cluster has read names from its bucket, and has the bucket's protocol \
+                     version, in which no dump can replace them: run `ebb upgrade finish` first"
+                        .into(),
+                ),
+                refusal => refusal,
+            })?;
+            if !self.context.read_state(|r| r.is_dropping_imported_names())? {
+                return Ok(reply);
+            }
+        }
     }
 
     async fn begin_dump(&self) -> FsResult<u64> {

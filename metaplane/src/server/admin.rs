@@ -8,7 +8,7 @@ use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::{AutoscaleLimits, FlushReport};
-use ebb_metaplane_protocol::dump::DUMP_RECORDS_PER_PAGE_MAX;
+use ebb_metaplane_protocol::dump::{DUMP_RECORDS_PER_PAGE_MAX, DumpLoadStep};
 use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Command, FsError, FsResult, check};
 use ebb_namespace::NamespaceStatus;
@@ -202,6 +202,7 @@ impl MetadataShardService {
                     "more than {DUMP_RECORDS_PER_PAGE_MAX} records in one call"
                 )))
             }
+            AdminCall::Load(DumpLoadStep::Begin, _) => self.admin.dump.begin_load().await.map(done),
             AdminCall::Load(step, records) => {
                 self.submit_server_command(Command::Load(step, records)).await.map(done)
             }

@@ -346,6 +346,9 @@ pub(crate) async fn meta_load_command(
             .map(|shard| send_admin_call_to_shard(&meta, shard, load.clone(), LEADER_CALL_TIMEOUT));
         futures::future::try_join_all(all).await
     };
+    // Only the first shard knows each session. If it refuses, no other one may have begun.
+    let begin = AdminCall::Load(DumpLoadStep::Begin, Vec::new());
+    send_admin_call_to_shard(&meta, 0, begin, LEADER_CALL_TIMEOUT).await?;
     step(DumpLoadStep::Begin, Vec::new()).await?;
     let bar = output::item_progress_bar("loading", cli.json);
     bar.set_length(counts.record_count);

@@ -136,7 +136,10 @@ impl CommandContext<'_> {
 
     /// Drops some of the inodes below `top`, entries before their directories. Returns whether none
     /// is left. Stops where a client may have changes that this server hasn't seen.
-    fn forget_tree(&mut self, top: InodeId, gives_up_changes: bool) -> FsResult<bool> {
+    ///
+    /// The directories of added buckets stay, with all that is in them.
+    pub(crate) fn forget_tree(&mut self, top: InodeId, gives_up_changes: bool) -> FsResult<bool> {
+        let kept = Vec::from_iter(self.reader().bucket_records()?.iter().map(|record| record.dir));
         let mut path = vec![top];
         for _ in 0..RECORDS_FORGOTTEN_PER_COMMAND_MAX {
             let Some(&at) = path.last() else { return Ok(true) };
@@ -148,7 +151,9 @@ impl CommandContext<'_> {
             if !gives_up_changes && self.reader().is_open_for_writing(at)? {
                 return Ok(false);
             }
-            let first_entry = self.reader().raw_dir_entries(at, b"", 1)?.pop().map(|(_, id)| id);
+            let limit = if at == InodeId::ROOT { kept.len() + 1 } else { 1 };
+            let entries = self.reader().raw_dir_entries(at, b"", limit)?;
+            let first_entry = entries.into_iter().map(|(_, id)| id).find(|id| !kept.contains(id));
             let first_link = self.reader().hard_links_of_file(at)?.pop();
             match first_entry.or(first_link) {
                 Some(next) => path.push(next),

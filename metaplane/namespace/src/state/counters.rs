@@ -112,6 +112,8 @@ pub(crate) enum StateCounter {
     UpgradeHeld = 52,
     /// 1 after another cluster has taken the first bucket.
     BucketLost = 53,
+    /// 1 while the load of a dump drops the names that were imported from the bucket before it.
+    DroppingImportedNames = 54,
 }
 
 /// The counters that sum up records or bytes, and that `ebb fsck` can therefore recount.
