@@ -18,6 +18,8 @@ import signal
 import subprocess
 import sys
 
+from harness import Skipped, check
+
 HERE = "here"  # The machine of the tests, and of mounts for which they name no other.
 PREFIX = "ebb-e2e-"
 CLONE_NEWNET = 0x40000000
@@ -220,6 +222,20 @@ def network(*names):
         yield net
     finally:
         net.destroy()
+
+
+@contextlib.contextmanager
+def private_network():
+    """Gives this thread and its new children a network in which all ports are free."""
+    libc = ctypes.CDLL(None)
+    with open("/proc/thread-self/ns/net") as outer:
+        if libc.unshare(CLONE_NEWNET) != 0:
+            raise Skipped("no network namespace can be made")
+        try:
+            ip("link", "set", "lo", "up")
+            yield
+        finally:
+            check(libc.setns(outer.fileno(), CLONE_NEWNET) == 0, "the return to the outer network")
 
 
 def own_loopback():

@@ -12,9 +12,9 @@ import subprocess
 from ctypes import byref, c_char_p, c_uint64, c_void_p
 
 from harness import HANG_SECONDS, Skipped, check, cluster, slow, wait_for
+from network import private_network
 from semantics import forget_unused_files
 
-CLONE_NEWNET = 0x40000000
 NFS_PORT = 2049
 # The blocks EXPORT and MDCACHE are those of docs/use/GUIDE.md.
 CONFIG = """
@@ -34,20 +34,6 @@ SERVER = """
 mount -t tmpfs tmpfs /run && mkdir /run/rpcbind && rpcbind &&
   exec ganesha.nfsd -F -f "$0" -L "$0.log" -p /run/ganesha.pid
 """
-
-
-@contextlib.contextmanager
-def private_network():
-    """Gives this thread and its new children a network in which the ports of NFS are free."""
-    libc = ctypes.CDLL(None)
-    with open("/proc/thread-self/ns/net") as outer:
-        if libc.unshare(CLONE_NEWNET) != 0:
-            raise Skipped("no network namespace can be made")
-        try:
-            subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-            yield
-        finally:
-            check(libc.setns(outer.fileno(), CLONE_NEWNET) == 0, "the return to the outer network")
 
 
 def is_listening():

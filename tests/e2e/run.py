@@ -57,6 +57,7 @@ MODULES = [
     "supervisor",
     "without_resend",
     "upgrades",
+    "stored",
     "syncs",
     "containers",
     "signals",
