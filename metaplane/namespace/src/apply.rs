@@ -71,7 +71,7 @@ fn result_to_command_reply<T>(
 
 /// Number of low bits of a session id that count sessions. The bits above them hold the cluster
 /// incarnation, a number that rises each time that a cluster takes ownership of the bucket.
-const SESSION_NUMBER_BITS: u32 = 32;
+pub(crate) const SESSION_NUMBER_BITS: u32 = 32;
 
 impl CommandContext<'_> {
     fn apply_command(&mut self, command: &Command) -> CommandReply {

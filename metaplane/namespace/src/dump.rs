@@ -20,6 +20,7 @@
 //! first drops those names, if nothing else has happened in the cluster.
 
 use crate::StateReader;
+use crate::apply::SESSION_NUMBER_BITS;
 use crate::flush::walks::SubtreeWalkCursor;
 use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::counters::StateCounter;
@@ -67,8 +68,12 @@ impl StateReader<'_> {
     /// Whether no client has ever used this shard, and the bucket has all that it knows.
     pub fn has_only_imports(&self) -> FsResult<bool> {
         use StateCounter::*;
-        let counters = [NextSession, Sessions, SessionsEnded, DirtyInodes, PendingKeys, LostFiles];
-        counters.into_iter().try_fold(true, |all, counter| Ok(all && self.counter(counter)? == 0))
+        let no_session = self.counter(Incarnation)? << SESSION_NUMBER_BITS;
+        let mut is_unused = self.counter(NextSession)? == no_session;
+        for counter in [Sessions, SessionsEnded, DirtyInodes, PendingKeys, LostFiles] {
+            is_unused &= self.counter(counter)? == 0;
+        }
+        Ok(is_unused)
     }
 
     /// Returns the dump record of the root directory, which [`Self::next_dump_records`] doesn't
