@@ -44,7 +44,8 @@ pub struct Tmpfs {
     pub dir: PathBuf,
 }
 
-/// Mounts one of so many bytes. `None` if that is not allowed: the test is then reported as not run.
+/// Mounts one of so many bytes. `None` if that is not allowed: the test is then reported as
+/// not run.
 pub fn tmpfs(dir: &Path, bytes: u64) -> Option<Tmpfs> {
     std::fs::create_dir_all(dir).expect("directory");
     let size = format!("size={bytes}");

@@ -2,7 +2,6 @@
 //! leader's own tests would otherwise apply, so that `released_logs.rs` has each of them.
 
 use crate::common::{Fate, World, dump};
-use crate::members::register as register_one_core;
 use ebb_dataplane_protocol::{
     CoreId, CoreRef, InodeId, NodeId, PgEpoch, PgId, Program, ProtocolVersion, UserId, VersionRange,
 };
@@ -208,7 +207,7 @@ fn a_new_cluster_loads_the_directories_of_a_dump() {
 
 /// Registers the node with store 1 again, with this many cores and this configured zone.
 fn register_again(w: &mut World, cores: u16, configured_zone: &str) -> CommandReply {
-    let mut command = register(1, 1, 2);
+    let mut command = register(1, 1, ProtocolVersion::NEWEST.0);
     if let Command::RegisterNode(NodeCall::Register { ports, zone, .. }) = &mut command {
         (*ports, *zone) = ((1..=cores).collect(), configured_zone.into());
     }
@@ -219,7 +218,7 @@ fn register_again(w: &mut World, cores: u16, configured_zone: &str) -> CommandRe
 fn a_node_that_has_lost_a_core_in_use_is_refused_only_from_version_2() {
     for version in [1, 2] {
         let mut w = World::format_in_version(false, ProtocolVersion(version));
-        let node = register_one_core(&mut w, 1, 1).node;
+        let CommandReply::Node(Ok(node)) = register_again(&mut w, 1, "") else { panic!("refused") };
         register_again(&mut w, 2, "");
         let members = vec![CoreRef { node, core: CoreId(1) }];
         w.done(Command::SetPg { pg: PgId(0), from: PgEpoch(0), members });

@@ -73,7 +73,9 @@ impl RpcRequestHandler for StoppingLeader {
         {
             body = codec::encode(&response, ProtocolVersion::NEWEST);
         }
-        Frame::new(frame.header.reply(ReplyStatus::Ok), body.into(), bytes::Bytes::new())
+        let mut header = frame.header.reply(ReplyStatus::Ok);
+        header.cluster_version = ProtocolVersion::NEWEST;
+        Frame::new(header, body.into(), bytes::Bytes::new())
     }
 }
 
