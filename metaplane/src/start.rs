@@ -183,9 +183,10 @@ async fn run_server_until_shutdown(
         fair_queue,
         rpc_counters,
     };
-    let mut shards = Vec::new();
+    let mut shards: Vec<Arc<MetadataShardService>> = Vec::new();
     for shard in 0..config.shards {
-        shards.push(Arc::new(shared.start_shard_service(config.for_shard(shard)).await?));
+        let is_early = shards.first().is_some_and(|first| first.voter.identity.has_early_log());
+        shards.push(Arc::new(shared.start_shard_service(config.for_shard(shard), is_early).await?));
     }
     serve_shards(shards, listener, monitor, &shared, shutdown).await
 }
@@ -216,6 +217,7 @@ impl ProcessResources {
     async fn start_shard_service(
         &self,
         config: MetaConfig,
+        is_cluster_early: bool,
     ) -> Result<MetadataShardService, MetaError> {
         let shard = ShardIdentity { index: config.shard, shard_count: config.shards };
         let identity = self.identity_for_shard(shard.index);
@@ -228,6 +230,7 @@ impl ProcessResources {
             VoterEnvironment {
                 disk: Arc::clone(disk),
                 raft_tuning: raft_tuning.clone(),
+                is_cluster_early,
                 ..VoterEnvironment::production(identity.clone())
             },
         )

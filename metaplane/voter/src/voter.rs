@@ -110,11 +110,11 @@ impl Voter {
             if own.joined && is_empty(&log_dir) {
                 return Err(VoterError::LostDirectory { id, dir });
             }
-            let mut log = LogStore::open(&disk, &log_dir, options)
+            let log = LogStore::open(&disk, &log_dir, options)
                 .map_err(|e| VoterError::io(&log_dir, e))?;
             let state =
                 StateStore::open(&disk, &dir, cache).map_err(|e| VoterError::io(&dir, e))?;
-            early::settle_form(&mut own, &mut log, &*disk, &dir)
+            early::settle_form(&mut own, &log, env.is_cluster_early, &*disk, &dir)
                 .map_err(|e| VoterError::io(&dir, e))?;
             state
                 .build_snapshot_if_ahead_of_log(log.last_log_id())
@@ -629,7 +629,13 @@ impl Voter {
         };
         let json = match message {
             Message::Piece(_) => return Err(bad("a piece within a piece".into())),
-            Message::Greet { id, store } => {
+            Message::Greet { id, store, has_early_log } => {
+                let identity = &self.identity_file;
+                if has_early_log
+                    && identity.adopt_early_form().await.map_err(|e| failed(e.to_string()))?
+                {
+                    self.log.mark_entries_as_early();
+                }
                 tracing::debug!(id, store, "greeting from a voter");
                 let failure = |e: openraft::errors::Fatal<TypeConfig>| failed(e.to_string());
                 serde_json::to_vec(&IdentityHandshakeReply {

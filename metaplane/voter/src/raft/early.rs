@@ -5,6 +5,10 @@
 //! directory decides for the whole log, and writes the result into `voter.json`. That one atomic
 //! write is all that changes. From then on the log marks each entry of version 2 that it reads
 //! ([`LogStore::mark_entries_as_early`]), and the mark goes to other voters with the entry.
+//!
+//! A log without any proof counts as released, because that keeps the way back to 0.2.0 open. It
+//! becomes early if the first shard's log is, or if another voter says so in its greeting. That is
+//! in time, because a voter applies nothing before a leader has greeted it.
 
 use super::identity::{VersionTwoForm, VoterIdentity};
 use super::log::LogStore;
@@ -14,60 +18,85 @@ use ebb_metaplane_protocol::LogEntry;
 use std::io;
 use std::path::Path;
 
-/// What the entries of a log say about its form.
+/// Release 0.2.0 marks `voter.json` after a snapshot, which follows the raise to version 2 within
+/// seconds or minutes. So an unmarked log with entries of that version over a longer time is early.
+const MARK_DELAY_NS_MAX: i64 = 600_000_000_000;
+
+/// What the entries of version 2 say about the form of their log.
 #[derive(Debug, Default)]
 struct Evidence {
-    has_earlier_version: bool,
-    has_entry_of_both_forms: bool,
     has_early_entry: bool,
     has_released_entry: bool,
+    /// The leader's times of the first and the last entry, in ns.
+    span: Option<(i64, i64)>,
 }
 
 impl Evidence {
     fn add(&mut self, proposal: &Proposal) {
         if proposal.version() < ProtocolVersion::WITH_EARLY_FORM {
-            self.has_earlier_version = true;
             return;
         }
+        let time = proposal.entry().leader_time.0;
+        self.span = Some((self.span.map_or(time, |(first, _)| first), time));
         match codec::forms_of::<LogEntry>(proposal.encoded()) {
-            codec::Forms::Both => self.has_entry_of_both_forms = true,
+            codec::Forms::Both => {}
             codec::Forms::OnlyEarly => self.has_early_entry = true,
             codec::Forms::OnlyReleased => self.has_released_entry = true,
         }
     }
 
-    /// Release 0.2.0 marks `voter.json` as soon as its log has no entry of version 1. So a log
-    /// without such an entry and without that mark is early, even if no entry proves it.
     fn form(&self) -> VersionTwoForm {
-        let lacks_mark = self.has_entry_of_both_forms && !self.has_earlier_version;
-        match !self.has_released_entry && (self.has_early_entry || lacks_mark) {
-            true => VersionTwoForm::Early,
-            false => VersionTwoForm::Released,
+        let span_ns = self.span.map_or(0, |(first, last)| last.saturating_sub(first));
+        if self.has_released_entry {
+            VersionTwoForm::Released
+        } else if self.has_early_entry || span_ns > MARK_DELAY_NS_MAX {
+            VersionTwoForm::Early
+        } else {
+            VersionTwoForm::Unproven
         }
     }
 }
 
-/// Makes `log` read its entries of version 2 in their form. If `own` doesn't have the form yet,
-/// finds it and saves it in the directory `dir`. Blocks on disk.
+impl VoterIdentity {
+    /// Whether the log's entries of version 2 have the early form.
+    pub fn has_early_log(&self) -> bool {
+        self.version_2_form == Some(VersionTwoForm::Early)
+    }
+
+    /// Takes note that the cluster has had the early form, unless this log is known to have the
+    /// released one.
+    pub(super) fn adopt_early_form(&mut self) {
+        if self.version_2_form != Some(VersionTwoForm::Released) {
+            self.version_2_form = Some(VersionTwoForm::Early);
+            // No program may add entries of the released form. The next leader finds this version,
+            // and logs the raise before it serves.
+            self.cluster_version = self.cluster_version.max(ProtocolVersion::AFTER_EARLY_FORM);
+        }
+    }
+}
+
+/// Makes `log` read its entries of version 2 in their form, and saves that form with `own` in the
+/// directory `dir`. Blocks on disk.
 pub(crate) fn settle_form(
     own: &mut VoterIdentity,
-    log: &mut LogStore,
+    log: &LogStore,
+    is_cluster_early: bool,
     disk: &dyn Disk,
     dir: &Path,
 ) -> io::Result<()> {
+    let before = own.clone();
     if own.version_2_form.is_none() {
         let mut evidence = Evidence::default();
         log.for_each_proposal(|proposal| evidence.add(proposal))?;
         own.version_2_form = Some(evidence.form());
-        if evidence.form() == VersionTwoForm::Early {
-            // No program may add entries of the released form. The next leader finds this version,
-            // and logs the raise before it serves.
-            own.cluster_version = own.cluster_version.max(ProtocolVersion::AFTER_EARLY_FORM);
-            tracing::info!("the log has the early form of protocol version 2");
-        }
+    }
+    if is_cluster_early || own.has_early_log() {
+        own.adopt_early_form();
+    }
+    if *own != before {
         own.save(disk, dir)?;
     }
-    if own.version_2_form == Some(VersionTwoForm::Early) {
+    if own.has_early_log() {
         log.mark_entries_as_early();
     }
     Ok(())

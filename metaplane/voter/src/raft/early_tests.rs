@@ -44,13 +44,19 @@ fn plain(version: u8) -> Vec<u8> {
     codec::encode(&log_entry(Command::Resize(1)), ProtocolVersion(version))
 }
 
+/// Like `plain(2)`, so many minutes later.
+fn after_minutes(minutes: i64) -> Vec<u8> {
+    let leader_time = UnixNanos(minutes * 60_000_000_000);
+    codec::encode(&LogEntry { leader_time, ..log_entry(Command::Resize(1)) }, ProtocolVersion(2))
+}
+
 /// Opens the directory as a voter's start does.
-fn open(dir: &Path) -> (VoterIdentity, LogStore) {
+fn open(dir: &Path, is_cluster_early: bool) -> (VoterIdentity, LogStore) {
     let disk: Arc<dyn Disk> = Arc::new(HostDisk);
     let options = LogOptions { segment_bytes: 1 << 16, ..LogOptions::default() };
     let mut own = VoterIdentity::load(&HostDisk, dir).expect("valid").expect("there");
-    let mut log = LogStore::open(&disk, &dir.join("log"), options).expect("a log");
-    settle_form(&mut own, &mut log, &HostDisk, dir).expect("settled");
+    let log = LogStore::open(&disk, &dir.join("log"), options).expect("a log");
+    settle_form(&mut own, &log, is_cluster_early, &HostDisk, dir).expect("settled");
     (own, log)
 }
 
@@ -65,7 +71,7 @@ async fn append(log: &mut LogStore, encoded: Vec<u8>) {
 async fn stored(identity: &str, entries: Vec<Vec<u8>>) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("voter.json"), MARKED).expect("written");
-    let (_, mut log) = open(dir.path());
+    let (_, mut log) = open(dir.path(), false);
     for encoded in entries {
         append(&mut log, encoded).await;
     }
@@ -89,15 +95,16 @@ async fn only_a_log_that_release_2_cannot_have_written_counts_as_early() {
     for (identity, entries, marks) in [
         (UNMARKED, vec![plain(2), early()], vec![true, true]),
         (UNMARKED, vec![plain(1), plain(2), early()], vec![false, true, true]),
-        (UNMARKED, vec![plain(2)], vec![true]),
-        (MARKED, vec![plain(2)], vec![false]),
-        // Release 0.2.0 has stopped before it had purged the entries of version 1.
-        (UNMARKED, vec![plain(1), plain(2)], vec![false, false]),
+        (UNMARKED, vec![plain(1), plain(2), after_minutes(11)], vec![false, true, true]),
+        (MARKED, vec![plain(2), after_minutes(11)], vec![false, false]),
+        // Release 0.2.0 has stopped before its purge, or between that and the mark.
+        (UNMARKED, vec![plain(1), after_minutes(60), after_minutes(61)], vec![false; 3]),
+        (UNMARKED, vec![plain(2)], vec![false]),
         (UNMARKED, vec![plain(2), released()], vec![false, false]),
         (UNMARKED, vec![], vec![]),
     ] {
         let dir = stored(identity, entries).await;
-        let (own, mut log) = open(dir.path());
+        let (own, mut log) = open(dir.path(), false);
         assert_eq!(marks_at_a_follower(&mut log).await, marks, "{identity}");
         // An upgrade from release 0.2.0 must stay one that can be undone.
         let version = if marks.contains(&true) { 3 } else { 2 };
@@ -109,14 +116,27 @@ async fn only_a_log_that_release_2_cannot_have_written_counts_as_early() {
 async fn the_form_of_a_log_outlives_later_entries_and_restarts() {
     for (first, later, marks) in [
         (vec![early()], vec![plain(2), plain(3)], vec![true, true, false]),
-        (vec![], vec![plain(2)], vec![false]),
+        (vec![plain(2)], vec![after_minutes(11)], vec![false, false]),
     ] {
         let dir = stored(UNMARKED, first).await;
-        let (_, mut log) = open(dir.path());
+        let (_, mut log) = open(dir.path(), false);
         for encoded in later {
             append(&mut log, encoded).await;
         }
         log.close().await.expect("closed");
-        assert_eq!(marks_at_a_follower(&mut open(dir.path()).1).await, marks);
+        assert_eq!(marks_at_a_follower(&mut open(dir.path(), false).1).await, marks);
+    }
+}
+
+#[tokio::test]
+async fn only_a_log_without_a_proof_takes_the_form_of_its_cluster() {
+    for (identity, entry, is_early) in
+        [(UNMARKED, plain(2), true), (UNMARKED, released(), false), (MARKED, plain(2), false)]
+    {
+        let dir = stored(identity, vec![entry]).await;
+        open(dir.path(), false).1.close().await.expect("closed");
+        let (own, mut log) = open(dir.path(), true);
+        assert_eq!(marks_at_a_follower(&mut log).await, [is_early], "{identity}");
+        assert_eq!(VoterIdentity::load(&HostDisk, dir.path()).expect("valid"), Some(own));
     }
 }

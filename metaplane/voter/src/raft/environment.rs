@@ -68,6 +68,8 @@ pub struct VoterEnvironment {
     pub dialer: Arc<dyn Dialer>,
     pub clock: Clock,
     pub raft_tuning: RaftTuning,
+    /// Whether the log of this server's first shard has the early form of version 2.
+    pub is_cluster_early: bool,
 }
 
 impl VoterEnvironment {
@@ -79,6 +81,7 @@ impl VoterEnvironment {
             dialer: Arc::new(identity),
             clock: Arc::new(clock::now),
             raft_tuning: RaftTuning::default(),
+            is_cluster_early: false,
         }
     }
 }

@@ -49,6 +49,8 @@ pub enum VersionTwoForm {
     Early,
     /// The form of release 0.2.0.
     Released,
+    /// The log fits both forms, and counts as released.
+    Unproven,
 }
 
 const IDENTITY_FILE_NAME: &str = "voter.json";
@@ -168,6 +170,12 @@ impl IdentityFile {
             return Err(VoterError::ClusterVersion(unsupported));
         }
         self.update(|own| own.cluster_version = own.cluster_version.max(version)).await
+    }
+
+    /// Saves [`VoterIdentity::adopt_early_form`] durably. Returns whether the log is early now.
+    pub(crate) async fn adopt_early_form(&self) -> Result<bool, VoterError> {
+        self.update(VoterIdentity::adopt_early_form).await?;
+        Ok(self.saved.lock().await.has_early_log())
     }
 
     /// Waits until [`Self::raise_cluster_version`] has met an unsupported version.

@@ -155,8 +155,11 @@ impl Network {
         on: &dyn VoterLink,
         timeout: Duration,
     ) -> Result<IdentityHandshakeReply, String> {
-        let hello =
-            Message::Greet { id: self.own_identity.id, store: self.own_identity.store.clone() };
+        let hello = Message::Greet {
+            id: self.own_identity.id,
+            store: self.own_identity.store.clone(),
+            has_early_log: self.own_identity.has_early_log(),
+        };
         let body = Bytes::from(wire::encode(&hello, &[]));
         let header = Header::request(Opcode::Raft, 0);
         let reply = on.call(header, body, Bytes::new(), timeout).await;

@@ -47,6 +47,9 @@ pub enum Message {
         /// The random name that identifies the data directory of the connecting voter. A voter gets
         /// a new name if it loses its data.
         store: String,
+        /// Whether the connecting voter's log has the early form of version 2 ([`super::early`]).
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        has_early_log: bool,
     },
     /// A piece of a snapshot. The frame's payload has its bytes.
     Snapshot {
@@ -184,7 +187,7 @@ mod tests {
             json(Message::Vote(VoteRequest::new(vote, last))),
             json(Message::PreVote(VoteRequest::new(vote, None))),
             json(Message::Transfer { vote, to: 9, last }),
-            json(Message::Greet { id: 1, store: store.clone() }),
+            json(Message::Greet { id: 1, store: store.clone(), has_early_log: false }),
             json(Message::Snapshot { vote, meta, offset: 1, total: 2 }),
             json(Message::Piece(MessageFragmentHeader { crc: 1, offset: 2, total: 3 })),
             json(IdentityHandshakeReply {

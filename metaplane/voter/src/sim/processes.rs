@@ -48,6 +48,7 @@ impl World {
                 UnixNanos(1_790_000_000_000_000_000 + skew + started.elapsed().as_nanos() as i64)
             };
             let env = VoterEnvironment {
+                is_cluster_early: false,
                 disk: Arc::new(disk),
                 dialer: Arc::new(dial),
                 clock: Arc::new(clock),

@@ -43,7 +43,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -161,7 +161,7 @@ pub struct LogStore {
     /// longer uses them.
     first_kept_index: WatchSenderOf<TypeConfig, u64>,
     /// Whether all entries of version 2 have the early form ([`super::early`]).
-    is_early: bool,
+    is_early: Arc<AtomicBool>,
 }
 
 impl LogStore {
@@ -232,14 +232,13 @@ impl LogStore {
             slow_disk_throttle: throttle,
             sync_stats: syncs,
             first_kept_index,
-            is_early: false,
+            is_early: Arc::default(),
         })
     }
 
-    /// From now on, marks each entry of version 2 as early when it is read. Call this before the
-    /// first clone.
-    pub(super) fn mark_entries_as_early(&mut self) {
-        self.is_early = true;
+    /// From now on, marks each entry of version 2 as early when it is read.
+    pub(crate) fn mark_entries_as_early(&self) {
+        self.is_early.store(true, Ordering::Release);
     }
 
     /// Calls `visit` with the commands of each entry that isn't purged. Blocks on disk.
@@ -370,8 +369,8 @@ impl LogStore {
                 }
             };
             if let EntryPayload::Normal(proposal) = &mut entry.payload {
-                proposal.is_early |=
-                    self.is_early && proposal.version() == ProtocolVersion::WITH_EARLY_FORM;
+                proposal.is_early |= self.is_early.load(Ordering::Acquire)
+                    && proposal.version() == ProtocolVersion::WITH_EARLY_FORM;
             }
             Ok(entry)
         };
