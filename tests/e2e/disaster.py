@@ -234,3 +234,15 @@ def test_a_load_that_is_killed_goes_on():
         m = c.mount()
         check(len(os.listdir(m)) == names, "all names are there")
         return f"{had} inodes were loaded before"
+
+
+def test_a_load_that_one_shard_refuses_leaves_the_others_in_service():
+    with cluster(nodes=1, meta_shards=3) as c:
+        m, dump = c.mount(), c.dir.parent / "dump"
+        # This name isn't the first shard's, so that shard stays empty.
+        (m / "users").mkdir()
+        (m / "users/f").write_text("stays")
+        c.umount(m)
+        c.ebb("meta", "dump", dump)
+        refused(c, "names already", "meta", "load", dump, "--give-up-unstored")
+        check(c.ebb("cat", "/users/f").stdout == "stays", "the file")

@@ -39,6 +39,26 @@ fn invalid_dump_record_error<T>(path: &str, why: &str) -> FsResult<T> {
     Err(FsError::Invalid(format!("'{path}' in the dump: {why}")))
 }
 
+/// Makes the root count as fully listed from S3, or as not listed at all.
+fn set_listing_of_root(n: &mut Inode, is_listed: bool) {
+    if let Some(dir) = &mut n.dir {
+        let (was_listed, was_counted) = (dir.is_fully_listed_from_s3(), dir.is_counted());
+        let loaded = match is_listed {
+            true => DirInodeState::new_fully_listed(UnixNanos(0)),
+            false => DirInodeState::new_needing_s3_listing(),
+        };
+        let replace_own = |count: u64, was_done: bool| {
+            count.saturating_sub(u64::from(!was_done)) + u64::from(!is_listed)
+        };
+        *dir = DirInodeState {
+            s3_unlisted_dir_count: replace_own(dir.s3_unlisted_dir_count, was_listed),
+            s3_uncounted_dir_count: replace_own(dir.s3_uncounted_dir_count, was_counted),
+            longest_s3_key_suffix_bytes: dir.longest_s3_key_suffix_bytes,
+            ..loaded
+        };
+    }
+}
+
 fn backing_object_for_dump(n: &Inode) -> Option<DumpedS3Object> {
     n.layout.backing_object.as_ref().filter(|_| !n.is_backing_object_lost).map(|b| DumpedS3Object {
         key: b.key.clone(),
@@ -246,6 +266,8 @@ impl DumpLoader<'_, '_> {
             && self.context.forget_tree(InodeId::ROOT, false)?
         {
             self.context.kv.set_counter(StateCounter::DroppingImportedNames, 0);
+            // If the load ends without records, the names are imported again.
+            self.context.update_inode(InodeId::ROOT, |root| set_listing_of_root(root, false))?;
         }
         Ok(())
     }
@@ -381,24 +403,9 @@ impl DumpLoader<'_, '_> {
         (n.uid, n.gid) = (d.uid, d.gid);
         self.load_xattrs(&mut n, d)?;
         (n.atime, n.mtime, n.ctime) = (d.atime, d.mtime, d.ctime);
-        if let Some(dir) = &mut n.dir {
-            let (was_listed, was_counted) = (dir.is_fully_listed_from_s3(), dir.is_counted());
-            // The new cluster may have listed its root already. That listing doesn't count if the
-            // dump lacks some of the root's files, because they were evicted.
-            let loaded = match d.listed {
-                true => DirInodeState::new_fully_listed(UnixNanos(0)),
-                false => DirInodeState::new_needing_s3_listing(),
-            };
-            let replace_own = |count: u64, was_done: bool| {
-                count.saturating_sub(u64::from(!was_done)) + u64::from(!d.listed)
-            };
-            *dir = DirInodeState {
-                s3_unlisted_dir_count: replace_own(dir.s3_unlisted_dir_count, was_listed),
-                s3_uncounted_dir_count: replace_own(dir.s3_uncounted_dir_count, was_counted),
-                longest_s3_key_suffix_bytes: dir.longest_s3_key_suffix_bytes,
-                ..loaded
-            };
-        }
+        // The new cluster may have listed its root already. That listing doesn't count if the dump
+        // lacks some of the root's files, because they were evicted.
+        set_listing_of_root(&mut n, d.listed);
         self.context.save_inode(n)
     }
 

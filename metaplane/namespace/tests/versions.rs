@@ -298,6 +298,7 @@ fn a_dump_replaces_imported_names_from_version_3_unless_a_client_was_there() {
     while w.read().is_dropping_imported_names() == Ok(true) {
         w.done(begin());
     }
+    assert_eq!(w.read().unlisted_dirs_in_subtree(InodeId::ROOT, 9), Ok(vec![InodeId::ROOT]));
     w.done(Command::Load(DumpLoadStep::Records, records.clone()));
     w.check_every = 1;
     w.done(Command::Load(DumpLoadStep::End, Vec::new()));

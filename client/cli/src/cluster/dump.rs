@@ -7,12 +7,12 @@ use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::crc32c_append;
-use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::buckets::BucketCall;
 use ebb_metaplane_protocol::dump::{
     DUMP_RECORD_BYTES_MAX, DUMP_RECORDS_PER_PAGE_MAX, DUMP_VERSION, DumpHeader, DumpLoadStep,
     DumpPage, DumpRecord, DumpTrailer,
 };
+use ebb_metaplane_protocol::{AdminCall, FsError, Request};
 use ebb_rpc::MetaClient;
 use serde_json::json;
 use std::fs::File;
@@ -346,10 +346,18 @@ pub(crate) async fn meta_load_command(
             .map(|shard| send_admin_call_to_shard(&meta, shard, load.clone(), LEADER_CALL_TIMEOUT));
         futures::future::try_join_all(all).await
     };
-    // Only the first shard knows each session. If it refuses, no other one may have begun.
-    let begin = AdminCall::Load(DumpLoadStep::Begin, Vec::new());
-    send_admin_call_to_shard(&meta, 0, begin, LEADER_CALL_TIMEOUT).await?;
-    step(DumpLoadStep::Begin, Vec::new()).await?;
+    // The first shard goes first, because only it knows each session.
+    let begin = Request::Admin(AdminCall::Load(DumpLoadStep::Begin, Vec::new()));
+    for shard in 0..count {
+        let leader = meta.client_for_shard(shard);
+        let reply = leader.call_until_decided(&begin, LEADER_CALL_TIMEOUT).await?.into_admin()?;
+        if let Err(FsError::Invalid(refusal)) = reply {
+            // No shard gets records before all have begun. Those that have must serve again.
+            step(DumpLoadStep::End, Vec::new()).await?;
+            return Err(CliError::new(refusal));
+        }
+        reply?;
+    }
     let bar = output::item_progress_bar("loading", cli.json);
     bar.set_length(counts.record_count);
     let (mut dump, _) = DumpReader::open(&from.file)?;
