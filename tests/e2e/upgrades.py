@@ -384,6 +384,31 @@ def test_the_previous_release_is_upgraded_under_load_with_a_rollback():
 
 
 @slow
+def test_ebb_up_does_not_roll_over_an_upgrade_that_is_not_finished():
+    old = previous_program()
+    before = harness.protocol_versions(old)[0]
+    with cluster(start=False, s3="any", nodes=1) as c:
+        c.program = old
+        c.up()
+        c.ebb("upgrade", "hold")
+        env, key = c.s3_env(), c.up_options["bucket"] + "/.ebb/owner"
+        c.down()
+        # A new cluster begins with the version of its bucket.
+        owner = json.loads(subprocess.check_output(["s5cmd", "cat", key], env=env))
+        older = json.dumps(owner | {"cluster_version": before}).encode()
+        subprocess.run(["s5cmd", "pipe", key], env=env, input=older, check=True)
+        c.up()
+        c.program = harness.EBB
+        advice = "nothing was changed", "`ebb upgrade finish`"
+        refused(c.ebb("up", "--detach", ok=False), 1, *advice)
+        check(running(c, old) == {"controller", *c.servers()}, "a server has restarted")
+        check("`ebb upgrade finish`" in c.ebb("ls", "/", ok=False).stderr, "a client is served")
+        c.ebb("upgrade", "finish")
+        roll_to(c, harness.EBB)
+        c.ebb("ls", "/")
+
+
+@slow
 def test_an_upgrade_is_killed_at_each_step_and_rolled_back_halfway():
     old, new = previous_program(), harness.EBB
     with cluster(start=False, **REDUNDANT) as c:

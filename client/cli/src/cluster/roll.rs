@@ -9,8 +9,8 @@ use ebb_controller::run::{ROLL_IN_PROGRESS_FILE, fetch_cluster_status, send_admi
 use ebb_controller::{ControllerError, process, program};
 use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::auth::CallerRole;
-use ebb_metaplane_protocol::AdminCall;
-use ebb_metaplane_protocol::upgrade::UpgradeCall;
+use ebb_metaplane_protocol::upgrade::{ServerProgram, UpgradeCall};
+use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, MetaClient, RpcError};
 use nix::sys::signal::{Signal, kill};
@@ -42,6 +42,35 @@ fn controller_meta_client(cluster_dir: &ClusterDir) -> Result<Option<MetaClient>
     Ok(Some(MetaClient::new(endpoints.meta, identity)))
 }
 
+/// Says why this program can't replace the running one, and what to do. Each such program would
+/// stop serving, or lose what a client has queued.
+fn why_no_roll_is_possible(status: &Result<ClusterStatus, ControllerError>) -> Option<String> {
+    const STOP_FIRST: &str = "Unmount, run `ebb down --keep` with the program that runs, and then `ebb up` with this one";
+    let upgrade = match status {
+        Ok(status) => &status.upgrade,
+        Err(ControllerError::Meta(e @ RpcError::Version { theirs, .. })) => {
+            let is_older = theirs.newest < ProtocolVersion::OLDEST_PEER;
+            return Some(if is_older { format!("{e}. {STOP_FIRST}") } else { e.to_string() });
+        }
+        Err(ControllerError::Meta(RpcError::Malformed(_))) => {
+            return Some(format!("the cluster runs a build from before a release. {STOP_FIRST}"));
+        }
+        Err(_) => return None,
+    };
+    // The older clients of the previous release are two releases older than this program.
+    let is_previous_release = |server: &ServerProgram| {
+        server.program.as_ref().is_none_or(|p| p.versions.newest < ProtocolVersion::NEWEST)
+    };
+    if upgrade.older_client_count > 0 && upgrade.servers.iter().all(is_previous_release) {
+        let clients = upgrade.older_clients.join("; ");
+        return Some(format!(
+            "these clients are too old for this program. Upgrade or stop them: {clients}"
+        ));
+    }
+    (upgrade.cluster_version < ProtocolVersion::OLDEST_PEER)
+        .then(|| "the last upgrade isn't finished: run `ebb upgrade finish` first".to_owned())
+}
+
 /// Moves all of the cluster's processes to this executable, and returns whether there were any to
 /// move. After an error the cluster keeps running, and its controller keeps trying.
 pub(super) async fn roll_to_own_executable(
@@ -55,7 +84,11 @@ pub(super) async fn roll_to_own_executable(
     let some_pid = outdated.first().map(|(_, pid)| *pid).or(controller.filter(|_| is_unfinished));
     let Some(some_pid) = some_pid else { return Ok(false) };
     if let Some(meta) = controller_meta_client(cluster_dir)? {
-        match fetch_cluster_status(&meta).await {
+        let status = fetch_cluster_status(&meta).await;
+        if let Some(why) = why_no_roll_is_possible(&status) {
+            return Err(CliError::new(format!("nothing was changed: {why} (docs/run/UPGRADE.md)")));
+        }
+        match status {
             // A new controller would cancel the shutdown.
             Ok(status) if status.shutting_down && controller.is_some() => return Ok(false),
             // The machines that start later may still have the old program, and the cluster doesn't
@@ -66,7 +99,6 @@ pub(super) async fn roll_to_own_executable(
             {
                 send_admin_call(&meta, AdminCall::Upgrade(UpgradeCall::Hold)).await?;
             }
-            Err(ControllerError::Meta(e @ RpcError::Version { .. })) => return Err(e.into()),
             // A cluster that doesn't answer may need just this rollback.
             _ => {}
         }
