@@ -108,6 +108,31 @@ def paused_process(pid):
         os.kill(pid, signal.SIGCONT)
 
 
+@contextlib.contextmanager
+def own_cgroup():
+    """A new cgroup below this process's, as a batch job or a service has. Yields its directory, and
+    the words that run a command in it."""
+    mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
+    root = next((words[1] for words in mounts if words[2] == "cgroup2"), None)
+    own = Path("/proc/self/cgroup").read_text().rpartition("0::")[2].strip()
+    if not root or not os.access(root + own, os.W_OK):
+        raise Skipped("no cgroup can be made")
+    cgroup = Path(tempfile.mkdtemp(prefix="ebb-e2e-", dir=root + own))
+
+    def kill_and_remove():
+        with contextlib.suppress(OSError):
+            for pid in (cgroup / "cgroup.procs").read_text().split():
+                os.kill(int(pid), signal.SIGKILL)
+            cgroup.rmdir()
+        return not cgroup.exists()
+
+    try:
+        yield cgroup, ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', cgroup]
+        wait_for("the cgroup's processes to end", lambda: not (cgroup / "cgroup.procs").read_text())
+    finally:
+        wait_for("the cgroup's removal", kill_and_remove)
+
+
 def protocol_versions(program=None):
     """The oldest and the newest protocol version that a program supports."""
     said = subprocess.run([program or EBB, "--version"], capture_output=True, text=True).stdout

@@ -60,6 +60,7 @@ MODULES = [
     "stored",
     "syncs",
     "containers",
+    "preemptions",
     "signals",
     "models",
     "outside",

@@ -307,11 +307,12 @@ def test_a_dead_supervisor_is_replaced_and_the_death_of_both_ends_the_mount():
         expect(
             (errno.ENOTCONN, errno.ECONNABORTED), lambda: os.listdir(m), "a call after both died"
         )
-        c.ebb("mount", m)
-        check((m / "f").read_text() == "synced and not", "the dead mount is replaced")
-        both = supervisor_of(m), server_of(m)
-        os.kill(both[0], signal.SIGTERM)
-        wait_for("both to end at SIGTERM", lambda: not any(map(is_running, both)))
+        with harness.own_cgroup() as (_, inside):
+            c.ebb("mount", m, inside=inside)
+            check((m / "f").read_text() == "synced and not", "the dead mount is replaced")
+            both = supervisor_of(m), server_of(m)
+            os.kill(both[0], signal.SIGTERM)
+            wait_for("both to end at SIGTERM", lambda: not any(map(is_running, both)))
         check(not os.path.ismount(m), "it is unmounted")
         c.mounts.clear()
 
@@ -597,7 +598,11 @@ def test_a_passed_descriptor_is_served_by_one_command_after_another():
 
 def test_descriptors_come_back_from_the_store_of_systemd():
     """This test has systemd's part: sd_notify(3) and sd_listen_fds(3)."""
-    with cluster(nodes=1) as c, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+    with (
+        cluster(nodes=1) as c,
+        harness.own_cgroup() as (_, in_unit),
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager,
+    ):
         m, store = c.dir.parent / "m", {}
         m.mkdir()
         manager.bind(str(c.dir.parent / "notify"))
@@ -622,7 +627,9 @@ def test_descriptors_come_back_from_the_store_of_systemd():
                 f'LISTEN_PID=$$ LISTEN_FDS={len(store)} exec "$0" mount --foreground "$1" {moved}'
             )
             p = subprocess.Popen(
-                ["bash", "-c", line, harness.EBB, m], env=c.env() | env, pass_fds=[*store.values()]
+                [*in_unit, "bash", "-c", line, harness.EBB, m],
+                env=c.env() | env,
+                pass_fds=[*store.values()],
             )
             take_until(lambda said: "READY" in said)
             return p
@@ -644,7 +651,7 @@ def test_descriptors_come_back_from_the_store_of_systemd():
 def test_a_user_other_than_root_has_a_supervisor_too():
     if not os.stat("/dev/fuse").st_mode & 0o002:
         raise Skipped("only root may open /dev/fuse")
-    with cluster(nodes=1) as c:
+    with cluster(nodes=1) as c, harness.own_cgroup() as (_, inside):
         ada, _ = team(c)
         m, nobody = (
             c.dir.parent / "m",
@@ -655,7 +662,9 @@ def test_a_user_other_than_root_has_a_supervisor_too():
         for above in c.dir.parents[:2]:
             above.chmod(above.stat().st_mode | 0o011)
         command = [*nobody, copy_of_ebb(c, "ebb"), "mount", "--foreground", "--dir", m, m]
-        mount = subprocess.Popen([*ada.env(), f"EBB_TOKEN={ada.token}", *command], env=c.env())
+        mount = subprocess.Popen(
+            [*inside, *ada.env(), f"EBB_TOKEN={ada.token}", *command], env=c.env()
+        )
         c.mounts.append(m)
         wait_for("the mount", lambda: f" {m} fuse.ebb " in Path("/proc/mounts").read_text())
         os.kill(server_of(m), signal.SIGKILL)

@@ -77,8 +77,9 @@ pub use stats::{
     FuseRequestMeter, FuseRequestStats, LATENCY_BUCKET_BOUNDS_US, MountStats, PassthroughStats,
 };
 pub use supervisor::{
-    MountHandover, MountProcessRole, SupervisorLink, exec_as_mount_supervisor,
-    run_mount_supervisor, upgrade_mount_server,
+    BACKGROUND_MOUNT_ENV_VAR, MountHandover, MountProcessRole, StopSignals, SupervisorLink,
+    exec_as_mount_supervisor, is_in_foreground_of_terminal, run_mount_supervisor,
+    upgrade_mount_server,
 };
 pub use xattr::warm_file;
 

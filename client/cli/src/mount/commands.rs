@@ -196,7 +196,7 @@ async fn spawn_mount_process(
     }
     command.arg("--").args(source).arg(dir);
     // The mount must not send notifications to systemd, even if the caller is a service.
-    command.env_remove("NOTIFY_SOCKET");
+    command.env_remove("NOTIFY_SOCKET").env(ebb_fuse::BACKGROUND_MOUNT_ENV_VAR, "1");
     if std::env::var_os("EBB_LOG").is_none() {
         command.env("EBB_LOG", "warn");
     }

@@ -24,8 +24,7 @@ use nix::sys::signal::Signal::{
 };
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
-use rustix::process::{WaitOptions, getpgrp};
-use rustix::termios::tcgetpgrp;
+use rustix::process::WaitOptions;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::ErrorKind;
@@ -61,6 +60,7 @@ pub(super) async fn run_command_in_mount(
     let root = match File::open(dir) {
         Ok(root) => root,
         Err(e) => {
+            let _ = unmount(dir, true);
             stop_mount(&mut mount, None).await;
             return Err(CliError::new(format!("cannot open {}: {e}", dir.display())));
         }
@@ -139,8 +139,7 @@ async fn run_and_forward_signals(
 
 /// Whether the signal probably comes from a key, so that the command has got it, too.
 fn has_terminal_sent(signal: Signal) -> bool {
-    let is_in_foreground = |terminal: File| tcgetpgrp(terminal) == Ok(getpgrp());
-    matches!(signal, SIGINT | SIGQUIT) && File::open("/dev/tty").is_ok_and(is_in_foreground)
+    matches!(signal, SIGINT | SIGQUIT) && ebb_fuse::is_in_foreground_of_terminal()
 }
 
 /// Returns `root` if all is durable, and otherwise the reason. Only Ctrl-C ends the wait: SIGTERM
@@ -180,7 +179,7 @@ fn sync_and_check(root: &File) -> Result<(), String> {
     Ok(())
 }
 
-/// Ends the mount's processes, even if a program still has its working directory in the mount.
+/// Ends a detached mount's processes, even if a program still has its working directory in the mount.
 async fn stop_mount(mount: &mut MountProcess, root: Option<File>) {
     // While `root` is open the mount's server runs, so the group's id belongs to no other process.
     let _ = killpg(Pid::from_raw(mount.supervisor.id() as i32), SIGTERM);

@@ -9,7 +9,7 @@ use ebb_cli::{find, log};
 use ebb_client::{BufferScaleLimit, ClientConfig, Cluster, Credential, FileSystem};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::Token;
-use ebb_fuse::{MountConfig, MountError, MountProcessRole, SupervisorLink};
+use ebb_fuse::{MountConfig, MountError, MountProcessRole, StopSignals, SupervisorLink};
 use ebb_http::metrics::{MetricsServer, usable_memory_bytes};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
@@ -103,7 +103,7 @@ pub(crate) fn supervise_mount() -> ExitCode {
     }
 }
 
-/// Runs the mount's FUSE server, until the file system is unmounted or a stop signal arrives.
+/// Runs the mount's FUSE server, until the file system is unmounted or a signal has ended it.
 pub(crate) async fn run_fuse_server(
     cli: &GlobalOptions,
     dir: &Path,
@@ -111,7 +111,8 @@ pub(crate) async fn run_fuse_server(
     options: MountOptions,
 ) -> Result<(), CliError> {
     let failed = |e: std::io::Error| CliError::new(e.to_string());
-    let (stop, supervisor) = (ebb_fuse::stop_signal(), SupervisorLink::new().map_err(failed)?);
+    let (stop, supervisor) =
+        (StopSignals::catch().map_err(failed)?, SupervisorLink::new().map_err(failed)?);
     if MountProcessRole::of_current_process() == MountProcessRole::Upgrade {
         let check = async {
             let saved = supervisor.receive_saved_mount_settings().map_err(failed)?;

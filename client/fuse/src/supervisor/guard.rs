@@ -9,7 +9,7 @@
 //! the mount. So it has a process group of its own, and no `ebb` in its name or its arguments.
 //! The end of a container kills it, too, so a container's first process must not exit too early.
 
-use super::{GUARD_ROLE_NAME, HUGE_PAGES_ENV_VAR, ROLE_ENV_VAR};
+use super::{GUARD_ROLE_NAME, HUGE_PAGES_ENV_VAR, JOB_SIGNALS, ROLE_ENV_VAR};
 use crate::kernel::{Device, Request};
 use crate::link::SeqpacketSocket;
 use crate::mount::abort_fuse_connection;
@@ -68,6 +68,10 @@ impl Guard {
 /// Runs the guard's process, until its server has exited.
 pub(super) fn run() -> io::Result<()> {
     let _ = nix::sys::prctl::set_name(c"fuse-guard");
+    // The server outlasts these signals, and so must its guard.
+    for signal in JOB_SIGNALS {
+        signal_hook::flag::register(signal, std::sync::Arc::default())?;
+    }
     let socket = SeqpacketSocket::from_stdin()?;
     let Some((server, mut descriptors)) = socket.receive::<GuardedServer>() else { return Ok(()) };
     let Some(device) = descriptors.pop().map(Device::new) else { return Ok(()) };

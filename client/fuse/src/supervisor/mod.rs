@@ -8,6 +8,7 @@
 //! an environment variable tells them their roles. If only the supervisor dies, the server starts a
 //! new supervisor, unless systemd or the caller of `ebb mount --fd` is there to restart both.
 //! `guard.rs` ends the mount if both have died, and the kernel keeps the server from exiting.
+//! The supervisor passes signals on to the server, where `stop.rs` decides when they end the mount.
 //!
 //! When a server dies:
 //!
@@ -21,9 +22,12 @@
 //!    [`SupervisorMessage::Serving`].
 
 mod guard;
+mod programs;
 mod server;
+mod stop;
 
 pub use server::{MountHandover, SupervisorLink, UNSEEN_SERVER_IS_DEAD_ENV_VAR};
+pub use stop::{BACKGROUND_MOUNT_ENV_VAR, StopSignals, is_in_foreground_of_terminal};
 
 use crate::drain::drain_servers;
 use crate::kernel::{Device, FUSE_DEVICE_NUMBER};
@@ -70,6 +74,9 @@ const SERVER_LIVENESS_POLL_MS: u8 = 100;
 /// During `ebb mount --upgrade`: how long the new server process may take, from its start, to ask
 /// the supervisor for the descriptors of /dev/fuse and the journal.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The signals that a batch system or a shutdown may send to all processes of a job.
+const JOB_SIGNALS: [i32; 5] =
+    [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGUSR1, libc::SIGUSR2];
 /// The names under which /dev/fuse and the journal are kept in systemd's file descriptor store.
 const SYSTEMD_FD_NAMES: [&str; 2] = ["fuse", "journal"];
 
@@ -185,7 +192,8 @@ struct Supervisor {
     /// first of them died.
     failed_start_count_and_first_at: Option<(u32, Instant)>,
     has_any_server_become_ready: bool,
-    is_stopping: bool,
+    /// The signal with which each server is asked to stop, once this process has got one.
+    stop_signal: Option<Signal>,
 }
 
 /// Runs the mount's supervisor until the mount ends. Returns the exit code of the last server
@@ -204,13 +212,14 @@ pub fn run_mount_supervisor() -> io::Result<u8> {
     let (fd_origin, device_and_journal_fds) = take_inherited_mount_fds(&passed_fds)?;
     let _ = nix::sys::prctl::set_name(c"ebb-supervisor");
     let (mut signals, signalled) = UnixStream::pair()?;
-    for signal in [libc::SIGTERM, libc::SIGINT] {
-        signal_hook::low_level::pipe::register(signal, signalled.try_clone()?)?;
-    }
+    let [must_drain, is_interrupted] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
     // With SIGUSR1, the caller of `--fd` ends both processes without a failed call.
-    let must_drain = Arc::new(AtomicBool::new(false));
     if matches!(fd_origin, MountFdOrigin::Caller { .. }) {
         signal_hook::flag::register(libc::SIGUSR1, Arc::clone(&must_drain))?;
+    }
+    signal_hook::flag::register(libc::SIGINT, Arc::clone(&is_interrupted))?;
+    for signal in JOB_SIGNALS {
+        signal_hook::low_level::pipe::register(signal, signalled.try_clone()?)?;
     }
     let server_executable = File::open("/proc/self/exe")?;
     let server = match role.as_str() {
@@ -231,9 +240,9 @@ pub fn run_mount_supervisor() -> io::Result<u8> {
         unreaped_servers: Vec::new(),
         failed_start_count_and_first_at: None,
         has_any_server_become_ready: false,
-        is_stopping: false,
+        stop_signal: None,
     };
-    let ended = supervisor.run(&mut signals, &must_drain);
+    let ended = supervisor.run(&mut signals, &must_drain, &is_interrupted);
     if ended.is_err()
         && (!supervisor.unreaped_servers.is_empty()
             || matches!(fd_origin, MountFdOrigin::Caller { .. }))
@@ -305,7 +314,12 @@ fn take_inherited_mount_fds(passed_fds: &[RawFd]) -> io::Result<(MountFdOrigin, 
 }
 
 impl Supervisor {
-    fn run(&mut self, signals: &mut UnixStream, must_drain: &AtomicBool) -> io::Result<u8> {
+    fn run(
+        &mut self,
+        signals: &mut UnixStream,
+        must_drain: &AtomicBool,
+        is_interrupted: &AtomicBool,
+    ) -> io::Result<u8> {
         loop {
             if must_drain.load(Relaxed) {
                 // A server that is still alive after this kills itself when its socket closes.
@@ -322,10 +336,12 @@ impl Supervisor {
             let _ = poll(&mut asked, SERVER_LIVENESS_POLL_MS);
             let ready = |at: usize| asked.get(at).and_then(|fd| fd.any()) == Some(true);
             let (is_signalled, has_message, has_caller) = (ready(0), ready(1), ready(2));
-            if is_signalled {
+            if is_signalled && !must_drain.load(Relaxed) {
                 signals.read_exact(&mut [0])?;
-                self.is_stopping = true;
-                let _ = kill(self.server.pid, Signal::SIGTERM);
+                let is_interrupted = is_interrupted.load(Relaxed);
+                self.stop_signal =
+                    Some(if is_interrupted { Signal::SIGINT } else { Signal::SIGTERM });
+                self.pass_stop_signal_on();
             }
             self.unreaped_servers.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
             match has_message.then(|| self.server.control_socket.receive()) {
@@ -357,6 +373,12 @@ impl Supervisor {
         let _ = guard::fail_requests_until(&Device::new(device), &mount, have_exited);
     }
 
+    fn pass_stop_signal_on(&self) {
+        if let Some(signal) = self.stop_signal {
+            let _ = kill(self.server.pid, signal);
+        }
+    }
+
     fn handover_message(&self) -> SupervisorMessage {
         SupervisorMessage::Taken {
             origin: self.fd_origin,
@@ -374,9 +396,7 @@ impl Supervisor {
                 // A failed send is ignored. If the server has died, the next receive on its socket
                 // shows that.
                 let _ = self.server.control_socket.send(&self.handover_message(), &fds);
-                if self.is_stopping {
-                    let _ = kill(self.server.pid, Signal::SIGTERM);
-                }
+                self.pass_stop_signal_on();
             }
             SupervisorMessage::Keep { place, memo } => {
                 if self.fd_origin == MountFdOrigin::Systemd {

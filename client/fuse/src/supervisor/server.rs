@@ -4,6 +4,7 @@
 //! `--fd`, the server kills itself, and the supervisor's parent restarts both.
 
 use super::guard::Guard;
+use super::stop::StopSignals;
 use super::{RESTARTED_SUPERVISOR_ROLE_NAME, spawn_with_control_socket};
 use crate::kernel_cache::KERNEL_CACHE_AGE_MAX;
 use crate::link::{MountFdOrigin, SeqpacketSocket, SupervisorMessage};
@@ -205,13 +206,14 @@ impl SupervisorLink {
     ///   [`FileSystem::connect_and_take_over_session`] for that.
     /// - `memo` is the mount's settings as text. The supervisor keeps the text for later server
     ///   processes.
+    /// - `signals` end a mount of `--fd` at once, and any other after its job's programs.
     pub async fn serve(
         self: &Arc<Self>,
         handover: MountHandover,
         config: MountConfig,
         memo: String,
         connect: impl AsyncFnOnce(SessionTakeoverInput) -> Result<FileSystem, ClientError>,
-        shutdown: impl Future<Output = ()>,
+        mut signals: StopSignals,
     ) -> Result<(), MountError> {
         let MountHandover { fd_origin, device, journal, mount_identity: place, .. } = handover;
         let path = config.mount_point.clone();
@@ -277,12 +279,11 @@ impl SupervisorLink {
             let _ = self.current_socket().send(&SupervisorMessage::Ending, &[]);
             result
         };
-        tokio::pin!(shutdown);
         let ((mut session, place), fs, repeated) = match device {
             // On the first start, the file system is mounted only after the cluster has answered,
             // so that a failed connect leaves no mount behind.
             None => {
-                let fs = tokio::select! { fs = connect(takeover) => fs?, () = &mut shutdown => return Ok(()) };
+                let fs = tokio::select! { fs = connect(takeover) => fs?, () = signals.next() => return Ok(()) };
                 (
                     begin(mount_dev_fuse(&config, &prepare_mount_point(&path)?)?)
                         .map_err(failed)?,
@@ -295,10 +296,16 @@ impl SupervisorLink {
                 takeover.resent_syscalls = session.resent_syscalls();
                 let repeated = takeover.resent_syscalls.iter().map(Arc::downgrade).collect();
                 let mut connecting = Box::pin(connect(takeover));
+                let shutdown = async {
+                    match is_ours {
+                        true => signals.wait_until_mount_may_end(&place, async {}).await,
+                        false => signals.next().await,
+                    }
+                };
                 let fs = tokio::select! {
                     fs = &mut connecting => fs?,
                     end = session.wait_for_unmount() => return ending(end.map_err(fail_keeping_journal)),
-                    () = &mut shutdown => {
+                    () = shutdown => {
                         journal.set_read_only();
                         let unmounted = if is_ours { unmount_if_still_mounted(&place) } else { Ok(()) };
                         let why = "it was stopped before the cluster answered: unsynced writes may be lost";
@@ -312,11 +319,17 @@ impl SupervisorLink {
         wait_until_answered(repeated).await;
         let _ = self.current_socket().send(&SupervisorMessage::Serving, &[]);
         let result = if is_ours {
+            // The job's SIGKILL may come at any time after a signal, so no call waits in a queue.
+            let prepare = async {
+                fs.stop_queueing_changes();
+                sync_all_and_log_error(&fs).await;
+            };
+            let shutdown = signals.wait_until_mount_may_end(&place, prepare);
             serve_until_unmounted(session, &fs, &place, shutdown).await
         } else {
             tokio::select! {
                 end = session.wait_for_unmount() => end.map_err(failed),
-                () = shutdown => {
+                () = signals.next() => {
                     fs.stop_queueing_changes();
                     sync_all_and_log_error(&fs).await;
                     // This server stops, but the mount stays. The program that ran `ebb mount

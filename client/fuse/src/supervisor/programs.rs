@@ -1,0 +1,262 @@
+//! Finds the programs for which a mount waits after a signal (docs/change/PROTOCOL.md, R288).
+//!
+//! A program may be about to use the mount although it has no file open, so each process in the
+//! [`Scope`] counts. Two kinds don't, because they would wait for the mount in turn:
+//!
+//! - Ebbtide's own processes that run until they are stopped: those of mounts, and servers.
+//! - A *waiter*, such as a shell or a container's init, which only waits for such children.
+//!
+//! In doubt a process counts. The mount then ends with the job's SIGKILL, and uncovers nothing.
+
+use crate::processes::read_text;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+/// The processes that a signal may have reached together with the mount, from wide to narrow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Scope {
+    /// All processes in the mount's PID namespace that are in its cgroup, or below that.
+    Job,
+    /// The mount's process group, which gets a terminal's Ctrl-C.
+    ProcessGroup,
+    /// The same without the programs that have started the mount. One of them has sent the signal.
+    ProcessGroupWithoutAncestors,
+}
+
+/// `PF_KTHREAD` (`linux/sched.h`).
+const KERNEL_THREAD_FLAG: u32 = 0x20_0000;
+/// Where the kernel lets a process sleep in wait(2), sigsuspend(2) and sigtimedwait(2).
+const WAITS_FOR_CHILDREN: [&str; 3] = ["do_wait", "sigsuspend", "sigtimedwait"];
+
+/// What a process does, as far as a mount's end depends on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Activity {
+    /// It is part of a mount, or a server.
+    Own,
+    /// Its only thread waits for a child or a signal, and has gone to sleep this many times.
+    Waits { sleep_count: u64 },
+    /// Anything else.
+    Works,
+}
+
+#[derive(Clone, Debug)]
+struct Process {
+    name: String,
+    parent: u32,
+    activity: Activity,
+}
+
+/// The fields of proc_pid_stat(5) that decide about the scope.
+struct Stat {
+    pid: u32,
+    name: String,
+    parent: u32,
+    group: u32,
+    thread_count: u32,
+    has_ended: bool,
+    is_kernel_thread: bool,
+}
+
+impl Stat {
+    fn read(process: &str) -> Option<Self> {
+        let text = read_text(&format!("/proc/{process}/stat"))?;
+        let (head, fields) = text.rsplit_once(") ")?;
+        let (pid, name) = head.split_once(" (")?;
+        let fields = Vec::from_iter(fields.split(' '));
+        let number = |field: usize| fields.get(field - 3)?.parse::<u32>().ok();
+        let thread_count = number(20)?;
+        Some(Self {
+            pid: pid.parse().ok()?,
+            name: name.to_owned(),
+            parent: number(4)?,
+            group: number(5)?,
+            thread_count,
+            // Other threads may run on after the first one.
+            has_ended: ["Z", "X"].contains(fields.first()?) && thread_count <= 1,
+            is_kernel_thread: number(9)? & KERNEL_THREAD_FLAG != 0,
+        })
+    }
+}
+
+fn status_field(pid: u32, name: &str) -> Option<String> {
+    let status = read_text(&format!("/proc/{pid}/status"))?;
+    status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
+}
+
+/// In how many PID namespaces a process is, from that of /proc down.
+fn namespace_depth(pid: u32) -> usize {
+    status_field(pid, "NSpid:").map_or(1, |ids| ids.split_whitespace().count())
+}
+
+/// Whether `other` is at or below `own` in each hierarchy. Both are texts of proc_pid_cgroup(5).
+fn is_in_cgroup(own: &str, other: &str) -> bool {
+    fn path(line: &str) -> &Path {
+        Path::new(line.splitn(3, ':').nth(2).unwrap_or_default())
+    }
+    own.lines().zip(other.lines()).all(|(own, other)| path(other).starts_with(path(own)))
+}
+
+/// Whether this command line is one of Ebbtide's that runs until it is stopped. `own_program` is
+/// the first word of this process's line. Other commands, such as `ebb cp`, count as programs.
+fn runs_until_stopped(command_line: &str, own_program: &str) -> bool {
+    let words = Vec::from_iter(command_line.split('\0'));
+    let has = |word| words.contains(&word);
+    let is_ebb = words[0] == own_program || Path::new(words[0]).ends_with("ebb");
+    let has_descriptors = words.iter().any(|word| word.starts_with("--fd"));
+    let is_mount = has("mount") && (has("--foreground") || has("-f") || has_descriptors);
+    let is_server = has("serve") || has("up") && !has("--detach");
+    // The words after `--run` or `job` are a command of the user.
+    words[0] == "fuse-guard" || is_ebb && (is_mount || is_server) && !has("--run") && !has("job")
+}
+
+fn activity_of(stat: &Stat, own_program: &str) -> Activity {
+    let file = |name| read_text(&format!("/proc/{}/{name}", stat.pid)).unwrap_or_default();
+    if runs_until_stopped(&file("cmdline"), own_program) {
+        return Activity::Own;
+    }
+    let place = file("wchan");
+    let waits = stat.thread_count == 1 && WAITS_FOR_CHILDREN.iter().any(|f| place.contains(f));
+    let sleep_count = || status_field(stat.pid, "voluntary_ctxt_switches:")?.parse().ok();
+    let sleep_count = waits.then(sleep_count).flatten();
+    sleep_count.map_or(Activity::Works, |sleep_count| Activity::Waits { sleep_count })
+}
+
+/// Reads the processes of a scope from /proc. `None`: there is no /proc.
+fn read_processes(scope: Scope) -> Option<BTreeMap<u32, Process>> {
+    let own = Stat::read("self")?;
+    let cgroup = |pid: u32| read_text(&format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    let (own_cgroup, own_depth) = (cgroup(own.pid), namespace_depth(own.pid));
+    let own_line = read_text("/proc/self/cmdline")?;
+    let own_program = own_line.split('\0').next()?;
+    let parent = |pid: &u32| Stat::read(&pid.to_string()).map(|stat| stat.parent);
+    let ancestors = BTreeSet::from_iter(std::iter::successors(Some(own.parent), parent));
+    let is_in_scope = |stat: &Stat| match scope {
+        Scope::Job => {
+            is_in_cgroup(&own_cgroup, &cgroup(stat.pid))
+                && (own_depth == 1 || namespace_depth(stat.pid) >= own_depth)
+        }
+        Scope::ProcessGroup => stat.group == own.group,
+        Scope::ProcessGroupWithoutAncestors => {
+            stat.group == own.group && !ancestors.contains(&stat.pid)
+        }
+    };
+    let names = std::fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.file_name());
+    let ids = names.filter_map(|name| name.to_str()?.parse::<u32>().ok());
+    let stats = ids.filter_map(|pid| Stat::read(&pid.to_string()));
+    let live = stats.filter(|stat| !stat.has_ended && !stat.is_kernel_thread && is_in_scope(stat));
+    let describe = |stat: Stat| {
+        let activity = activity_of(&stat, own_program);
+        (stat.pid, Process { name: stat.name, parent: stat.parent, activity })
+    };
+    Some(live.map(describe).collect())
+}
+
+/// The result of one look at the processes.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Programs {
+    pub(super) have_all_ended: bool,
+    /// The name and id of a program that still runs.
+    pub(super) example: Option<String>,
+}
+
+/// Looks at the processes again and again, until no program is left.
+#[derive(Debug, Default)]
+pub(super) struct ProgramWatch {
+    /// The waiters of the last look, if that has found no program.
+    last_waiters: Option<Vec<(u32, Activity)>>,
+}
+
+impl ProgramWatch {
+    /// Reads /proc, which blocks.
+    pub(super) fn look(&mut self, scope: Scope) -> Programs {
+        match read_processes(scope) {
+            Some(processes) => self.judge(&processes),
+            None => Programs { have_all_ended: false, example: None },
+        }
+    }
+
+    fn judge(&mut self, processes: &BTreeMap<u32, Process>) -> Programs {
+        // A process that waits, but has no child in the scope, waits for something else.
+        let parents = BTreeSet::from_iter(processes.values().map(|process| process.parent));
+        let program = processes.iter().find(|(pid, process)| match process.activity {
+            Activity::Own => false,
+            Activity::Waits { .. } => !parents.contains(pid),
+            Activity::Works => true,
+        });
+        let example = program.map(|(pid, process)| format!("{} ({pid})", process.name));
+        // A look takes time, and can miss each of a script's short commands. So all have ended
+        // only if no waiter has woken up between two looks.
+        let activities = processes.iter().map(|(pid, process)| (*pid, process.activity));
+        let waiters = activities.filter(|(_, activity)| *activity != Activity::Own);
+        let waiters = example.is_none().then(|| waiters.collect());
+        let have_all_ended = waiters.is_some() && waiters == self.last_waiters;
+        self.last_waiters = waiters;
+        Programs { have_all_ended, example }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Activity::{Own, Waits, Works};
+    use super::*;
+
+    /// Whether all have ended after these looks. A process is its id, its parent and its activity.
+    fn have_all_ended(looks: &[&[(u32, u32, Activity)]]) -> bool {
+        let process = |&(pid, parent, activity): &(u32, u32, Activity)| {
+            (pid, Process { name: String::new(), parent, activity })
+        };
+        let mut watch = ProgramWatch::default();
+        let results = looks.iter().map(|look| watch.judge(&look.iter().map(process).collect()));
+        Vec::from_iter(results).pop().expect("a look").have_all_ended
+    }
+
+    #[test]
+    fn only_own_processes_and_their_idle_waiters_let_a_mount_end() {
+        let waits = Waits { sleep_count: 1 };
+        let idle = [(1, 0, waits), (2, 1, waits), (3, 2, Own), (4, 3, Own)];
+        assert!(have_all_ended(&[&idle, &idle]));
+        assert!(!have_all_ended(&[&idle]), "one look may have missed a command");
+        let has_run = [(1, 0, waits), (2, 1, Waits { sleep_count: 2 }), (3, 2, Own), (4, 3, Own)];
+        assert!(!have_all_ended(&[&idle, &has_run]), "a script runs short commands");
+        for program in [(5, 2, Works), (5, 0, Works), (5, 3, Works), (5, 2, waits)] {
+            let busy = [&idle[..], &[program]].concat();
+            assert!(!have_all_ended(&[&busy, &busy]), "{program:?}");
+            assert!(!have_all_ended(&[&idle, &busy, &idle]), "{program:?}");
+        }
+    }
+
+    #[test]
+    fn commands_of_ebb_that_end_by_themselves_count_as_programs() {
+        let is_own = |line: &str| runs_until_stopped(&line.replace(' ', "\0"), "./renamed");
+        for line in [
+            "/usr/bin/ebb mount --foreground /mnt",
+            "./renamed mount -f /mnt",
+            "ebb mount --fd=3,4 /mnt",
+            "ebb --dir /c serve meta --config /c/meta.toml",
+            "ebb up --mount /mnt",
+            "fuse-guard",
+        ] {
+            assert!(is_own(line), "{line}");
+        }
+        for line in [
+            "ebb mount /mnt",
+            "ebb mount /mnt --run vllm serve -f",
+            "ebb job run -- vllm serve",
+            "ebb up --detach",
+            "ebb flush --wait",
+            "vllm serve",
+            "",
+        ] {
+            assert!(!is_own(line), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_job_has_the_cgroups_below_its_own_in_each_hierarchy() {
+        let own = "4:memory:/slurm/job_1\n0::/\n";
+        assert!(is_in_cgroup(own, own));
+        assert!(is_in_cgroup(own, "4:memory:/slurm/job_1/step:0\n0::/a\n"));
+        assert!(!is_in_cgroup(own, "4:memory:/slurm/job_12\n0::/\n"));
+        assert!(!is_in_cgroup(own, "4:memory:/slurm\n0::/\n"));
+    }
+}
