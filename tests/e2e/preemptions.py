@@ -36,11 +36,13 @@ JOBS = {
     "background": TRAP + '"$EBB" mount "$M" >/dev/null; "$PYTHON" -c "$TRAINER" "$OUT"',
     "foreground": TRAP + '"$EBB" mount -f "$M" & "$PYTHON" -c "$TRAINER" "$OUT"; wait $!',
     "run": 'exec "$EBB" mount "$M" --run "$PYTHON" -c "$TRAINER" "$OUT"',
+    "pipe": TRAP + '"$EBB" mount -fo rw "$M" | (trap "" TERM HUP USR1 USR2 INT; exec cat >&2) & '
+    '"$PYTHON" -c "$TRAINER" "$OUT"; wait $!',
 }
 
 
 @contextlib.contextmanager
-def job(c, script, name, inside=(), **more):
+def job(c, script, name, inside=(), code=0, **more):
     """Starts a script, and waits until its trainer is ready. At the end the cluster must have the
     checkpoint, the job and its mount must have ended, and nothing may be on the local disk."""
     (m := c.dir.parent / f"mount-{name}").mkdir()
@@ -51,7 +53,7 @@ def job(c, script, name, inside=(), **more):
         try:
             check(process.stdout.readline() == "ready\n", f"{name}: the trainer has not begun")
             yield process
-            check(process.wait(HANG_SECONDS) == 0, f"{name}: exit code {process.returncode}")
+            check(process.wait(HANG_SECONDS) == code, f"{name}: exit code {process.returncode}")
         finally:
             process.kill()
     wait_for(f"the mount of {name} to end", lambda: not any(harness.mount_processes(m).values()))
@@ -88,6 +90,40 @@ def test_a_job_saves_its_checkpoint_after_each_other_signal_to_all_its_processes
         for number in signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT:
             for way in JOBS:
                 preempt(c, way, number)
+
+
+def test_run_waits_for_the_trainer_of_a_script_that_a_signal_has_killed():
+    script = """exec "$EBB" mount "$M" --run sh -c '"$PYTHON" -c "$TRAINER" "$OUT"; true'"""
+    code = 128 + signal.SIGTERM
+    with cluster(nodes=1) as c:
+        with own_cgroup() as (cgroup, inside), job(c, script, "all", inside, code):
+            signal_all(cgroup, signal.SIGTERM)
+        # As `docker stop` does it.
+        with job(c, script, "first", code=code) as process:
+            process.terminate()
+
+
+def test_run_keeps_closed_files_when_sigusr1_ends_its_command_and_its_server_at_once():
+    save = 'mkdir "$OUT"; printf weights > "$OUT/model"; echo ready; exec sleep 600'
+    script = f"""exec "$EBB" mount "$M" --run sh -c '{save}'"""
+    with cluster(nodes=1) as c, own_cgroup() as (cgroup, inside):
+        for name in "abc":
+            with job(c, script, name, inside, 128 + signal.SIGUSR1, stderr=subprocess.PIPE) as run:
+                signal_all(cgroup, signal.SIGUSR1)
+                check((errors := run.stderr.read()) == "", errors)
+
+
+def test_a_mount_under_nohup_ignores_sighup():
+    with cluster(nodes=1) as c, own_cgroup() as (cgroup, inside):
+        (m := c.dir.parent / "mount").mkdir()
+        command = [*inside, "nohup", harness.EBB, "mount", "-f", m]
+        mount = subprocess.Popen(command, env=c.env(), stdout=subprocess.DEVNULL)
+        wait_for("the mount", m.is_mount)
+        signal_all(cgroup, signal.SIGHUP)
+        time.sleep(2)
+        check(m.is_mount(), "SIGHUP has ended the mount")
+        mount.terminate()
+        check(mount.wait(HANG_SECONDS) == 0, "SIGTERM has not ended the mount")
 
 
 def test_a_mount_outlasts_the_short_commands_of_a_script_after_a_signal():

@@ -78,8 +78,8 @@ pub use stats::{
 };
 pub use supervisor::{
     BACKGROUND_MOUNT_ENV_VAR, MountHandover, MountProcessRole, StopSignals, SupervisorLink,
-    exec_as_mount_supervisor, is_in_foreground_of_terminal, run_mount_supervisor,
-    upgrade_mount_server,
+    child_programs, exec_as_mount_supervisor, is_in_foreground_of_terminal, is_signal_ignored,
+    run_mount_supervisor, upgrade_mount_server,
 };
 pub use xattr::warm_file;
 

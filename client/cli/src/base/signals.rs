@@ -2,6 +2,7 @@
 //! clients would wait for the command's directory delegations and locks until the sessions expire.
 
 use super::exit::CliError;
+use ebb_fuse::is_signal_ignored;
 use futures::stream::{self, StreamExt};
 use nix::libc::{SIGHUP, SIGINT, SIGTERM};
 use std::sync::Arc;
@@ -43,14 +44,6 @@ pub async fn close_sessions_on_signal(
     // here keeps such an error from being printed.
     drop(exit_lock.lock().await);
     result
-}
-
-/// Whether the process was started with this signal ignored, as by `nohup`.
-pub fn is_signal_ignored(number: i32) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask >> (number - 1) & 1 == 1)
 }
 
 /// Returns a future that completes when the process receives SIGTERM or SIGINT.

@@ -48,9 +48,11 @@ fn why_no_roll_is_possible(status: &Result<ClusterStatus, ControllerError>) -> O
     const STOP_FIRST: &str = "Unmount, run `ebb down --keep` with the program that runs, and then `ebb up` with this one";
     let upgrade = match status {
         Ok(status) => &status.upgrade,
-        Err(ControllerError::Meta(e @ RpcError::Version { theirs, .. })) => {
-            let is_older = theirs.newest < ProtocolVersion::OLDEST_PEER;
-            return Some(if is_older { format!("{e}. {STOP_FIRST}") } else { e.to_string() });
+        Err(ControllerError::Meta(RpcError::Version { theirs, .. })) => {
+            return Some(match theirs.newest < ProtocolVersion::OLDEST_PEER {
+                true => format!("the cluster is more than one release older. {STOP_FIRST}"),
+                false => "the cluster is more than one release newer than this program".to_owned(),
+            });
         }
         Err(ControllerError::Meta(RpcError::Malformed(_))) => {
             return Some(format!("the cluster runs a build from before a release. {STOP_FIRST}"));

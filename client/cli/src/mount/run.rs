@@ -4,7 +4,8 @@
 //! So this process ends only when the command's changes are durable, or known not to be:
 //!
 //! 1. It mounts, and keeps the mount's root open.
-//! 2. It runs the command, and forwards signals to it.
+//! 2. It runs the command, and forwards signals to it. After a signal it also waits for the
+//!    programs that outlive the command, such as the trainer of a script that has died of it.
 //! 3. It detaches the mount, syncs it through the open root, and asks it whether anything was lost.
 //! 4. It stops the mount's processes, which end their session.
 //!
@@ -14,9 +15,9 @@
 use super::commands::{MOUNT_STATE_POLL_INTERVAL, MountProcess, has_writers_after, unmount};
 use ebb_cli::child::{CaughtSignals, cluster_environment, exit_code};
 use ebb_cli::exit::CliError;
-use ebb_cli::signals::is_signal_ignored;
+use ebb_cli::output::print_note;
 use ebb_cli::target::GlobalOptions;
-use ebb_fuse::MountStats;
+use ebb_fuse::{MountStats, child_programs, is_signal_ignored};
 use ebb_rpc::awake::Instant;
 use futures::FutureExt;
 use nix::sys::signal::Signal::{
@@ -25,6 +26,7 @@ use nix::sys::signal::Signal::{
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 use rustix::process::WaitOptions;
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::ErrorKind;
@@ -36,6 +38,9 @@ use std::time::Duration;
 const FORWARDED_SIGNALS: [Signal; 6] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2];
 /// How long programs that outlive the command, such as a `tee`, have to close their files.
 const WRITERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much later than the command this process may get a signal that goes to the whole job.
+const SIGNAL_DELAY_MAX: Duration = Duration::from_millis(500);
+const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the mount's processes have to end. They wait 10 s for files that are still open.
 const MOUNT_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -68,7 +73,7 @@ pub(super) async fn run_command_in_mount(
     let device = device_mounted_at(dir);
     let code = match signals.next().now_or_never() {
         Some(signal) => Ok(128 + signal as u8),
-        None => run_and_forward_signals(cli, dir, command, &mut signals).await,
+        None => run_and_forward_signals(cli, dir, command, &mount, &mut signals).await,
     };
     let is_still_mounted = device.is_some() && device_mounted_at(dir) == device;
     let unmounted = if is_still_mounted { unmount(dir, true) } else { Ok(()) };
@@ -106,8 +111,11 @@ async fn run_and_forward_signals(
     cli: &GlobalOptions,
     dir: &Path,
     command: &[OsString],
+    mount: &MountProcess,
     signals: &mut CaughtSignals,
 ) -> Result<u8, CliError> {
+    // This process inherits the command's orphans, and must reap them.
+    let _ = nix::sys::prctl::set_child_subreaper(true);
     let mut child_ended = CaughtSignals::catch(&[SIGCHLD])?;
     let mut child = Command::new(&command[0]);
     child.args(&command[1..]).envs(cluster_environment(cli));
@@ -119,20 +127,63 @@ async fn run_and_forward_signals(
         let code = if e.kind() == ErrorKind::NotFound { 127 } else { 126 };
         CliError::with_code(format!("cannot run {}: {e}", command[0].to_string_lossy()), code)
     })?;
+    let mut last_signal = None;
     loop {
-        // As a container's first process, this one also inherits all orphans, and must reap them.
         while let Ok(Some((ended, status))) = rustix::process::wait(WaitOptions::NOHANG) {
             if ended.as_raw_nonzero().get() == pid {
+                wait_for_orphans(mount, last_signal, signals).await;
                 return Ok(exit_code(ExitStatus::from_raw(status.as_raw())));
             }
         }
         tokio::select! {
             _ = child_ended.next() => {}
             signal = signals.next() => {
+                last_signal = Some(signal);
                 if !has_terminal_sent(signal) {
                     let _ = kill(Pid::from_raw(pid), signal);
                 }
             }
+        }
+    }
+}
+
+/// After a signal, passes it on to the programs that outlive the command, and waits for their end
+/// or for Ctrl-C (R288). They may be about to save, although they have no file open.
+async fn wait_for_orphans(
+    mount: &MountProcess,
+    mut last_signal: Option<Signal>,
+    signals: &mut CaughtSignals,
+) {
+    let (command_ended_at, mut signalled) = (Instant::now(), BTreeSet::new());
+    loop {
+        while let Ok(Some(_)) = rustix::process::wait(WaitOptions::NOHANG) {}
+        let orphans = child_programs();
+        match last_signal {
+            _ if orphans.is_empty() => return,
+            None if command_ended_at.elapsed() >= SIGNAL_DELAY_MAX => return,
+            Some(signal) if signalled.is_empty() => {
+                print_note(&format!("waiting for processes that outlive the command: {orphans:?}"));
+                // SIGKILL may follow at any time, so the mount must stop queueing.
+                let _ = killpg(Pid::from_raw(mount.supervisor.id() as i32), SIGTERM);
+                forward(signal, &orphans, &mut signalled);
+            }
+            Some(signal) => forward(signal, &orphans, &mut signalled),
+            None => {}
+        }
+        if let Ok(signal) = tokio::time::timeout(ORPHAN_POLL_INTERVAL, signals.next()).await {
+            if last_signal.is_some() && signal == SIGINT && has_terminal_sent(signal) {
+                return;
+            }
+            last_signal = Some(signal);
+        }
+    }
+}
+
+/// Sends `signal` to each of `programs` that hasn't got it from this process or from a key.
+fn forward(signal: Signal, programs: &[u32], signalled: &mut BTreeSet<(u32, Signal)>) {
+    for pid in programs {
+        if signalled.insert((*pid, signal)) && !has_terminal_sent(signal) {
+            let _ = kill(Pid::from_raw(*pid as i32), signal);
         }
     }
 }
@@ -179,7 +230,7 @@ fn sync_and_check(root: &File) -> Result<(), String> {
     Ok(())
 }
 
-/// Ends a detached mount's processes, even if a program still has its working directory in the mount.
+/// Ends a detached mount's processes, even if a program still has its working directory there.
 async fn stop_mount(mount: &mut MountProcess, root: Option<File>) {
     // While `root` is open the mount's server runs, so the group's id belongs to no other process.
     let _ = killpg(Pid::from_raw(mount.supervisor.id() as i32), SIGTERM);

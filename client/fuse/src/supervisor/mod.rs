@@ -26,8 +26,11 @@ mod programs;
 mod server;
 mod stop;
 
+pub use programs::child_programs;
 pub use server::{MountHandover, SupervisorLink, UNSEEN_SERVER_IS_DEAD_ENV_VAR};
-pub use stop::{BACKGROUND_MOUNT_ENV_VAR, StopSignals, is_in_foreground_of_terminal};
+pub use stop::{
+    BACKGROUND_MOUNT_ENV_VAR, StopSignals, is_in_foreground_of_terminal, is_signal_ignored,
+};
 
 use crate::drain::drain_servers;
 use crate::kernel::{Device, FUSE_DEVICE_NUMBER};
@@ -218,7 +221,8 @@ pub fn run_mount_supervisor() -> io::Result<u8> {
         signal_hook::flag::register(libc::SIGUSR1, Arc::clone(&must_drain))?;
     }
     signal_hook::flag::register(libc::SIGINT, Arc::clone(&is_interrupted))?;
-    for signal in JOB_SIGNALS {
+    // Under `nohup` the servers inherit that SIGHUP is ignored.
+    for signal in JOB_SIGNALS.into_iter().filter(|s| *s != libc::SIGHUP || !is_signal_ignored(*s)) {
         signal_hook::low_level::pipe::register(signal, signalled.try_clone()?)?;
     }
     let server_executable = File::open("/proc/self/exe")?;

@@ -3,13 +3,16 @@
 //! A program may be about to use the mount although it has no file open, so each process in the
 //! [`Scope`] counts. Two kinds don't, because they would wait for the mount in turn:
 //!
-//! - Ebbtide's own processes that run until they are stopped: those of mounts, and servers.
+//! - Ebbtide's own processes that run until they are stopped: those of mounts, and servers. An idle
+//!   reader of the mount's output, such as `tee`, is like them.
 //! - A *waiter*, such as a shell or a container's init, which only waits for such children.
 //!
 //! In doubt a process counts. The mount then ends with the job's SIGKILL, and uncovers nothing.
 
+use super::ROLE_ENV_VAR;
 use crate::processes::read_text;
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 /// The processes that a signal may have reached together with the mount, from wide to narrow.
@@ -27,11 +30,13 @@ pub(super) enum Scope {
 const KERNEL_THREAD_FLAG: u32 = 0x20_0000;
 /// Where the kernel lets a process sleep in wait(2), sigsuspend(2) and sigtimedwait(2).
 const WAITS_FOR_CHILDREN: [&str; 3] = ["do_wait", "sigsuspend", "sigtimedwait"];
+/// Waiters that sleep in other places, or run as root, whose places other users can't see.
+const KNOWN_WAITERS: [&str; 5] = ["sudo", "tini", "docker-init", "dumb-init", "catatonit"];
 
 /// What a process does, as far as a mount's end depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Activity {
-    /// It is part of a mount, or a server.
+    /// It is part of a mount, or a server, or it waits for this mount's output.
     Own,
     /// Its only thread waits for a child or a signal, and has gone to sleep this many times.
     Waits { sleep_count: u64 },
@@ -58,6 +63,12 @@ struct Stat {
 }
 
 impl Stat {
+    fn read_all() -> impl Iterator<Item = Self> {
+        let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+        ids.filter_map(|pid| Self::read(&pid.to_string()))
+    }
+
     fn read(process: &str) -> Option<Self> {
         let text = read_text(&format!("/proc/{process}/stat"))?;
         let (head, fields) = text.rsplit_once(") ")?;
@@ -93,28 +104,53 @@ fn is_in_cgroup(own: &str, other: &str) -> bool {
     fn path(line: &str) -> &Path {
         Path::new(line.splitn(3, ':').nth(2).unwrap_or_default())
     }
-    own.lines().zip(other.lines()).all(|(own, other)| path(other).starts_with(path(own)))
+    // Slurm signals all tasks of a step together, but gives each a cgroup of its own.
+    let is_task =
+        |path: &Path| path.file_name().is_some_and(|name| name.as_bytes().starts_with(b"task_"));
+    own.lines()
+        .map(path)
+        .zip(other.lines().map(path))
+        .all(|(own, other)| other.starts_with(own.parent().filter(|_| is_task(own)).unwrap_or(own)))
 }
 
-/// Whether this command line is one of Ebbtide's that runs until it is stopped. `own_program` is
-/// the first word of this process's line. Other commands, such as `ebb cp`, count as programs.
-fn runs_until_stopped(command_line: &str, own_program: &str) -> bool {
+/// Whether this command line is that of one of Ebbtide's servers. `own_program` is the first word
+/// of this process's line. Commands that end by themselves, such as `ebb cp`, count as programs.
+fn is_server(command_line: &str, own_program: &str) -> bool {
     let words = Vec::from_iter(command_line.split('\0'));
     let has = |word| words.contains(&word);
     let is_ebb = words[0] == own_program || Path::new(words[0]).ends_with("ebb");
-    let has_descriptors = words.iter().any(|word| word.starts_with("--fd"));
-    let is_mount = has("mount") && (has("--foreground") || has("-f") || has_descriptors);
-    let is_server = has("serve") || has("up") && !has("--detach");
     // The words after `--run` or `job` are a command of the user.
-    words[0] == "fuse-guard" || is_ebb && (is_mount || is_server) && !has("--run") && !has("job")
+    is_ebb && (has("serve") || has("up") && !has("--detach")) && !has("--run") && !has("job")
+}
+
+/// Whether the process is a supervisor, a server or a guard of any mount.
+fn is_part_of_mount(stat: &Stat) -> bool {
+    let variables = std::fs::read(format!("/proc/{}/environ", stat.pid)).unwrap_or_default();
+    let mut variables = variables.split(|byte| *byte == 0);
+    // A guard exits as an orphan, and a process that exits has no environment.
+    stat.name == "fuse-guard" || variables.any(|entry| entry.starts_with(ROLE_ENV_VAR.as_bytes()))
+}
+
+/// Whether the process's standard input is this process's standard output or error.
+fn reads_own_output(pid: u32) -> bool {
+    let Ok(input) = std::fs::read_link(format!("/proc/{pid}/fd/0")) else { return false };
+    let is_input = |path| std::fs::read_link(path).is_ok_and(|output| output == input);
+    ["/proc/self/fd/1", "/proc/self/fd/2"].into_iter().any(is_input)
 }
 
 fn activity_of(stat: &Stat, own_program: &str) -> Activity {
     let file = |name| read_text(&format!("/proc/{}/{name}", stat.pid)).unwrap_or_default();
-    if runs_until_stopped(&file("cmdline"), own_program) {
+    let place = file("wchan");
+    let reads_pipe = stat.thread_count == 1 && place.contains("pipe_read");
+    if is_part_of_mount(stat)
+        || is_server(&file("cmdline"), own_program)
+        || reads_pipe && reads_own_output(stat.pid)
+    {
         return Activity::Own;
     }
-    let place = file("wchan");
+    if KNOWN_WAITERS.contains(&stat.name.as_str()) {
+        return Activity::Waits { sleep_count: 0 };
+    }
     let waits = stat.thread_count == 1 && WAITS_FOR_CHILDREN.iter().any(|f| place.contains(f));
     let sleep_count = || status_field(stat.pid, "voluntary_ctxt_switches:")?.parse().ok();
     let sleep_count = waits.then(sleep_count).flatten();
@@ -140,15 +176,23 @@ fn read_processes(scope: Scope) -> Option<BTreeMap<u32, Process>> {
             stat.group == own.group && !ancestors.contains(&stat.pid)
         }
     };
-    let names = std::fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.file_name());
-    let ids = names.filter_map(|name| name.to_str()?.parse::<u32>().ok());
-    let stats = ids.filter_map(|pid| Stat::read(&pid.to_string()));
-    let live = stats.filter(|stat| !stat.has_ended && !stat.is_kernel_thread && is_in_scope(stat));
+    let live = Stat::read_all()
+        .filter(|stat| !stat.has_ended && !stat.is_kernel_thread && is_in_scope(stat));
     let describe = |stat: Stat| {
         let activity = activity_of(&stat, own_program);
         (stat.pid, Process { name: stat.name, parent: stat.parent, activity })
     };
     Some(live.map(describe).collect())
+}
+
+/// The ids of this process's children that are no part of a mount, with those that have ended and
+/// aren't reaped. Reads /proc, which blocks.
+pub fn child_programs() -> Vec<u32> {
+    let own = Stat::read("self").map(|own| own.pid);
+    // The ids of another PID namespace's /proc are of no use here.
+    let own = own.filter(|pid| *pid == std::process::id());
+    let children = Stat::read_all().filter(|stat| Some(stat.parent) == own);
+    children.filter(|stat| !is_part_of_mount(stat)).map(|stat| stat.pid).collect()
 }
 
 /// The result of one look at the processes.
@@ -227,15 +271,10 @@ mod tests {
 
     #[test]
     fn commands_of_ebb_that_end_by_themselves_count_as_programs() {
-        let is_own = |line: &str| runs_until_stopped(&line.replace(' ', "\0"), "./renamed");
-        for line in [
-            "/usr/bin/ebb mount --foreground /mnt",
-            "./renamed mount -f /mnt",
-            "ebb mount --fd=3,4 /mnt",
-            "ebb --dir /c serve meta --config /c/meta.toml",
-            "ebb up --mount /mnt",
-            "fuse-guard",
-        ] {
+        let is_own = |line: &str| is_server(&line.replace(' ', "\0"), "./renamed");
+        for line in
+            ["/usr/bin/ebb --dir /c serve meta --config /c/meta.toml", "./renamed up --mount /mnt"]
+        {
             assert!(is_own(line), "{line}");
         }
         for line in [
@@ -258,5 +297,7 @@ mod tests {
         assert!(is_in_cgroup(own, "4:memory:/slurm/job_1/step:0\n0::/a\n"));
         assert!(!is_in_cgroup(own, "4:memory:/slurm/job_12\n0::/\n"));
         assert!(!is_in_cgroup(own, "4:memory:/slurm\n0::/\n"));
+        assert!(is_in_cgroup("0::/step_0/user/task_0", "0::/step_0/user/task_1"));
+        assert!(!is_in_cgroup("0::/step_0/user/task_0", "0::/step_0/slurm"));
     }
 }

@@ -33,6 +33,9 @@ use std::time::{Duration, Instant};
 const SUPERVISOR_RESTART_PAUSE: Duration = Duration::from_millis(300);
 /// How long a new server process waits for another process to release its lock on the journal.
 const JOURNAL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a server that is asked to stop still tries to take over. The journal may have changes
+/// that the previous server hasn't sent.
+const TAKEOVER_TIMEOUT_AFTER_STOP: Duration = Duration::from_secs(10);
 /// The caller of `ebb mount --fd` sets this environment variable to state that it has killed the
 /// mount's previous server process. The variable is needed if the previous server ran in another
 /// PID namespace, where the new server can't see whether it is dead.
@@ -297,10 +300,11 @@ impl SupervisorLink {
                 let repeated = takeover.resent_syscalls.iter().map(Arc::downgrade).collect();
                 let mut connecting = Box::pin(connect(takeover));
                 let shutdown = async {
-                    match is_ours {
-                        true => signals.wait_until_mount_may_end(&place, async {}).await,
-                        false => signals.next().await,
+                    if !is_ours {
+                        return signals.next().await;
                     }
+                    signals.wait_until_mount_may_end(&place, async {}).await;
+                    tokio::time::sleep(TAKEOVER_TIMEOUT_AFTER_STOP).await;
                 };
                 let fs = tokio::select! {
                     fs = &mut connecting => fs?,

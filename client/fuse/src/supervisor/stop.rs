@@ -25,13 +25,22 @@ pub fn is_in_foreground_of_terminal() -> bool {
     File::open("/dev/tty").is_ok_and(is_foreground)
 }
 
+/// Whether the process was started with this signal ignored, as by `nohup`.
+pub fn is_signal_ignored(number: i32) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask >> (number - 1) & 1 == 1)
+}
+
 /// The signals that ask a mount's server to stop. The supervisor passes SIGUSR1 on as SIGTERM,
 /// because at a server that signal begins a drain.
 #[derive(Debug)]
 pub struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
-    hangup: Signal,
+    /// `None` under `nohup`.
+    hangup: Option<Signal>,
     user_defined_2: Signal,
     /// The narrowest scope of all signals so far.
     scope: Option<Scope>,
@@ -43,7 +52,9 @@ impl StopSignals {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
-            hangup: signal(SignalKind::hangup())?,
+            hangup: (!is_signal_ignored(libc::SIGHUP))
+                .then(|| signal(SignalKind::hangup()))
+                .transpose()?,
             user_defined_2: signal(SignalKind::user_defined2())?,
             scope: None,
         })
@@ -54,7 +65,7 @@ impl StopSignals {
         let is_interrupt = tokio::select! {
             _ = self.interrupt.recv() => true,
             _ = self.terminate.recv() => false,
-            _ = self.hangup.recv() => false,
+            Some(()) = async { self.hangup.as_mut()?.recv().await } => false,
             _ = self.user_defined_2.recv() => false,
         };
         // No key reaches a mount in the background, so its SIGINT is one for the whole job.

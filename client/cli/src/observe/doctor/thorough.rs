@@ -10,8 +10,8 @@ use super::workload::{LARGE_FILE_PATHS, STEPS, Workload};
 use ebb_bucket::BucketConfig;
 use ebb_cli::child::CaughtSignals;
 use ebb_cli::exit::CliError;
+use ebb_cli::output;
 use ebb_cli::output::ProgressBar;
-use ebb_cli::{output, signals};
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
@@ -29,7 +29,7 @@ pub(super) async fn check_bucket_thoroughly(
     findings: &mut Findings,
 ) -> Result<(), CliError> {
     let mut stop_signals = vec![Signal::SIGINT, Signal::SIGTERM];
-    if !signals::is_signal_ignored(nix::libc::SIGHUP) {
+    if !ebb_fuse::is_signal_ignored(nix::libc::SIGHUP) {
         stop_signals.push(Signal::SIGHUP);
     }
     let mut caught = CaughtSignals::catch(&stop_signals)?;
