@@ -121,17 +121,23 @@ def test_one_thread_answers_the_quick_requests_of_one_program():
         raise Skipped("the count of threads depends on timing, and the processors are emulated")
     with cluster(nodes=1) as c:
         m = c.mount()
-        threads = Path(f"/proc/{server_of(m)}/task").iterdir()
-        threads = [thread for thread in threads if (thread / "comm").read_text() == "ebb-fuse\n"]
+        tasks = Path(f"/proc/{server_of(m)}/task")
 
         def replies():
-            return [int(re.search(r"syscw: (\d+)", (t / "io").read_text())[1]) for t in threads]
+            """Lists the threads each time, because a thread has its name only once it has run."""
+            counts = {}
+            for thread in tasks.iterdir():
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                    if (thread / "comm").read_text() == "ebb-fuse\n":
+                        text = (thread / "io").read_text()
+                        counts[thread] = int(re.search(r"syscw: (\d+)", text)[1])
+            return counts
 
         def count_replying_threads():
             before = replies()
             for _ in range(20):
                 mount_stats(m)
-            return sum(new > old for new, old in zip(replies(), before, strict=True))
+            return sum(count > before.get(thread, 0) for thread, count in replies().items())
 
         # Another thread takes over if the first one loses its processor just before it sleeps.
         counts = [count_replying_threads() for _ in range(50)]
