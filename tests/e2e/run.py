@@ -245,11 +245,12 @@ def run_one(name):
             traceback.print_exc()
         code = 1
     else:
+        code = SKIPPED if str(said).startswith("SKIPPED") else 0
+        result = "skip" if code == SKIPPED else "ok  "
         print(
-            f"ok   {name} ({time.monotonic() - started:.1f} s){f': {said}' if said else ''}",
+            f"{result} {name} ({time.monotonic() - started:.1f} s){f': {said}' if said else ''}",
             flush=True,
         )
-        code = SKIPPED if str(said).startswith("SKIPPED") else 0
     sys.stderr.flush()
     # Don't wait for threads that hang in a call after a failed test.
     os._exit(code)
