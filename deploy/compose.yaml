@@ -27,8 +27,7 @@ services:
     volumes: ["state:/state"]
     ports: ["127.0.0.1:9000:9000"]
     healthcheck: {test: [CMD, ebb, status], interval: 10s, start_period: 3m}
-    # At SIGINT, `ebb up` writes all data to the bucket, and then stops the servers.
-    stop_signal: SIGINT
+    # `ebb up` writes all data to the bucket before it stops the servers.
     stop_grace_period: 5m
     init: true
     restart: unless-stopped

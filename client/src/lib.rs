@@ -48,7 +48,7 @@ mod queue;
 
 pub use base::begin::{poll_inline_then_spawn, run_in_background};
 pub use base::budget::BufferReservation;
-pub use base::config::{ClientConfig, LocalCacheConfig};
+pub use base::config::{ChangeMode, ClientConfig, LocalCacheConfig};
 pub use base::error::ClientError;
 pub use base::scale::{BufferScaleLimit, ScaledPermit, ScaledSemaphore};
 pub use base::stats::{ClientRequestStats, ClientStats, LocalCacheStats};

@@ -59,7 +59,7 @@ pub trait ServerLauncher: Send + Sync {
 /// id whenever its device files are lost. The old ids tell the planner which nodes won't return,
 /// and can be removed from the cluster map.
 const NODE_IDS_PER_PROCESS_MAX: usize = 16;
-/// How long a server has to exit after SIGTERM, before it gets SIGKILL.
+/// How long a server has to exit after SIGINT, before it gets SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 /// At most this many former gateways finish their uploads. Any user can keep each one busy.
 const RELEASED_GATEWAYS_MAX: usize = 2;

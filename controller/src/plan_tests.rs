@@ -56,6 +56,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         cut_off: vec![],
         lost_files: 0,
         kept: vec![],
+        sse_by_bucket_dir: vec![],
     }
 }
 
@@ -90,6 +91,7 @@ impl Toy {
             ports: vec![port],
             capacity_bytes: 1 << 30,
             zone: String::new(),
+            machine_id: 0,
         });
         self.status.nodes.push(NodeStatus {
             node: id,

@@ -47,7 +47,7 @@ pub struct SupervisedProcess {
 
 /// Start time of a process in clock ticks since boot; `None` if it has ended. Two processes with
 /// the same pid have different start times.
-fn process_start_time_ticks(pid: Pid) -> Option<u64> {
+pub fn process_start_time_ticks(pid: Pid) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is the name in parentheses and may contain spaces.
     let rest = &stat[stat.rfind(')')? + 2..];
@@ -254,8 +254,8 @@ impl SupervisedProcess {
         }
     }
 
-    /// Sends SIGTERM, and SIGKILL after `grace`. A server that says that it has closed its ports is
-    /// left running, for [`Self::release_if_ports_closed`].
+    /// Sends SIGINT (R292), and SIGKILL after `grace`. A server that says that it has closed its
+    /// ports is left running, for [`Self::release_if_ports_closed`].
     pub async fn stop(&mut self, layout: &ClusterDir, grace: Duration) {
         self.terminate(layout, grace, true).await;
     }
@@ -267,7 +267,7 @@ impl SupervisedProcess {
 
     async fn terminate(&mut self, layout: &ClusterDir, grace: Duration, may_go_on: bool) {
         if let Some(pid) = self.pid {
-            let _ = kill(pid, Signal::SIGTERM);
+            let _ = kill(pid, Signal::SIGINT);
             let deadline = Instant::now() + grace;
             let mut killed = false;
             while self.poll_is_running() {

@@ -50,13 +50,32 @@ const CONCURRENT_NODE_STARTS_MAX: usize = 8;
 /// cancelled.
 pub const SHUTDOWN_REQUEST_FILE: &str = "down";
 
+/// With this text and an incarnation, [`SHUTDOWN_REQUEST_FILE`] records instead that an orderly
+/// shutdown has released the bucket (R292).
+pub const RELEASE_RECORD_PREFIX: &str = "released by incarnation ";
+
+/// The name of the file in `run/` which says that a signal comes from `ebb down --keep`.
+pub const KEEP_REQUEST_FILE: &str = "keep";
+
+/// The name of a file in `run/` that exists from a signal from outside until the controller ends.
+pub const SIGNALLED_FILE: &str = "signalled";
+
 /// The name of a file in `run/` that exists from the first restart of a rolling upgrade until the
 /// last restarted server is ready. `ebb up` waits for its end.
 pub const ROLL_IN_PROGRESS_FILE: &str = "rolling";
 
-/// Locks the cluster's directory for as long as the returned value lives. If the former controller
-/// is just ending, this waits for its lock.
-async fn lock_cluster_dir(layout: &ClusterDir) -> Result<Flock<File>, Error> {
+/// Makes this process the cluster's controller, for as long as the returned value lives. If the
+/// former controller is just ending, this waits for its lock. Fails if another one runs.
+pub async fn lock_cluster_dir(layout: &ClusterDir) -> Result<Flock<File>, Error> {
+    let lock = wait_for_lock(layout).await?;
+    for file in [KEEP_REQUEST_FILE, SIGNALLED_FILE] {
+        let _ = std::fs::remove_file(layout.path_in_run_dir(file));
+    }
+    process::write_pid(layout, "controller", nix::unistd::getpid())?;
+    Ok(lock)
+}
+
+async fn wait_for_lock(layout: &ClusterDir) -> Result<Flock<File>, Error> {
     let path = layout.path_in_run_dir("controller.lock");
     let open = File::options().create(true).truncate(false).write(true).open(&path);
     let mut file = open.map_err(Error::wrap_io_error("open", &path))?;
@@ -80,7 +99,8 @@ async fn lock_cluster_dir(layout: &ClusterDir) -> Result<Flock<File>, Error> {
 }
 
 /// Runs the controller for the cluster in the directory `layout`, until `stop` resolves or `ebb
-/// down` has shut the cluster down. Then stops the cluster's servers.
+/// down` has shut the cluster down. Then stops the cluster's servers. The caller must hold the
+/// lock of [`lock_cluster_dir`].
 ///
 /// After `ebb down`, all data is in S3. In that case the controller also stops the remote machines
 /// that it started for data nodes, and deletes the data of local nodes and metadata servers.
@@ -89,9 +109,12 @@ pub async fn run(
     launch: impl ServerLauncher,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let _lock = lock_cluster_dir(&layout).await?;
-    process::write_pid(&layout, "controller", nix::unistd::getpid())?;
-    let _ = std::fs::remove_file(layout.path_in_run_dir(SHUTDOWN_REQUEST_FILE));
+    let request = layout.path_in_run_dir(SHUTDOWN_REQUEST_FILE);
+    if request.exists() {
+        // No crash may bring back the record of a release.
+        write_atomically(&request, b"")?;
+        let _ = std::fs::remove_file(request);
+    }
     let config = layout.load_config()?;
     let key = layout.load_cluster_key()?;
     let program = config.tuning.exec.clone();
@@ -188,7 +211,8 @@ pub async fn run(
     }
     // The pid file stays: `ebb down` waits for this process, and must not assume that it has ended
     // while it still holds the lock.
-    for file in [SHUTDOWN_REQUEST_FILE, ROLL_IN_PROGRESS_FILE, "endpoints.json"] {
+    let request = is_clean.then_some(SHUTDOWN_REQUEST_FILE);
+    for file in request.into_iter().chain([ROLL_IN_PROGRESS_FILE, "endpoints.json"]) {
         let _ = std::fs::remove_file(layout.path_in_run_dir(file));
     }
     Ok(())
@@ -254,7 +278,7 @@ async fn roll_once<L: ServerLauncher>(
 /// leftover file.
 async fn is_cluster_shutdown_confirmed(layout: &ClusterDir, meta: &MetaClient) -> bool {
     let file = layout.path_in_run_dir(SHUTDOWN_REQUEST_FILE);
-    if !file.exists() {
+    if !std::fs::read_to_string(&file).is_ok_and(|text| !text.starts_with(RELEASE_RECORD_PREFIX)) {
         return false;
     }
     let Ok(status) = fetch_cluster_status(meta).await else { return false };
@@ -566,8 +590,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let layout = ClusterDir::new(dir.path());
         std::fs::create_dir(dir.path().join("run")).expect("created");
-        let first = lock_cluster_dir(&layout).await.expect("nobody else");
-        let mut second = std::pin::pin!(lock_cluster_dir(&layout));
+        let first = wait_for_lock(&layout).await.expect("nobody else");
+        let mut second = std::pin::pin!(wait_for_lock(&layout));
         tokio::select! {
             biased;
             _ = &mut second => panic!("two have the lock, or it was not waited for"),
@@ -577,7 +601,7 @@ mod tests {
         let _second = second.await.expect("its turn");
         let own = nix::unistd::getpid();
         process::write_pid(&layout, "controller", own).expect("written");
-        let third = lock_cluster_dir(&layout).await.expect_err("one runs");
+        let third = wait_for_lock(&layout).await.expect_err("one runs");
         assert!(
             matches!(third, Error::AlreadyRunning { pid, .. } if pid == own.as_raw()),
             "{third}"

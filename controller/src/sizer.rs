@@ -485,6 +485,7 @@ mod tests {
                     ports: vec![1],
                     capacity_bytes: NODE,
                     zone: String::new(),
+                    machine_id: 0,
                 });
                 self.status.nodes.push(NodeStatus {
                     name: String::new(),

@@ -50,6 +50,13 @@ const LEAVE_CLUSTER_RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a node that is leaving the cluster asks the metadata leader again to remove it.
 const LEAVE_CLUSTER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The first 64 bits of the kernel's boot id, which all containers of a machine share.
+fn machine_id() -> Option<u64> {
+    let path = std::path::Path::new("/proc/sys/kernel/random/boot_id");
+    let uuid = ebb_rpc::host::current().read_text_file(path).ok()?;
+    u64::from_str_radix(uuid.replace('-', "").get(..16)?, 16).ok()
+}
+
 /// What this process tells the metadata plane about itself when it registers as a data node.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeRegistrationRequest {
@@ -117,6 +124,7 @@ pub(crate) async fn register(
         boot: who.boot_id,
         program: Program::own(),
         zone: who.zone.clone(),
+        machine_id: machine_id().unwrap_or(0),
     });
     loop {
         match meta.call(&request, REGISTER_TIMEOUT).await {

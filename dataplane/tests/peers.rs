@@ -301,6 +301,7 @@ async fn bytes_that_another_core_sends_wrong_are_fetched_from_s3() {
                 ports: vec![port],
                 capacity_bytes: 0,
                 zone: String::new(),
+                machine_id: 0,
             });
             for pg in &mut map.pgs {
                 pg.members = vec![core(NODE)];

@@ -106,11 +106,11 @@ pub struct MetaConfig {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub initial_upgrade_hold: bool,
     /// The number of members of each placement group. Each member is on a different data node, and
-    /// has a copy of the group's dirty data.
-    #[serde(default = "replica_count_default")]
+    /// has a copy of the group's dirty data. 0: two if `nodes` is above 1, and otherwise one.
+    #[serde(default)]
     pub replicas: u8,
     /// A placement group with fewer in-sync members than this refuses writes.
-    #[serde(default = "replica_count_default")]
+    #[serde(default = "min_in_sync_default")]
     pub min_in_sync: u8,
     /// The number of data nodes that a new cluster should have, if it runs without a controller.
     /// The metadata leader then activates and removes the registered nodes itself. 0 means that a
@@ -248,7 +248,7 @@ impl MetaServerTimings {
 fn node_id_default() -> u64 {
     1
 }
-fn replica_count_default() -> u8 {
+fn min_in_sync_default() -> u8 {
     1
 }
 fn shard_count_default() -> u8 {
@@ -293,8 +293,8 @@ impl MetaConfig {
             zone: String::new(),
             initial_cluster_version: None,
             initial_upgrade_hold: false,
-            replicas: replica_count_default(),
-            min_in_sync: replica_count_default(),
+            replicas: 0,
+            min_in_sync: min_in_sync_default(),
             nodes: 0,
             planner: None,
             steal_bucket: false,
@@ -312,6 +312,15 @@ impl MetaConfig {
             snapshot_log_bytes: snapshot_log_threshold_default(),
             timings: MetaServerTimings::default(),
             bucket,
+        }
+    }
+
+    /// The number of copies of dirty data: `replicas`, or its default.
+    pub fn replica_count(&self) -> u8 {
+        match self.replicas {
+            0 if self.nodes > 1 && !self.bucket.read_only => 2,
+            0 => 1,
+            replicas => replicas,
         }
     }
 
@@ -463,10 +472,11 @@ impl MetaConfig {
         if self.clients_max > SESSIONS_MAX {
             return Err(MetaError::Config(format!("clients_max must be at most {SESSIONS_MAX}")));
         }
-        if self.replicas == 0 || self.min_in_sync == 0 || self.min_in_sync > self.replicas {
+        if self.min_in_sync == 0 || self.min_in_sync > self.replica_count() {
             return Err(MetaError::Config(format!(
                 "min_in_sync ({}) must be 1 to replicas ({})",
-                self.min_in_sync, self.replicas
+                self.min_in_sync,
+                self.replica_count()
             )));
         }
         let is_numbered = self.node_id != 1 || !self.members.is_empty() || self.join;

@@ -51,6 +51,7 @@ mod start;
 mod users;
 
 pub use bucket::attributes::attrs_from_head_reply;
+pub use bucket::own_objects::read_last_bucket_owner;
 pub use bucket::policy_signature::drop_unsigned_policies;
 pub use bucket::probe_bucket_for_warnings;
 pub use config::{MetaConfig, MetaServerTimings, NodeScalingPlanner};

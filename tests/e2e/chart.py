@@ -22,7 +22,7 @@ PANEL_WIDTH, PANEL_HEIGHT, BAR_WIDTH_MAX, BAR_PITCH, MARGIN = 370, 100, 200, 18,
 def table():
     """Returns {row: {side: text}}, without the markup."""
     page = (ROOT / "docs/use/PERFORMANCE.md").read_text()
-    lines = re.sub("[*`]", "", re.search(r"(^\|.*\n)+", page, re.M)[0]).splitlines()
+    lines = re.sub("[*`†]", "", re.search(r"(^\|.*\n)+", page, re.M)[0]).splitlines()
     head, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
     return {row[0]: dict(zip(head, row)) for row in rows}
 

@@ -471,11 +471,7 @@ class Ebbtide(Side):
     """A cluster with the defaults of `ebb up`, and mounts without options."""
 
     role, default_source = "ours", "the data nodes' disk"
-    durability = (
-        "on the cluster's disks; within about 0.2 s for a new file of up to 1 MiB, for an append "
-        "to it, and for a rename, which are queued if only this mount uses the directory",
-        "on the cluster's disks; in S3 later",
-    )
+    durability = "on the cluster's disks", "on the cluster's disks; in S3 later"
     # The command that runs a mount in its network namespace.
     inside = ()
     # With a size, the cluster has one data node.
@@ -513,6 +509,23 @@ class Ebbtide(Side):
         for call, counters in stats["calls"].items():
             counts |= {f"calls.{call}": counters["count"], f"us.{call}": counters["total_us"]}
         return counts
+
+
+class Queued(Ebbtide):
+    """Ebbtide with `nowsync`, which only writes use."""
+
+    options = "nowsync"
+    durability = (
+        "on the cluster's disks; within about 0.2 s for a new file of up to 1 MiB, for an append "
+        "to it, and for a rename, which are queued if only this mount uses the directory",
+        Ebbtide.durability[1],
+    )
+
+    def suits(self, workload):
+        return not workload.reads
+
+    def start_mount(self, name, cache, warm):
+        return self.c.mount(name, "-o", self.options)
 
 
 class Cached(Ebbtide):
@@ -592,6 +605,7 @@ def in_group(group, kind):
 # The name of each side on the command line, with its column's title and its class.
 OURS = {
     "ebb": ("Ebbtide", Ebbtide),
+    "ebb-nowsync": ("Ebbtide, nowsync", in_group(DISK, Queued)),
     "ebb-disk": ("Ebbtide, cache on disk", in_group(DISK, Cached)),
     "ebb-disk-best": ("Ebbtide, disk, passthrough and warm", in_group(DISK, Passthrough)),
     "ebb-memory": ("Ebbtide, cache in memory", in_group(MEMORY, Cached)),

@@ -36,10 +36,10 @@ def mount_point(c):
 
 
 @contextlib.contextmanager
-def running(c, script, *options):
+def running(c, script, *options, mount_options=()):
     """Starts a script in `ebb mount --run`, and waits for its first line."""
     m, pipes = mount_point(c), dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    command = [harness.EBB, *options, "mount", m, "--run", "sh", "-c", script, m]
+    command = [harness.EBB, *options, "mount", m, *mount_options, "--run", "sh", "-c", script, m]
     with subprocess.Popen(command, env=c.env(), text=True, start_new_session=True, **pipes) as run:
         try:
             check(run.stdout.readline() == "ready\n", "the command has not begun")
@@ -73,6 +73,29 @@ def test_a_container_that_ends_loses_no_file_and_holds_nothing():
         check(len(c.status()["sessions"]) == 1, "the container's session is left")
         texts = {path.name: path.read_text() for path in (reader / "d").iterdir()}
         check(texts == {str(n): f"{n}\n" for n in range(1, 301)}, f"{len(texts)} files")
+
+
+@slow
+def test_a_hundred_containers_that_end_right_after_their_last_close_lose_nothing():
+    if os.geteuid():
+        raise Skipped("namespaces need root")
+    script = """"$0" mount "$1" >/dev/null && mkdir "$2" && cd "$2" || exit
+        for n in $(seq 20); do echo $n > tmp && mv tmp $n; done; rm 1; chmod 600 2
+        head -c 50000 /dev/zero > large; echo one >> log; echo two >> log; echo 1 > results.json"""
+    wanted = {str(n): f"{n}\n" for n in range(2, 21)}
+    wanted |= {"large": "\0" * 50_000, "log": "one\ntwo\n", "results.json": "1\n"}
+    with cluster(nodes=1) as c:
+        m, reader = mount_point(c), c.mount()
+        for n in range(100):
+            (reader / str(n)).mkdir()
+        for n in range(100):
+            command = [*CONTAINER, "sh", "-c", script, harness.EBB, m, m / f"{n}/out"]
+            subprocess.run(command, env=c.env(), check=True)
+        wait_for("the end of their sessions", lambda: c.status()["session_count"] == 1, 120)
+        for n in range(100):
+            found = {path.name: path.read_text() for path in (reader / f"{n}/out").iterdir()}
+            harness.same(wanted, found, f"container {n}")
+            check((reader / f"{n}/out/2").stat().st_mode & 0o777 == 0o600, "the chmod is lost")
 
 
 def check_container_ends_while_its_server_waits_for_a_page(*arguments):
@@ -178,7 +201,7 @@ def test_a_command_in_a_mount_fails_if_the_cluster_confirms_nothing():
         m, reader = mount_point(c), c.mount()
         (reader / "d").mkdir()
         names = []
-        with running(c, "echo ready; read _; true") as run:
+        with running(c, "echo ready; read _; true", mount_options=["-o", "nowsync"]) as run:
 
             def ends_with_a_queue():
                 for _ in range(30):

@@ -7,7 +7,6 @@ import json
 import os
 import re
 import shutil
-import signal
 import subprocess
 import tempfile
 from pathlib import Path
@@ -132,7 +131,7 @@ def test_servers_without_a_controller_serve_a_put_and_a_get_on_threads():
 def test_the_command_of_the_compose_file_serves_s3_tools_and_flushes_at_its_stop_signal():
     compose = (ROOT / "deploy/compose.yaml").read_text()
     words = re.findall(r"- (.*)", re.search(r"command:\n((?: +- .*\n)+)", compose)[1])
-    stop_signal = signal.Signals[re.search(r"stop_signal: (\w+)", compose)[1]]
+    check("stop_signal" not in compose, "Docker sends its default signal")
     with cluster(start=False, s3="any") as c:
         c.runs_final_fsck = False
         tuning, port = c.dir.parent / "compose-tuning.toml", harness.free_port()
@@ -152,7 +151,7 @@ def test_the_command_of_the_compose_file_serves_s3_tools_and_flushes_at_its_stop
                 subprocess.run(
                     put, env=os.environ | keys, input=data, stdout=subprocess.PIPE, check=True
                 )
-                up.send_signal(stop_signal)
+                up.terminate()
                 wait_for("the end of `ebb up`", lambda: up.poll() is not None)
                 check(up.returncode == 0, f"exit {up.returncode}")
                 check(c.s3.get("object") == data, "the bucket lacks the object")

@@ -151,6 +151,7 @@ def test_a_bad_request_is_refused_and_changes_nothing():
                 ("BadDigest", b"3\r\nbad\r\n", {"signed": chunks}),
                 ("IncompleteBody", b"2\r\nba\r\n", {"signed": chunks}),
                 ("IncompleteBody", b"4\r\nbadd\r\n", {"signed": chunks}),
+                ("NotImplemented", b"bad", {"signed": {"x-amz-server-side-encryption": "aws:kms"}}),
                 ("MetadataTooLarge", b"bad", {"signed": {"x-amz-meta-long": "x" * 1500}}),
                 (
                     "NotImplemented",

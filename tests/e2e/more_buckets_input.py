@@ -50,6 +50,8 @@ def test_a_wrong_url_key_or_region_adds_no_bucket():
         for arguments, code, *words in [
             (["/data", "data"], 2, "s3://BUCKET"),
             (["/data", "az://container"], 2, "az://ACCOUNT/CONTAINER"),
+            (["/data", "gs://data", *there], 1, "own token", "--credentials"),
+            (["/data", "az://account/data", *there], 1, "own token", "--credentials"),
             (["/", "s3://data"], 2, "right below the root"),
             (["/a/b", "s3://data"], 2, "right below the root"),
             (["/.ebb", "s3://data", *there], 1, "right below the root"),

@@ -23,8 +23,9 @@ from harness import (
 class Platform:
     """Three voters and some data nodes, all from the same two files."""
 
-    def __init__(self, c, groups=64, more=""):
-        self.groups = groups
+    def __init__(self, c, groups=64, more="", copies=1):
+        # Two copies are the default.
+        self.groups, replicas = groups * copies, "replicas = 1" if copies == 1 else ""
         self.c, self.base, self.running = c, c.dir.parent, {}
         self.servers = [f"127.0.0.1:{free_port()}" for _ in range(3)]
         (c.dir / "log").mkdir(parents=True)
@@ -32,7 +33,7 @@ class Platform:
         common = 'dir = "${NAME}"\nkey_file = "key"\n'
         (self.base / "meta.toml").write_text(
             f'{common}listen = "${{ADDRESS}}"\nservers = {self.servers}\nnodes = 2\n'
-            f"pg_count = {groups}\n{more}\n"
+            f"pg_count = {groups}\n{replicas}\n{more}\n"
             f'bucket = {{ bucket = "ebb", endpoint = "{c.s3.url}" }}\n'
             "timings = { flush_after_ms = 600000 }\n"
         )
@@ -195,3 +196,10 @@ def test_servers_with_empty_directories_replace_their_old_selves():
             p.start(name)
         check(p.running["meta-0"].wait(HANG_SECONDS) != 0, "the first founder refuses")
         check("if a majority runs" in (p.c.dir / "log/meta-0.log").read_text(), "and says why")
+
+
+@slow
+def test_a_configuration_for_several_nodes_keeps_two_copies_by_default():
+    with cluster(start=False, s3="any") as c:
+        p = Platform(c, copies=2)
+        check(json.loads(c.ebb(*p.flags, "--json", "status").stdout)["replicas"] == 2, "the copies")

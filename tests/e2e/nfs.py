@@ -157,7 +157,7 @@ def test_ganesha_exports_a_mount_and_a_handle_outlives_the_server():
         raise Skipped("libnfs 4 or 5 is not installed")
     data = random.Random(1).randbytes(1_200_000)
     with cluster(nodes=1) as c:
-        exported, other = c.mount("exported", "-o", "wsync"), c.mount("other")
+        exported, other = c.mount("exported", "-o", "dirsync"), c.mount("other")
         config = c.dir.parent / "ganesha.conf"
         config.write_text(CONFIG.format(path=exported))
         with private_network():

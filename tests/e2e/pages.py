@@ -44,7 +44,7 @@ ELSEWHERE = {"docs/run/INSTALL.md", "docs/run/KUBERNETES.md"}
 OWN_EXAMPLES = {
     "docs/use/GUIDE.md": ["Five minutes", "Moving from Mountpoint or JuiceFS"],
     "docs/use/SERVE-A-MODEL.md": ["A shared model cache"],
-    "docs/use/TRAIN.md": ["PyTorch's distributed checkpoints"],
+    "docs/use/TRAIN.md": ["PyTorch's distributed checkpoints", "Slurm and spot machines"],
     "docs/use/JOBS.md": ["A pipeline with jobs"],
     "docs/use/GATEWAY.md": ["Spark"],
     "docs/use/CACHE.md": ["Keep data on the data nodes"],

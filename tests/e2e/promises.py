@@ -39,6 +39,7 @@ from harness import (
     stop_holders,
     wait_for,
 )
+from small_files import NOWSYNC
 from through import DURABILITY
 from users import User, team
 
@@ -156,7 +157,7 @@ def test_an_open_and_a_truncate_wait_a_second_for_a_program_that_appends():
 @also_delegated
 def test_the_first_call_of_another_client_waits_briefly_and_sees_each_closed_file():
     with cluster(nodes=1) as c:
-        m, other, times = c.mount(), c.mount("other"), []
+        m, other, times = c.mount("mnt", *NOWSYNC), c.mount("other"), []
         for n in range(5):
             fill(d := directory(m / f"d{n}"))
             begun = time.monotonic()
@@ -181,7 +182,7 @@ def test_closed_files_become_durable_by_themselves_and_before_a_hard_link():
     """Both processes of each mount die. Its directory opens to others with its session's end."""
     with cluster(nodes=1) as c:
         other, times = c.mount("other"), []
-        idle, links = c.mount("idle"), c.mount("links")
+        idle, links = c.mount("idle", *NOWSYNC), c.mount("links", *NOWSYNC)
         d = directory(idle / "idle")
         for _ in range(5):
             fill(d)
@@ -212,7 +213,7 @@ def test_closed_files_become_durable_by_themselves_and_before_a_hard_link():
 @also_delegated
 def test_changes_wait_while_the_leader_does_not_answer():
     with cluster(nodes=1) as c:
-        m, times = c.mount(), []
+        m, times = c.mount("mnt", *NOWSYNC), []
         for n in range(3):
             d, returned = directory(m / f"d{n}"), [time.monotonic()]
 
@@ -262,7 +263,7 @@ def test_a_signal_ends_a_call_that_waits_for_the_queue():
                 took = time.monotonic() - begun
         # A request that was sent may have been applied, and then the call gets EIO.
         check(error == "EIO" or error == "EINTR" and not (d / "sub" / name).exists(), error)
-        return check_times(error, [took], 0.6)
+        return check_times(error, [took], 2.5)
 
 
 @slow

@@ -23,7 +23,7 @@ from harness import (
     slow,
     wait_for,
 )
-from small_files import round_trips, source_tree, synced_writes
+from small_files import NOWSYNC, round_trips, source_tree, synced_writes
 
 
 def content(n, size):
@@ -39,7 +39,7 @@ def synced_writes_of_200_kib():
     """Writes 1,000 such files to a new cluster. Returns the synced writes for each."""
     files, size = 1000, 200 << 10
     with cluster(s3="any", nodes=1, size="1GiB") as c:
-        m, second = c.mount(), c.mount("second")
+        m, second = c.mount("mnt", *NOWSYNC), c.mount("second")
         (m / "d").mkdir()
         before, trips = c.settle(), leader_requests(m)
         check(len(before["nodes"][0]["cores"]) == 1, "the node has one core")
@@ -68,24 +68,65 @@ def test_files_of_200_kib_share_round_trips_and_syncs_and_stay_out_of_the_log():
 
 
 def test_each_size_at_a_limit_is_whole_for_another_mount():
-    sizes = [limit + more for limit in (1, 16 << 10, 1 << 20) for more in (-1, 0, 1)] * 3
+    sizes = [limit + more for limit in (1, 16 << 10, 1 << 20) for more in (-1, 0, 1)] * 2
     with cluster(s3="any", nodes=1) as c:
-        m, second = c.mount(), c.mount("second")
-        (m / "d").mkdir()
-        for n, size in enumerate(sizes):
-            (m / "d/tmp").write_bytes(content(n, size))
-            (m / "d/tmp").rename(m / f"d/{n}")
-        for n, size in enumerate(sizes):
-            check((second / f"d/{n}").read_bytes() == content(n, size), f"{size} bytes")
+        mounts = c.mount("queued", *NOWSYNC), c.mount("plain")
+        for m, other in mounts, reversed(mounts):
+            (d := m / m.name).mkdir()
+            for n, size in enumerate(sizes):
+                (d / "tmp").write_bytes(content(n, size))
+                (d / "tmp").rename(d / str(n))
+            for n, size in enumerate(sizes):
+                check((other / d.name / str(n)).read_bytes() == content(n, size), f"{size} bytes")
         c.ebb("flush", "/", "--wait")
         c.ebb("fsck")
+
+
+def test_a_small_new_file_costs_one_change_and_no_write_to_a_node_and_writers_share_changes():
+    def untar(top, numbers):
+        for n in numbers:
+            with open(top / str(n), "xb", 0) as file:
+                file.write(content(n, 16 << 10))
+                os.utime(file.fileno(), (1, 1))
+                os.chmod(file.fileno(), 0o600)
+
+    def costs(work):
+        before = mount_stats(m)
+        work()
+        after = mount_stats(m)
+        return [after[k]["count"] - before[k]["count"] for k in ("leader_changes", "node_writes")]
+
+    with cluster(nodes=1) as c, ThreadPoolExecutor(8) as pool:
+        (d := (m := c.mount()) / "d").mkdir()
+        untar(d, range(20))
+        alone = costs(lambda: untar(d, range(20, 220)))
+        check(200 <= alone[0] <= 220 and alone[1] == 0, f"changes and writes: {alone}")
+        parts = [range(n, n + 50) for n in range(300, 700, 50)]
+        together = costs(lambda: list(pool.map(untar, [d] * 8, parts)))
+        check(together[0] < 400 and together[1] == 0, f"changes and writes: {together}")
+    return f"{alone[0]} changes for 200 files, and {together[0]} for 400 of 8 writers"
+
+
+def test_a_record_in_a_reopened_log_costs_one_change():
+    records = 200
+    with cluster(nodes=1) as c:
+        (d := (m := c.mount()) / "run").mkdir()
+        before = mount_stats(m)["leader_changes"]["count"]
+        for _ in range(records):
+            with open(d / "events.out.tfevents.0", "ab") as log:
+                log.write(b"record")
+        changes = mount_stats(m)["leader_changes"]["count"] - before
+        check(records <= changes < 1.7 * records, f"{changes} changes for {records} records")
+        kept = (c.mount("second") / "run/events.out.tfevents.0").read_bytes()
+        check(kept == b"record" * records, f"the log has {len(kept)} bytes")
+    return f"{changes} changes for {records} records"
 
 
 @large
 def test_rsync_takes_three_round_trips_for_ten_files():
     files = 600
     with cluster(s3="any", nodes=1) as c:
-        source, m = source_tree(c.dir.parent / "tree", files), c.mount()
+        source, m = source_tree(c.dir.parent / "tree", files), c.mount("mnt", *NOWSYNC)
         # rsync doesn't set a time that is right to the second.
         subprocess.run(
             ["find", source, "-exec", "touch", "-hd", "yesterday", "{}", "+"], check=True
@@ -103,7 +144,7 @@ def test_rsync_takes_three_round_trips_for_ten_files():
 def test_pip_makes_one_change_at_the_leader_for_five_renames():
     """pip installs its own wheel, which comes with Python. Each compiled module is renamed."""
     with cluster(s3="any", nodes=1) as c:
-        m = c.mount()
+        m = c.mount("mnt", *NOWSYNC)
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", m / "env"], check=True)
         before = mount_stats(m)["leader_changes"]["count"]
         subprocess.run([m / "env/bin/python", "-Im", "ensurepip"], check=True, capture_output=True)
@@ -119,7 +160,7 @@ def test_pip_install_pandas_makes_one_change_at_the_leader_for_five_renames():
     # Without -I, the modules would be compiled into the PYTHONPYCACHEPREFIX of run.py.
     pip = [sys.executable, "-Im", "pip", "--disable-pip-version-check", "-q"]
     with cluster(s3="any", nodes=1, size="1GiB", flush_after_ms=5000) as c:
-        m, wheels = c.mount(), c.dir.parent / "wheels"
+        m, wheels = c.mount("mnt", *NOWSYNC), c.dir.parent / "wheels"
         download = [*pip, "download", "--only-binary", ":all:", "-d", wheels, "pandas"]
         if subprocess.run(download, capture_output=True).returncode:
             raise Skipped("pip cannot download pandas")
@@ -179,7 +220,7 @@ WAYS = ["second open", "close empty", "ftruncate", "fallocate", "append"]
 def test_five_new_files_take_one_change_at_the_leader_however_they_are_filled():
     files, said = 100, {}
     with cluster(s3="any", nodes=1) as c:
-        m, second = c.mount(), c.mount("second")
+        m, second = c.mount("mnt", *NOWSYNC), c.mount("second")
         for way in WAYS:
             (m / way).mkdir()
             for n in range(8):
@@ -212,9 +253,13 @@ def kill_server_while(mount, program, creates):
 
 @slow
 def test_no_way_to_fill_a_new_file_notices_a_kill_of_the_mounts_server():
+    return [fill_files_beside_kills(options) for options in ([], NOWSYNC)]
+
+
+def fill_files_beside_kills(options):
     files = 200
     with cluster(nodes=1, size="1GiB") as c, ThreadPoolExecutor() as pool:
-        m, second = c.mount(), c.mount("second")
+        m, second = c.mount("mnt", *options), c.mount("second")
         (m / "d").mkdir()
         one = lambda n: fill(m / f"d/{n}", content(n, size_of(n) // 10), WAYS[n % len(WAYS)])
         kills = kill_server_while(m, pool.submit(lambda: [*map(one, range(files))]), 15)
@@ -237,7 +282,7 @@ def install_pandas_with_uv(c, target):
 @large
 def test_uv_installs_pandas_with_300_changes_at_the_leader_and_notices_no_kill():
     with cluster(s3="any", nodes=1, size="2GiB") as c, ThreadPoolExecutor() as pool:
-        m, second, plain = c.mount(), c.mount("second"), c.dir.parent / "plain"
+        m, second, plain = c.mount("mnt", *NOWSYNC), c.mount("second"), c.dir.parent / "plain"
         if not install_pandas_with_uv(c, plain):
             raise Skipped("uv cannot download pandas")
         check(install_pandas_with_uv(c, m / "calm"), "uv has failed")
@@ -274,8 +319,12 @@ def check_installed(top):
 
 @slow
 def test_renames_notice_no_kill_of_the_mounts_server():
+    return [rename_beside_kills(options) for options in ([], NOWSYNC)]
+
+
+def rename_beside_kills(options):
     with cluster(nodes=1, size="1GiB") as c, ThreadPoolExecutor() as pool:
-        m, second, kills, progress = c.mount(), c.mount("second"), 0, []
+        m, second, kills, progress = c.mount("mnt", *options), c.mount("second"), 0, []
         (m / "d/tmp").mkdir(parents=True)
         program = pool.submit(lambda: [progress.append(install(m / "d", n)) for n in range(900)])
         while not program.done():
@@ -294,16 +343,22 @@ def test_renames_notice_no_kill_of_the_mounts_server():
 def test_a_dead_mount_leaves_whole_files_in_order_and_with_wsync_all_of_them():
     with cluster(nodes=1, size="1GiB") as c:
         second = c.mount("second")
-        for name, options in ("queued", []), ("wsync", ["-o", "wsync"]):
+        for name, options in ("queued", NOWSYNC), ("wsync", []):
             m = c.mount(name, *options)
             (m / name / "tmp").mkdir(parents=True)
             for n in range(150):
                 install(m / name, n)
-            check(not options or not mount_stats(m)["queued_batches"], "wsync queues nothing")
-            check(("wsync  " in c.ebb("stats", m).stdout) == bool(options), "the stats name wsync")
+            check(("nowsync" in c.ebb("stats", m).stdout) == bool(options), "the stats' line")
+            (m / name / "tmp/target").write_text("old")
+            still_open = os.open(m / name / "tmp/open", os.O_CREAT | os.O_WRONLY)
+            os.write(still_open, b"new")
+            if not options:
+                os.rename(m / name / "tmp/open", m / name / "tmp/target")
+            check(options or not mount_stats(m)["queued_batches"], "a call has left a batch")
             kill_mount(m)
         wait_for("the end of their sessions", lambda: len(c.status()["sessions"]) == 1)
         check(check_installed(second / "wsync") == 150, "wsync has lost a file")
+        check((second / "wsync/tmp/target").read_text() == "new", "the file that was still open")
         c.ebb("fsck")
         return f"{check_installed(second / 'queued')} of 150 queued files are left"
 
@@ -320,7 +375,7 @@ def records(count):
 
 def test_records_that_are_closed_one_by_one_share_changes_and_reach_a_follower():
     with cluster(s3="any", nodes=1) as c, ThreadPoolExecutor() as pool:
-        m, second = c.mount(), c.mount("second")
+        m, second = c.mount("mnt", *NOWSYNC), c.mount("second")
         (m / "alone").mkdir()
         (m / "followed").mkdir()
         before, began = mount_stats(m)["leader_changes"]["count"], time.monotonic()
@@ -350,7 +405,7 @@ def test_records_that_are_closed_one_by_one_share_changes_and_reach_a_follower()
 
 def test_queued_appends_survive_kills_of_the_server_and_an_unmount():
     with cluster(s3="any", nodes=1) as c:
-        m, second = c.mount(), c.mount("second")
+        m, second = c.mount("mnt", *NOWSYNC), c.mount("second")
         for run in range(4):
             (m / f"{run}").mkdir()
             append_records(m / f"{run}/log", range(20))

@@ -60,28 +60,55 @@ def killed(p):
 @also_timed
 def test_signals_end_waits_for_s3():
     with cluster(s3="any", nodes=1) as c:
-        for key in ("listed/f", "opened/f", "harmless/f", "cold", "full/f"):
+        numbers = signal.SIGCHLD, signal.SIGTERM, signal.SIGALRM, signal.SIGUSR1
+        folders = ["listed", "opened", "full", *(f"harmless{n}" for n in numbers)]
+        for key in ("cold", *(f"{folder}/f" for folder in folders)):
             c.s3.put(key, b"x" * 100_000)
         m, back = c.mount(), threading.Event()
-        for name in ("listed", "opened", "harmless", "cold", "full"):
+        for name in ("cold", *folders):
             os.stat(m / name)
         c.s3.front.rule = lambda _: back.wait(100) and None
         try:
-            harmless = caught(signal.SIGCHLD, "access", m / "harmless/f")
+            harmless = [caught(n, "access", m / f"harmless{n}/f") for n in numbers]
             took = [
                 killed(waiting("ls", m / "listed")),
                 killed(waiting("dd", f"if={m}/cold", "iflag=direct")),
             ]
-            for number in (signal.SIGINT, signal.SIGALRM):
-                said = caught(number, "access", m / "opened/f").communicate(timeout=time_limit(10))[
-                    0
-                ]
-                check(said == "EINTR\n", f"after {number!r} the call says {said}")
-            check(harmless.poll() is None, "SIGCHLD ends no call")
+            said, _ = caught(signal.SIGINT, "access", m / "opened/f").communicate(
+                timeout=time_limit(10)
+            )
+            check(said == "EINTR\n", f"after SIGINT the call says {said}")
+            check(all(p.poll() is None for p in harmless), "another caught signal has ended a call")
         finally:
             back.set()
-        check(harmless.communicate(timeout=60)[0] == "ok\n", "that call ends when S3 is back")
+        for p in harmless:
+            check(p.communicate(timeout=60)[0] == "ok\n", "the call ends when S3 is back")
         return f"a killed program is gone after {max(took):.2f} s"
+
+
+def test_a_caught_sigterm_fails_no_close_and_no_rename_while_the_leader_pauses():
+    save = """
+import os, signal, sys
+signal.signal(signal.SIGTERM, lambda *_: None)
+file = open(sys.argv[1] + ".tmp", "w")
+print(file.write("weights"), file.flush(), flush=True)
+input(), file.close()
+print(flush=True)
+input(), os.rename(sys.argv[1] + ".tmp", sys.argv[1])
+print(flush=True)
+"""
+    with cluster(nodes=1) as c:
+        path, pipes = c.mount() / "model", dict.fromkeys(("stdin", "stdout"), subprocess.PIPE)
+        with subprocess.Popen([sys.executable, "-c", save, path], bufsize=0, **pipes) as p:
+            p.stdout.readline()
+            for call in "close", "rename":
+                with paused_process(c.pid("meta")):
+                    p.stdin.write(b"\n")
+                    wait_for(f"the {call}", lambda: waits_for_mount(p))
+                    p.terminate()
+                    time.sleep(1.5)  # The pause is the fault.
+                check(p.stdout.readline(), f"the {call} has failed")
+        check(path.read_text() == "weights", "the file")
 
 
 @also_timed

@@ -26,6 +26,8 @@ from harness import (
     wait_for,
 )
 
+NOWSYNC = ["-o", "nowsync"]
+
 
 def source_tree(root, files, seed=1, size_max=1 << 20):
     """Makes a tree with seven files for each directory. 93 % of them have at most 32 KiB."""
@@ -127,7 +129,8 @@ def test_untar_and_rm_take_a_round_trip_and_a_synced_write_for_five_files():
     two changes at the leader."""
     files, said = 2000, []
     with cluster(s3="any", nodes=1) as c:
-        (source, untar), first, second = archive(c, files), c.mount(), c.mount("second")
+        (source, untar), first = archive(c, files), c.mount("mnt", *NOWSYNC)
+        second = c.mount("second")
 
         sizes = [path.stat().st_size for path in source.rglob("*.txt")]
         staged_files = sum(16 << 10 < size <= 1 << 20 for size in sizes)
@@ -216,7 +219,7 @@ def test_tar_notices_no_pause_that_outlasts_the_mounts_session():
         # Only the result of a request that was under way would be unknown, so no file needs one.
         (source, untar), reader, tars = archive(c, 600, 100_000), c.mount(), {}
         for name in "abc":
-            mount = c.mount(name)
+            mount = c.mount(name, *NOWSYNC)
             (mount / name).mkdir()
             pipe = {"stdout": subprocess.PIPE, "pipesize": 4096}
             tars[name] = subprocess.Popen([*untar, "-v"], cwd=mount / name, **pipe)
@@ -234,7 +237,7 @@ def test_tar_notices_no_pause_that_outlasts_the_mounts_session():
 @slow
 def test_an_unmount_loses_no_closed_file_while_the_leader_is_away():
     with cluster(nodes=1) as c:
-        m, second, leader, names = c.mount(), c.mount("second"), c.pid("meta"), []
+        m, second, leader, names = c.mount("mnt", *NOWSYNC), c.mount("second"), c.pid("meta"), []
         (m / "d").mkdir()
 
         def unmounts_with_a_queue():
@@ -259,7 +262,7 @@ def test_closed_files_outlive_the_expiry_of_a_token():
         c.ebb("volume", "create", "/v", "--owner", "ada")
         reader, token = c.mount(), c.dir.parent / "token"
         token.write_text(c.ebb("token", "create", "--user", "ada", "--for", "8s").stdout)
-        own = c.mount("ada", "--token-file", token) / "v"
+        own = c.mount("ada", "--token-file", token, *NOWSYNC) / "v"
         with contextlib.suppress(OSError):
             for closed in itertools.count():
                 (own / str(closed)).write_text("closed")
@@ -280,7 +283,7 @@ def write_and_sync(path, size):
 @slow
 def test_a_long_queue_of_dirty_files_delays_no_other_top_level_directory():
     with cluster(s3="any", nodes=1, flush_after_ms=500) as c:
-        m, files, is_open, puts = c.mount(), 5000, threading.Event(), []
+        m, files, is_open, puts = c.mount("mnt", *NOWSYNC), 5000, threading.Event(), []
 
         def gate(request):
             if request.op == "PUT" and not request.key.startswith(".ebb"):

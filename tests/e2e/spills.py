@@ -116,7 +116,7 @@ def test_a_scale_in_to_zero_stops_all_nodes_and_keeps_files_without_a_key():
 
 @slow
 def test_a_dead_node_hangs_no_reader():
-    """Without an operator, its files are errors after 10 s, never their older versions in S3.
+    """Without an operator, a replaced node's files are errors, never their older versions in S3.
     Restarts and pauses lose nothing."""
     with cluster() as c:
         m = c.mount()
@@ -140,13 +140,15 @@ def test_a_dead_node_hangs_no_reader():
 
         node = c.servers()[0]
         c.kill9(node)
-        # The pause is the fault: the leader hears no node for longer than a job's files wait.
+        # The pauses are the faults.
         with paused_process(c.pid("meta")):
-            time.sleep(11)
+            time.sleep(5)
+        with paused_process(c.pid(c.servers()[1])):
+            time.sleep(15)
         second, third = c.mount("second"), c.mount("third")
         check(
             all(read(second, n) for n in range(40)),
-            "a restart of a node and a pause of the leader lose nothing",
+            "a restart and pauses lose nothing",
         )
         kept_open = [os.open(job / str(n), os.O_WRONLY) for n in range(40)]
         lost, began = id_of(c, node), time.monotonic()

@@ -228,7 +228,7 @@ def keep_delegated(directory):
 
 def sync_until_death(c, machine, is_taken_over):
     """Runs all cells on a new mount, and kills it. Returns the cells."""
-    m = c.mount(machine)
+    m = c.mount(machine, "-o", "nowsync")
     os.chdir(m)
     # The root is never delegated.
     prefixes = f"{machine}-", f"{machine}-delegated/", f"{machine}-through/"

@@ -7,7 +7,7 @@ import os
 import shutil
 import subprocess
 
-from harness import check, cluster, same, slow, wait_for
+from harness import Skipped, check, cluster, same, slow, wait_for
 from shared import shared_cluster
 
 BINARY = bytes(range(256))
@@ -238,3 +238,18 @@ def test_copies_keep_them():
             "a mount that remembered that there are none sees the new one",
         )
         return ", ".join(tools)
+
+
+def test_each_kind_of_write_clears_the_capabilities_of_a_file():
+    if os.geteuid():
+        raise Skipped("capabilities need root")
+    may_bind_low_ports = bytes.fromhex("01000002" + "00040000" + "00" * 12)
+    with cluster(nodes=1) as c:
+        path = c.mount() / "program"
+        for flags in os.O_CREAT | os.O_WRONLY, os.O_WRONLY | os.O_APPEND, os.O_RDWR:
+            fd = os.open(path, flags)
+            os.write(fd, b"old")
+            os.setxattr(fd, "security.capability", may_bind_low_ports)
+            os.write(fd, b"new")
+            os.close(fd)
+            check(not os.listxattr(path), f"they stay after a write with the flags {flags:o}")

@@ -76,6 +76,7 @@ impl Files {
     /// Writes all files, and waits until they are durable.
     pub(super) async fn write(&self, client: &Client) -> Result<(), BenchError> {
         client.put(&format!("{}/check", self.dir), CHECK_FILE_CONTENT).await?;
+        let queued = ebbtide::WriteOptions { sync: false, ..Default::default() };
         let put = async |file: u32| {
             let (mut parts, mut offset) = (Vec::new(), 0);
             while offset < self.bytes_each {
@@ -84,7 +85,7 @@ impl Files {
                 parts.push(&part[..length as usize]);
                 offset += length;
             }
-            client.put_parts(&self.path(file), &parts, Default::default(), |_| ()).await.map(drop)
+            client.put_parts(&self.path(file), &parts, queued, |_| ()).await.map(drop)
         };
         let all = stream::iter(0..self.count).map(put).buffer_unordered(CONCURRENT_FILES);
         all.try_collect::<()>().await?;

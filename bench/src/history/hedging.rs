@@ -73,15 +73,15 @@ fn request(operation: Operation) -> Result<Op, Query> {
             Op::Mkdir { parent, name, mode: 0o755, uid: 0, gid: 0 }
         }
         Operation::Unlink { parent, name } => {
-            Op::Unlink { parent: InodeId(parent), name: bytes(name) }
+            Op::Unlink { parent: InodeId(parent), name: bytes(name), caller_uid: None }
         }
         Operation::Rmdir { parent, name } => {
-            Op::Rmdir { parent: InodeId(parent), name: bytes(name) }
+            Op::Rmdir { parent: InodeId(parent), name: bytes(name), caller_uid: None }
         }
         Operation::Rename { parent, name, new_parent, new_name, flags } => {
             let (parent, new_parent) = (InodeId(parent), InodeId(new_parent));
             let (name, new_name) = (bytes(name), bytes(new_name));
-            Op::Rename { parent, name, new_parent, new_name, flags }
+            Op::Rename { parent, name, new_parent, new_name, flags, caller_uid: None }
         }
         Operation::Truncate { inode, size } => {
             let set = SetAttr { size: Some(size), ..SetAttr::default() };

@@ -4,7 +4,7 @@ use super::record::{ClientName, Recorder};
 use super::rng::Rng;
 use super::{CallResult, Plan};
 use crate::BenchError;
-use ebb_client::{FileHandle, FileOwner, FileSystem, InodeId, OpenFlags};
+use ebb_client::{ChangeMode, FileHandle, FileOwner, FileSystem, InodeId, OpenFlags};
 use ebb_history::client::{call, failed, kind_of, opened};
 use ebb_history::history::{Answer, Name, Operation};
 use std::sync::Arc;
@@ -31,7 +31,8 @@ impl Client {
     pub(super) async fn connect(plan: &Plan, n: u32, rng: Rng) -> Result<Self, BenchError> {
         // Every other client queues its changes, as a mount does.
         let label = format!("ebb bench history, client {n}");
-        let (_, fs) = super::connect(plan, &label, n % 2 == 1).await?;
+        let mode = [ChangeMode::Direct, ChangeMode::Nowsync, ChangeMode::Wsync][n as usize % 3];
+        let (_, fs) = super::connect(plan, &label, mode).await?;
         Ok(Self { repeats_reads: n % 2 == 1, ..Self::of(fs, &format!("client {n}"), rng) })
     }
 

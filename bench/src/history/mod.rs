@@ -24,7 +24,7 @@ mod rng;
 
 use crate::BenchError;
 use crate::report::{Report, Row, ToReport};
-use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem, InodeId};
+use ebb_client::{ChangeMode, ClientConfig, Cluster, FileOwner, FileSystem, InodeId};
 use ebb_history::client::CallResult;
 use ebb_history::history::{Line, Operation};
 use ebb_metaplane_protocol::AdminCall;
@@ -98,10 +98,9 @@ fn worker(e: impl std::fmt::Display) -> BenchError {
 async fn connect(
     plan: &Plan,
     label: &str,
-    queues_metadata_changes: bool,
+    change_mode: ChangeMode,
 ) -> Result<(Cluster, FileSystem), BenchError> {
-    let config =
-        ClientConfig { call_timeout: TIMEOUT, queues_metadata_changes, ..ClientConfig::default() };
+    let config = ClientConfig { call_timeout: TIMEOUT, change_mode, ..ClientConfig::default() };
     let cluster = Cluster::connect(plan.addresses.clone(), plan.key.clone(), label, config).await?;
     let fs = FileSystem::new(&cluster);
     Ok((cluster, fs))
@@ -117,7 +116,7 @@ pub async fn run(plan: &Plan, begun: impl FnOnce()) -> Result<(Vec<Line>, Counts
     if plan.trees == 0 || plan.names == 0 || plan.voters.is_empty() {
         return Err(BenchError::Plan("a history needs a tree, a name and a voter".into()));
     }
-    let (cluster, fs) = connect(plan, "ebb bench history", false).await?;
+    let (cluster, fs) = connect(plan, "ebb bench history", ChangeMode::Direct).await?;
     let owner = FileOwner::default();
     let count = shards(&cluster).await?;
     let mut tops = Vec::new();
@@ -164,7 +163,7 @@ pub async fn run(plan: &Plan, begun: impl FnOnce()) -> Result<(Vec<Line>, Counts
         ended.map_err(worker)?;
     }
     // Finally a new client lists all roots.
-    let (_, fresh) = connect(plan, "ebb bench history, afterwards", false).await?;
+    let (_, fresh) = connect(plan, "ebb bench history, afterwards", ChangeMode::Direct).await?;
     for (tree, roots) in trees.iter().enumerate() {
         for inode in roots {
             let client = library::Client::of(fresh.clone(), "afterwards", Rng::new(plan.seed));

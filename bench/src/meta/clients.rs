@@ -4,7 +4,7 @@ use super::{Large, Operation, Plan, micros, us};
 use crate::BenchError;
 use crate::measure::Sample;
 use crate::report::Limit;
-use ebb_client::{ClientConfig, Cluster, FileOwner, FileSystem, InodeId, OpenFlags};
+use ebb_client::{ChangeMode, ClientConfig, Cluster, FileOwner, FileSystem, InodeId, OpenFlags};
 use ebb_dataplane_protocol::{HandleId, Sequence, SessionId};
 use ebb_metaplane_protocol::op::{HANDLES_PER_RELEASE_MAX, OpenMode};
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
@@ -152,10 +152,13 @@ impl Client {
                 break;
             }
             for entry in entries {
-                refused(self.mutate(Op::Unlink { parent: dir, name: entry.name }).await?)?;
+                refused(
+                    self.mutate(Op::Unlink { parent: dir, name: entry.name, caller_uid: None })
+                        .await?,
+                )?;
             }
         }
-        let op = Op::Rmdir { parent, name: name.as_bytes().to_vec() };
+        let op = Op::Rmdir { parent, name: name.as_bytes().to_vec(), caller_uid: None };
         refused(self.mutate(op).await?).map(drop)
     }
 
@@ -183,11 +186,19 @@ impl Client {
                 }
                 Operation::Rename => {
                     let (name, new_name) = (file(n).into_bytes(), moved(n).into_bytes());
-                    let op = Op::Rename { parent: dir, name, new_parent: dir, new_name, flags: 0 };
+                    let op = Op::Rename {
+                        parent: dir,
+                        name,
+                        new_parent: dir,
+                        new_name,
+                        flags: 0,
+                        caller_uid: None,
+                    };
                     refused(self.mutate(op).await?)?;
                 }
                 Operation::Unlink => {
-                    let op = Op::Unlink { parent: dir, name: moved(n).into_bytes() };
+                    let op =
+                        Op::Unlink { parent: dir, name: moved(n).into_bytes(), caller_uid: None };
                     refused(self.mutate(op).await?)?;
                 }
                 Operation::Readdir => {}
@@ -359,7 +370,13 @@ impl Clients {
                 |(names, (client, _))| async move {
                     for name in names {
                         refused(
-                            client.mutate(Op::Unlink { parent: dir, name: name.clone() }).await?,
+                            client
+                                .mutate(Op::Unlink {
+                                    parent: dir,
+                                    name: name.clone(),
+                                    caller_uid: None,
+                                })
+                                .await?,
                         )?;
                     }
                     Ok::<_, BenchError>(())
@@ -392,7 +409,7 @@ pub(super) async fn library(
         let label = format!("ebb bench meta, pid {}, client {n}", std::process::id());
         let config = ClientConfig {
             call_timeout: TIMEOUT,
-            queues_metadata_changes: true,
+            change_mode: ChangeMode::Nowsync,
             ..ClientConfig::default()
         };
         let key = plan.identity.credential.clone();

@@ -60,10 +60,11 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
     let keeps_umask = match &cli.command {
         Command::Cp(_) | Command::Job(_) | Command::Stats(_) => true,
         Command::Mount(mount) => !mount.run.is_empty(),
+        Command::Up(up) => !up.run.is_empty(),
         _ => false,
     };
     if !keeps_umask {
-        serve::permissions::set_private_umask();
+        cluster::permissions::set_private_umask();
     }
     init_logging(&cli);
     // `ebb up` makes a cluster of its own, and `ebb doctor` reads the servers' files itself. An

@@ -333,7 +333,7 @@ impl CsiNodeService {
                     MountConfig::new(&point),
                 );
                 std::fs::create_dir(&point).map_err(internal_error)?;
-                let GenericMountOptions { flags, security_options, noperm, warnings } = generic;
+                let GenericMountOptions { flags, security_options, noperm, warnings, .. } = generic;
                 warnings.iter().for_each(|warning| tracing::warn!(%id, "{warning}"));
                 let read_only = options.read_only;
                 let config = MountConfig { read_only, flags, security_options, noperm, ..config };

@@ -3,6 +3,7 @@
 
 use crate::grpc::Result;
 use crate::messages::{READ_ONLY_ACCESS_MODES, StringMap, VolumeCapability};
+use ebb_client::ChangeMode;
 use ebb_client::JobHints;
 use ebb_dataplane_protocol::token::is_volume_path;
 use ebb_fuse::{GenericMountOptions, join_quoted_values};
@@ -94,7 +95,8 @@ pub(crate) fn short_sha256_hex(text: &str) -> String {
 pub(crate) struct MountOptions {
     pub(crate) read_only: bool,
     pub(crate) local_locks: bool,
-    pub(crate) wsync: bool,
+    /// `None`: the default of a mount.
+    pub(crate) change_mode: Option<ChangeMode>,
 }
 
 impl MountOptions {
@@ -118,28 +120,31 @@ impl MountOptions {
             match flag.as_str() {
                 "ro" => options.read_only = true,
                 "local_locks" => options.local_locks = true,
-                "wsync" => options.wsync = true,
                 "rw" => {}
                 other => {
                     if !generic.try_apply(other) {
                         return Err(Status::invalid_argument(format!(
                             "unknown mount option {other:?}; the known ones are ro, rw, \
-                             local_locks, wsync, noperm, default_permissions, and the generic \
+                             local_locks, nowsync, noperm, default_permissions, and the generic \
                              ones of mount(8), such as noexec"
                         )));
                     }
                 }
             }
         }
-        options.wsync |= generic.implies_wsync();
+        options.change_mode = generic.change_mode();
         Ok((options, generic))
     }
 
     /// The options in the format of `ebb mount -o`.
     pub(crate) fn to_option_string(self) -> String {
         let mode = if self.read_only { "ro" } else { "rw" };
-        let flag = |is_set, text| if is_set { text } else { "" };
-        [mode, flag(self.local_locks, ",local_locks"), flag(self.wsync, ",wsync")].concat()
+        let changes = match self.change_mode {
+            Some(ChangeMode::Direct) => ",dirsync",
+            Some(ChangeMode::Nowsync) => ",nowsync",
+            Some(ChangeMode::Wsync) | None => "",
+        };
+        [mode, if self.local_locks { ",local_locks" } else { "" }, changes].concat()
     }
 }
 
@@ -216,7 +221,8 @@ mod tests {
     fn generic_mount_options_are_taken_and_unknown_ones_refused() {
         let parse = |flags: &str| parse_with_group(flags, "");
         let (options, generic) = parse(r#"noexec,sync,context="s0:c1,c2""#).expect("generic");
-        assert_eq!(options.to_option_string(), "rw,wsync");
+        assert_eq!(options.to_option_string(), "rw,dirsync");
+        assert_eq!(parse("nowsync").expect("ours").0.to_option_string(), "rw,nowsync");
         assert!(generic.flags.contains(MsFlags::MS_NOEXEC | MsFlags::MS_SYNCHRONOUS));
         assert_eq!(generic.security_options, [r#"context="s0:c1,c2""#]);
         assert_eq!(

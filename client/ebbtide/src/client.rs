@@ -55,8 +55,8 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// Options for writing a file. The default replaces any existing file, and does not sync.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Options for writing a file. The default replaces any existing file, and syncs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteOptions {
     /// Fail with [`ErrorKind::AlreadyExists`] if the file exists, instead of replacing it.
     pub if_absent: bool,
@@ -69,6 +69,12 @@ pub struct WriteOptions {
     /// wait for S3. Only a put in a directory with `user.ebb.durability=through` waits for S3, with
     /// or without this option.
     pub sync: bool,
+}
+
+impl Default for WriteOptions {
+    fn default() -> Self {
+        Self { if_absent: false, if_version: None, sync: true }
+    }
 }
 
 impl WriteOptions {
@@ -176,9 +182,8 @@ impl Client {
         Err(Error::new(ErrorKind::Other, why))
     }
 
-    /// Creates or replaces a file in one step, and creates missing directories.
-    ///
-    /// The put may be lost if this process dies right afterwards: see [`WriteOptions::sync`].
+    /// Creates or replaces a file in one step, and creates missing directories. The file is
+    /// durable when this returns. [`WriteOptions::sync`] trades that for speed.
     pub async fn put(&self, path: &str, data: impl Into<Bytes>) -> Result<Meta> {
         self.put_with(path, data, WriteOptions::default()).await
     }

@@ -28,9 +28,9 @@
 //! - **The bytes are on a data node** when [`Client::put`] or [`Writer::finish`] returns, and in S3
 //!   some seconds later ([`Meta::in_s3`]). Until then they have one copy by default: they survive a
 //!   restart of that node, but not the loss of its disk. A put of at most 16 KiB normally goes to
-//!   the metadata servers instead. A put of at most 1 MiB may arrive 0.2 s after it returns.
-//! - **Call [`Client::close`] before the process exits**, or the last puts may be lost. To make
-//!   them durable earlier, use [`WriteOptions::sync`] or [`Client::sync`].
+//!   the metadata servers instead.
+//! - **Many small files** are faster without [`WriteOptions::sync`]. Then call [`Client::sync`] or
+//!   [`Client::close`] before the process exits, or the last puts may be lost.
 //! - **Temporary data** belongs in a [`Job`]: a directory that is removed when the work is done.
 //! - **Calls wait** while servers restart or elect a leader. After [`Config::timeout`] (60 s by
 //!   default) they fail with [`ErrorKind::Unavailable`].

@@ -52,7 +52,7 @@ impl Client {
         }
         // The caller was cancelled after the file was unlinked, and never got the content. So the
         // file is put back.
-        let how = WriteOptions { if_absent: true, sync: true, ..WriteOptions::default() };
+        let how = WriteOptions { if_absent: true, ..WriteOptions::default() };
         if let Err(e) = self.put_with(path, content, how).await {
             tracing::warn!(path, error = %e, "cannot put a file back after a cancelled take");
         }

@@ -1,9 +1,9 @@
 //! Tracks the FUSE requests that have no reply yet, and fails a request early if its calling thread
 //! gets a signal (docs/change/PROTOCOL.md, R131).
 //!
-//! Not every signal should fail a request: few programs expect EINTR from a call on a file, and
-//! many get SIGCHLD or SIGURG all the time. As a rule, a request fails only for a fatal signal, or
-//! for SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGALRM, SIGUSR1 or SIGUSR2.
+//! A caught signal fails no request, as on NFS: few programs expect EINTR from a call on a file,
+//! and a trainer saves its checkpoint just when it has got SIGTERM. [`delay_before_eintr`] has the
+//! exceptions.
 //!
 //! But the kernel's FUSE_INTERRUPT doesn't say which signal has come, and is sent only for the
 //! first signal. So after an interrupt, the mount polls the thread's pending signals in /proc until
@@ -23,14 +23,12 @@ use std::time::{Duration, Instant};
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the threads that wait in O_DIRECT reads and writes are checked for signals.
 const DIRECT_IO_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// SIGINT, SIGTERM, SIGHUP or SIGQUIT that the program handles makes an ordinary system call fail
-/// only after the call has run for this long. Faster calls complete normally.
-const EINTR_DELAY_FOR_TERMINATION_SIGNAL: Duration = Duration::from_millis(100);
-/// SIGALRM, SIGUSR1 or SIGUSR2 makes a system call fail only after the call has run for this long.
-///
-/// This grace period also applies to a close(2) after a signal such as SIGTERM or SIGKILL. So a
-/// killed program's writes are usually committed before its parent learns of the exit.
-const EINTR_DELAY_FOR_SIGALRM_SIGUSR: Duration = Duration::from_secs(1);
+/// A caught SIGINT makes a system call fail after the call has run for this long. Otherwise Ctrl-C
+/// couldn't end a Python program whose call hangs.
+const EINTR_DELAY_FOR_SIGINT: Duration = Duration::from_secs(2);
+/// A close(2) of a killed program fails only after this time. So the program's writes are usually
+/// committed before its parent learns of the exit.
+const EINTR_DELAY_FOR_KILLED_CLOSE: Duration = Duration::from_secs(1);
 /// How long a system call may run before an unknown signal makes it fail. The signal is unknown if
 /// the calling thread is in another PID namespace, such as a pod, where the mount can't read its
 /// pending signals.
@@ -161,7 +159,7 @@ impl Connection {
             let Some(own) = connection.upgrade() else { return };
             let waits = |p: &PendingRequest| {
                 p.syscall_kind == SyscallKind::DirectIo
-                    && p.began_at.elapsed() >= EINTR_DELAY_FOR_TERMINATION_SIGNAL
+                    && p.began_at.elapsed() >= DIRECT_IO_SIGNAL_POLL_INTERVAL
             };
             let waiting: Vec<_> = own
                 .lock_pending_requests()
@@ -219,7 +217,8 @@ impl Connection {
                 while is_pending() && {
                     tokio::time::sleep(INTERRUPTED_SYSCALL_WAIT_MAX).await;
                     syscall_kind == SyscallKind::Lock
-                        && delay_before_eintr(pending_signals(thread), SyscallKind::Other).is_none()
+                        && delay_before_eintr(pending_signals(thread), SyscallKind::Other)
+                            .is_none_or(|age| began_at.elapsed() < age)
                 } {}
             }
             let errno = if had_no_effect { libc::EINTR } else { libc::EIO };
@@ -230,33 +229,51 @@ impl Connection {
     }
 }
 
-/// A thread's pending signals that are not blocked, as a mask: bit 0 is signal 1. `None` if they
-/// can't be read from /proc, as when the thread is in another PID namespace.
-fn pending_signals(thread: u32) -> Option<u64> {
+/// A thread's pending signals that are not blocked, as masks: bit 0 is signal 1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct PendingSignals {
+    caught: u64,
+    /// Those that get their default action.
+    uncaught: u64,
+}
+
+const fn signal_bit(signal: i32) -> u64 {
+    1 << (signal - 1)
+}
+
+/// The signals whose default action lets a process live.
+const HARMLESS_SIGNALS: u64 = signal_bit(libc::SIGCHLD)
+    | signal_bit(libc::SIGCONT)
+    | signal_bit(libc::SIGURG)
+    | signal_bit(libc::SIGWINCH)
+    | signal_bit(libc::SIGSTOP)
+    | signal_bit(libc::SIGTSTP)
+    | signal_bit(libc::SIGTTIN)
+    | signal_bit(libc::SIGTTOU);
+
+/// `None` if the signals can't be read from /proc, as when the thread is in another PID namespace.
+fn pending_signals(thread: u32) -> Option<PendingSignals> {
     let status = read_thread_file(thread, "status")?;
     let mask = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
         u64::from_str_radix(line.trim(), 16).ok()
     };
-    Some((mask("SigPnd:")? | mask("ShdPnd:")?) & !mask("SigBlk:")?)
+    let pending = (mask("SigPnd:")? | mask("ShdPnd:")?) & !mask("SigBlk:")? & !mask("SigIgn:")?;
+    let handled = mask("SigCgt:")?;
+    Some(PendingSignals { caught: pending & handled, uncaught: pending & !handled })
 }
 
-/// Returns the grace period for a system call whose thread has the pending `signals`. Once the call
-/// has run for that long, it is interrupted. `None`: these signals never interrupt the call.
-///
-/// `signals` is a bit mask, or `None` if the mask can't be read. The kernel shows any fatal signal
-/// as a pending SIGKILL.
-fn delay_before_eintr(signals: Option<u64>, syscall_kind: SyscallKind) -> Option<Duration> {
-    use libc::{SIGALRM, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+/// Returns the grace period for a system call whose thread has the pending `signals`, or unknown
+/// ones. Once the call has run for that long, it is interrupted. `None`: these signals never
+/// interrupt the call.
+fn delay_before_eintr(signals: Option<PendingSignals>, kind: SyscallKind) -> Option<Duration> {
     let Some(signals) = signals else { return Some(EINTR_DELAY_IF_SIGNALS_UNREADABLE) };
-    let has = |numbers: &[i32]| numbers.iter().any(|n| signals >> (n - 1) & 1 == 1);
-    let stops = has(&[SIGKILL, SIGINT, SIGTERM, SIGHUP, SIGQUIT]);
-    match syscall_kind {
-        SyscallKind::Close => stops.then_some(EINTR_DELAY_FOR_SIGALRM_SIGUSR),
-        _ if has(&[SIGKILL]) => Some(Duration::ZERO),
+    let is_fatal = signals.uncaught & !HARMLESS_SIGNALS != 0;
+    match kind {
+        SyscallKind::Close if is_fatal => Some(EINTR_DELAY_FOR_KILLED_CLOSE),
+        _ if is_fatal => Some(Duration::ZERO),
         SyscallKind::PageCacheRead => None,
-        _ if stops => Some(EINTR_DELAY_FOR_TERMINATION_SIGNAL),
-        _ => has(&[SIGALRM, SIGUSR1, SIGUSR2]).then_some(EINTR_DELAY_FOR_SIGALRM_SIGUSR),
+        _ => (signals.caught & signal_bit(libc::SIGINT) != 0).then_some(EINTR_DELAY_FOR_SIGINT),
     }
 }
 
@@ -315,18 +332,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signals_that_programs_get_all_the_time_end_no_call() {
-        let only = |signal: i32| Some(1 << (signal - 1));
-        for signal in [libc::SIGCHLD, libc::SIGURG, libc::SIGWINCH, libc::SIGPROF, libc::SIGTSTP] {
-            assert_eq!(delay_before_eintr(only(signal), SyscallKind::Other), None);
+    fn only_a_fatal_signal_and_sigint_end_a_call() {
+        let caught = |n| Some(PendingSignals { caught: signal_bit(n), uncaught: 0 });
+        let uncaught = |n| Some(PendingSignals { caught: 0, uncaught: signal_bit(n) });
+        for kind in [SyscallKind::Other, SyscallKind::Close, SyscallKind::PageCacheRead] {
+            let ends =
+                Vec::from_iter((1..=64).filter(|n| delay_before_eintr(caught(*n), kind).is_some()));
+            let expected = (kind != SyscallKind::PageCacheRead).then_some(libc::SIGINT);
+            assert_eq!(ends, expected.as_slice(), "{kind:?}");
         }
-        assert_eq!(
-            delay_before_eintr(only(libc::SIGKILL), SyscallKind::Other),
-            Some(Duration::ZERO)
-        );
-        assert_eq!(delay_before_eintr(only(libc::SIGALRM), SyscallKind::Close), None);
-        assert_eq!(delay_before_eintr(only(libc::SIGTERM), SyscallKind::PageCacheRead), None);
-        assert_eq!(pending_signals(nix::unistd::gettid().as_raw() as u32), Some(0));
+        for signal in [libc::SIGCHLD, libc::SIGURG, libc::SIGWINCH, libc::SIGTSTP] {
+            assert_eq!(delay_before_eintr(uncaught(signal), SyscallKind::Other), None);
+        }
+        // The kernel doesn't show a signal that dumps core as SIGKILL.
+        for signal in [libc::SIGKILL, libc::SIGQUIT, libc::SIGABRT] {
+            let delay = delay_before_eintr(uncaught(signal), SyscallKind::PageCacheRead);
+            assert_eq!(delay, Some(Duration::ZERO));
+        }
+        let own = pending_signals(nix::unistd::gettid().as_raw() as u32);
+        assert_eq!(own, Some(PendingSignals::default()));
         assert_eq!(pending_signals(0), None);
     }
 }

@@ -8,6 +8,8 @@ use ebb_client::FileOwner;
 
 /// The capability to ignore modes, as a bit of `CapEff` (`linux/capability.h`).
 const CAP_DAC_OVERRIDE: u64 = 1 << 1;
+/// The capability to act as the owner of any file.
+const CAP_FOWNER: u64 = 1 << 3;
 
 /// Who makes a call.
 #[derive(Debug, PartialEq, Eq)]
@@ -15,13 +17,14 @@ pub(crate) struct Credentials {
     ids: FileOwner,
     /// The supplementary groups, if they are known.
     groups: Option<Vec<u32>>,
-    overrides_modes: bool,
+    /// `CapEff`, or 0 if it is not known to count for each file.
+    capabilities: u64,
 }
 
 impl Credentials {
     /// Only what a request says.
     pub(crate) fn of_request(ids: FileOwner) -> Self {
-        Self { ids, groups: None, overrides_modes: false }
+        Self { ids, groups: None, capabilities: 0 }
     }
 
     /// The credentials of `thread`, which waits for the reply to a request with these `ids`.
@@ -37,9 +40,9 @@ impl Credentials {
         }
         let mut credentials = Self::parse(&read_thread_file(thread, "status")?, ids)?;
         // A capability counts only for files whose ids exist in the thread's user namespace.
-        credentials.overrides_modes &= ["uid_map", "gid_map"]
-            .into_iter()
-            .all(|map| has_all_ids(read_thread_file(thread, map)));
+        if !["uid_map", "gid_map"].into_iter().all(|m| has_all_ids(read_thread_file(thread, m))) {
+            credentials.capabilities = 0;
+        }
         Some(credentials)
     }
 
@@ -52,8 +55,7 @@ impl Credentials {
         };
         let own = FileOwner { uid: *numbers("Uid:")?.get(3)?, gid: *numbers("Gid:")?.get(3)? };
         let capabilities = u64::from_str_radix(field("CapEff:")?.trim(), 16).ok()?;
-        let overrides_modes = capabilities & CAP_DAC_OVERRIDE != 0;
-        (own == ids).then_some(Self { ids, groups: Some(numbers("Groups:")?), overrides_modes })
+        (own == ids).then_some(Self { ids, groups: Some(numbers("Groups:")?), capabilities })
     }
 
     /// Whether a file with this `mode` and `owner` can certainly be opened with `flags`.
@@ -68,7 +70,12 @@ impl Credentials {
             Some(_) => mode,
             None => (mode >> 3) & mode,
         };
-        self.overrides_modes || granted & wanted == wanted
+        self.capabilities & CAP_DAC_OVERRIDE != 0 || granted & wanted == wanted
+    }
+
+    /// Whether the sticky bit certainly doesn't bind the caller.
+    pub(crate) fn overrides_owners(&self) -> bool {
+        self.capabilities & CAP_FOWNER != 0
     }
 }
 

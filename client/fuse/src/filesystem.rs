@@ -98,23 +98,25 @@ impl MountState {
             Operation::Unlink(name) => {
                 let name = name.to_vec();
                 self.start_request(RequestKind::Unlink, reply, async move |s, reply| {
-                    reply.send_empty_result(
-                        "unlink",
-                        s.fs.enoent_if_dir_removed(&[inode], s.fs.unlink(inode, &name).await).await,
-                    );
+                    let uid = s.uid_bound_by_sticky_bit(&[inode], owner, caller_thread_id).await;
+                    let result = s.fs.unlink_as(uid, inode, &name).await;
+                    let result = s.fs.enoent_if_dir_removed(&[inode], result).await;
+                    reply.send_empty_result("unlink", result);
                 });
             }
             Operation::Rmdir(name) => {
                 let name = name.to_vec();
                 self.start_request(RequestKind::Rmdir, reply, async move |s, reply| {
-                    let result =
-                        s.fs.enoent_if_dir_removed(&[inode], s.fs.rmdir(inode, &name).await).await;
+                    let uid = s.uid_bound_by_sticky_bit(&[inode], owner, caller_thread_id).await;
+                    let result = s.fs.rmdir_as(uid, inode, &name).await;
+                    let result = s.fs.enoent_if_dir_removed(&[inode], result).await;
                     s.recache_dentry_if_enotempty(&result, inode, &name).await;
                     reply.send_empty_result("rmdir", result);
                 });
             }
             Operation::Rename { to, flags, name, new_name } => {
-                self.rename(node, name.to_vec(), to, new_name.to_vec(), flags, reply);
+                let (from, to) = ((node, name.to_vec()), (to, new_name.to_vec()));
+                self.rename(from, to, flags, owner, caller_thread_id, reply);
             }
             Operation::Open { flags, clears_setid_bits } => {
                 self.start_request(RequestKind::Open, reply, async move |s, reply| {
@@ -268,6 +270,11 @@ impl MountState {
                     reply.send_empty_result("fsyncdir", s.fs.sync_dir(inode).await);
                 })
             }
+            Operation::Syncfs => {
+                self.start_request(RequestKind::Syncfs, reply, async move |s, reply| {
+                    reply.send_empty_result("syncfs", s.fs.sync_all().await);
+                })
+            }
             // As for root, all is allowed, except to execute a file that has no such bit.
             Operation::Access { mask } => {
                 self.start_request(RequestKind::Getattr, reply, async move |s, reply| {
@@ -415,11 +422,11 @@ impl MountState {
 
     fn rename(
         self: &Arc<Self>,
-        node: u64,
-        name: Vec<u8>,
-        new_node: u64,
-        new_name: Vec<u8>,
+        (node, name): (u64, Vec<u8>),
+        (new_node, new_name): (u64, Vec<u8>),
         flags: u32,
+        caller: FileOwner,
+        thread: u32,
         reply: Reply,
     ) {
         if flags & !(libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE) != 0 {
@@ -431,7 +438,8 @@ impl MountState {
             let moved = s.inode_of_cached_dentry(from, &name).await;
             let moved_back =
                 if is_exchange { s.inode_of_cached_dentry(to, &new_name).await } else { None };
-            let result = s.fs.rename(from, &name, to, &new_name, flags).await;
+            let uid = s.uid_bound_by_sticky_bit(&[from, to], caller, thread).await;
+            let result = s.fs.rename_as(uid, (from, &name), (to, &new_name), flags).await;
             let result = s.fs.enoent_if_dir_removed(&[from, to], result).await;
             if result.is_ok() {
                 s.update_parent_after_rename(node, new_node, &new_name).await;

@@ -61,6 +61,7 @@ mod session;
 mod shim;
 mod stale;
 mod stats;
+mod sticky;
 mod supervisor;
 mod threads;
 mod truncates;

@@ -245,11 +245,11 @@ pub(crate) async fn serve_until_unmounted(
     tokio::select! {
         end = session.wait_for_unmount() => {
             sync_all_and_log_error(fs).await;
-            // The client may still have queued changes, such as newly created small files. Keep
+            // The client may still have queued changes or stuck writes. Keep
             // sending them for a long time, even through an outage: programs have already closed
             // their files, so no system call is left that could report a loss.
             let sent = async {
-                while fs.stats().queued_batches > 0 {
+                while fs.stats().queued_batches + fs.stats().write_buffer_bytes > 0 {
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }
             };

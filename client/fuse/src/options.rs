@@ -1,6 +1,7 @@
 //! The generic options of mount(8), such as `noexec`. `ebb mount` and the CSI driver take them.
 
 use crate::mount::{DEFAULT_MOUNT_FLAGS, MS_NOSYMFOLLOW};
+use ebb_client::ChangeMode;
 use nix::mount::MsFlags;
 
 const NO_FLAGS: MsFlags = MsFlags::empty();
@@ -73,6 +74,8 @@ pub struct GenericMountOptions {
     /// Whether the kernel ignores owners and modes, as with `noperm` of CIFS. The option
     /// `default_permissions` undoes that.
     pub noperm: bool,
+    /// Whether the last of `wsync` and `nowsync` was `wsync`. `None`: neither was given.
+    pub wsync: Option<bool>,
     /// Says which options have no effect, and why.
     pub warnings: Vec<String>,
 }
@@ -80,7 +83,7 @@ pub struct GenericMountOptions {
 impl Default for GenericMountOptions {
     fn default() -> Self {
         let (security_options, warnings) = Default::default();
-        Self { flags: DEFAULT_MOUNT_FLAGS, security_options, noperm: false, warnings }
+        Self { flags: DEFAULT_MOUNT_FLAGS, security_options, noperm: false, wsync: None, warnings }
     }
 }
 
@@ -99,6 +102,10 @@ impl GenericMountOptions {
             self.noperm = option == "noperm";
             return true;
         }
+        if matches!(option, "wsync" | "nowsync") {
+            self.wsync = Some(option == "wsync");
+            return true;
+        }
         if has_prefix(&SECURITY_PREFIXES) {
             self.security_options.push(option.to_owned());
             return true;
@@ -108,9 +115,12 @@ impl GenericMountOptions {
             || IGNORED_OPTIONS.split(' ').any(|name| name == option)
     }
 
-    /// Whether the mount needs the option `wsync`. The kernel makes only writes synchronous, and
-    /// leaves changes of directories to the mount.
-    pub fn implies_wsync(&self) -> bool {
-        self.flags.intersects(MsFlags::MS_SYNCHRONOUS | MsFlags::MS_DIRSYNC)
+    /// The mode that the options ask for. `None`: the default, which is [`ChangeMode::Wsync`]. For
+    /// `sync` the kernel makes only writes synchronous, and leaves creates to the mount.
+    pub fn change_mode(&self) -> Option<ChangeMode> {
+        if self.flags.intersects(MsFlags::MS_SYNCHRONOUS | MsFlags::MS_DIRSYNC) {
+            return Some(ChangeMode::Direct);
+        }
+        self.wsync.map(|wsync| if wsync { ChangeMode::Wsync } else { ChangeMode::Nowsync })
     }
 }

@@ -41,7 +41,7 @@ macro_rules! calls {
 calls! {
     Lookup Getattr Setattr Readlink Mknod Mkdir Unlink Rmdir Symlink Rename Link Open Create Tmpfile
     Read Write Flush Getlk Setlk Release Fsync Opendir Releasedir Readdir Readdirplus Fsyncdir
-    Statfs Fallocate Setxattr Getxattr Listxattr Removexattr
+    Statfs Fallocate Setxattr Getxattr Listxattr Removexattr Syncfs
 }
 
 /// The count and the latencies of the kernel's requests of one kind, such as `lookup`.

@@ -47,8 +47,10 @@ impl MountState {
         };
         let clears_setid_bits =
             io.clears_setid_bits && self.fs.has_setid_bits(io.file_handle).unwrap_or(false);
+        // The kernel does this only for a write through its page cache.
+        let clears_capability = io.is_direct() && self.fs.may_have_capability(io.file_handle);
         let copy = || match io.is_append() {
-            _ if clears_setid_bits || io.needs_sync_before_reply() => Ok(None),
+            _ if clears_setid_bits || clears_capability || io.needs_sync_before_reply() => Ok(None),
             true => {
                 Ok(self.fs.try_append(io.file_handle, data)?.map(|a| (a.offset, a.unsent_segments)))
             }
@@ -85,6 +87,9 @@ impl MountState {
             let written = async {
                 if clears_setid_bits {
                     s.fs.clear_setid_bits(s.fs.getattr(inode).await?).await?;
+                }
+                if clears_capability {
+                    s.fs.clear_capability(io.file_handle).await?;
                 }
                 let at = match copied_at {
                     Some(at) => at,

@@ -24,6 +24,7 @@ mod certificate;
 mod complete;
 mod config;
 mod delete;
+mod encryption;
 mod error;
 mod front;
 mod get;
@@ -53,6 +54,7 @@ mod uploads;
 pub use access::{S3Credentials, is_gateway_access_key};
 pub use config::{GatewayConfig, OidcIssuerConfig};
 pub use login::log_in;
+pub use peers::SESSION_LABEL_PREFIX;
 pub use server::{GatewayEnvironment, GatewayServer, StartError};
 
 /// Locks a mutex, and ignores poisoning: no change of the gateway's tables can stop halfway.

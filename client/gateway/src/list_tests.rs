@@ -31,6 +31,7 @@ fn attr(inode: u64, kind: FileKind, is_dir_without_s3_marker: bool) -> Attr {
         object_lineage,
         is_dirty,
         has_xattrs,
+        has_gaps: false,
         is_in_job_dir,
         volume,
     }

@@ -111,6 +111,7 @@ impl S3RequestHandler {
     ) -> S3Result<CreateMultipartUploadOutput> {
         let (headers, input) = (headers::headers_to_store(&request.headers)?, request.input);
         let path = self.key_to_path(&input.bucket, &input.key)?;
+        self.gateway.check_encryption(&request.headers, &path).await?;
         if path.is_dir_marker {
             return Err(s3_error!(InvalidRequest, "a key that ends in / can have no bytes"));
         }

@@ -27,7 +27,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const UPLOAD_ID_MAC_CONTEXT: &[u8] = b"ebb-gateway-upload";
 /// The text before the first address in the label of a gateway's cluster session. The whole label
 /// is `gateway at <address for S3 clients>, for gateways at <address for other gateways>`.
-const SESSION_LABEL_PREFIX: &str = "gateway at ";
+pub const SESSION_LABEL_PREFIX: &str = "gateway at ";
 const SESSION_LABEL_BEFORE_PEER_ADDRESS: &str = ", for gateways at ";
 
 /// Returns the label of a gateway's session with the cluster. Other gateways find this gateway's

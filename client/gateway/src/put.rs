@@ -258,6 +258,7 @@ impl S3RequestHandler {
         let PutObjectInput { bucket, key, if_match, if_none_match, .. } = request.input;
         let (path, conditions) =
             (self.key_to_path(&bucket, &key)?, WritePreconditions { if_match, if_none_match });
+        self.gateway.check_encryption(&request.headers, &path).await?;
         let (attr, etag, sum) = self.write_object(path, source, headers, conditions).await?;
         let output = PutObjectOutput {
             e_tag: Some(to_s3_etag(etag)),
@@ -279,6 +280,7 @@ impl S3RequestHandler {
         let (from, object) =
             self.open_copy_source(&request.headers, source_conditions!(input)).await?;
         let asked = headers::headers_to_store(&request.headers)?;
+        self.gateway.check_encryption(&request.headers, &path).await?;
         let headers = match input.metadata_directive.as_ref().map(MetadataDirective::as_str) {
             Some(MetadataDirective::REPLACE) => asked,
             _ if from.components == path.components => {

@@ -88,6 +88,7 @@ pub(crate) struct Gateway {
     pub(crate) access: AccessControl,
     pub(crate) bucket_mapper: BucketPathMapper,
     pub(crate) header_cache: ObjectHeaderCache,
+    pub(crate) bucket_encryption: tokio::sync::Mutex<Option<crate::encryption::BucketEncryption>>,
     pub(crate) uploads: Uploads,
     pub(crate) oidc_issuers: OidcIssuers,
     /// Limits the number of requests in progress, and divides that limit fairly among users.
@@ -123,6 +124,7 @@ impl Gateway {
             bucket_mapper: BucketPathMapper::from_backing_bucket_url(&config.bucket)
                 .ok_or_else(no_bucket)?,
             header_cache: ObjectHeaderCache::default(),
+            bucket_encryption: Default::default(),
             uploads: Uploads::new(for_peers),
             oidc_issuers: OidcIssuers::load(config.issuers.clone())?,
             request_limit: FairShareLimit::new(CONNECTIONS_MAX),

@@ -198,9 +198,6 @@ fn reject_attributes(attributes: &Attributes) -> Result<()> {
     }
 }
 
-/// The options for each put. With `sync`, an object's name is durable when its put returns.
-const DURABLE_PUT: WriteOptions = WriteOptions { if_absent: false, if_version: None, sync: true };
-
 #[async_trait]
 impl ObjectStore for EbbtideStore {
     async fn put_opts(
@@ -211,8 +208,8 @@ impl ObjectStore for EbbtideStore {
     ) -> Result<PutResult> {
         reject_attributes(&options.attributes)?;
         let how = match &options.mode {
-            PutMode::Overwrite => DURABLE_PUT,
-            PutMode::Create => WriteOptions { if_absent: true, ..DURABLE_PUT },
+            PutMode::Overwrite => WriteOptions::default(),
+            PutMode::Create => WriteOptions { if_absent: true, ..WriteOptions::default() },
             PutMode::Update(version) => {
                 let version = version.e_tag.as_deref().map(str::parse).transpose();
                 // An etag that is not one of ours can't match the file's version.
@@ -220,7 +217,7 @@ impl ObjectStore for EbbtideStore {
                 let path = location.to_string();
                 let version = version.ok().flatten();
                 let version = version.ok_or(Error::Precondition { path, source: source.into() })?;
-                WriteOptions { if_version: Some(version), ..DURABLE_PUT }
+                WriteOptions { if_version: Some(version), ..WriteOptions::default() }
             }
         };
         let (client, data) = (&self.client, Bytes::from(payload));
@@ -245,7 +242,7 @@ impl ObjectStore for EbbtideStore {
     ) -> Result<Box<dyn MultipartUpload>> {
         reject_attributes(&options.attributes)?;
         self.try_remove_empty_dir_tree(location).await.map_err(put_error_mapper(location))?;
-        let writer = self.client.writer_with(location.as_ref(), DURABLE_PUT).await;
+        let writer = self.client.writer_with(location.as_ref(), WriteOptions::default()).await;
         let writer = Some(Arc::new(writer.map_err(put_error_mapper(location))?));
         Ok(Box::new(Upload { location: location.clone(), writer, next_part_offset: 0 }))
     }
@@ -345,7 +342,8 @@ impl ObjectStore for EbbtideStore {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        let how = WriteOptions { if_absent: options.mode == CopyMode::Create, ..DURABLE_PUT };
+        let how =
+            WriteOptions { if_absent: options.mode == CopyMode::Create, ..WriteOptions::default() };
         match self
             .retry_if_empty_dir_blocks_path(to, || {
                 self.client.copy(from.as_ref(), to.as_ref(), how)

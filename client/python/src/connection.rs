@@ -316,7 +316,14 @@ impl Connection {
             let next = || lock(remaining).next();
             let putter = async || {
                 while let Some((path, data)) = next() {
-                    client.put_parts(path, &[data], WriteOptions::default(), |_| ()).await?;
+                    client
+                        .put_parts(
+                            path,
+                            &[data],
+                            WriteOptions { sync: false, ..WriteOptions::default() },
+                            |_| (),
+                        )
+                        .await?;
                     counter.fetch_add(data.len() as u64, Relaxed);
                 }
                 Ok(())

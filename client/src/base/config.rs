@@ -58,6 +58,20 @@ impl LocalCacheConfig {
     }
 }
 
+/// How a client's changes of names and attributes reach the metadata leader, and when their calls
+/// return. Batches are used only in delegated directories (docs/change/PROTOCOL.md, R143 and R289).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ChangeMode {
+    /// Each change is a request of its own, and is durable when its call returns.
+    #[default]
+    Direct,
+    /// Changes go in batches, and each call waits for its batch. Only the create and the attributes
+    /// of an open file wait for its close instead. This is the default of a mount.
+    Wsync,
+    /// Changes go in batches, and calls return before they are durable.
+    Nowsync,
+}
+
 /// Limits of one [`crate::FileSystem`].
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
@@ -87,13 +101,11 @@ pub struct ClientConfig {
     /// How long a call waits for servers before it fails with EIO. Must be longer than a leader
     /// election and a data node's restart.
     pub call_timeout: Duration,
-    /// Whether the client may queue metadata changes, so that their system calls return before the
-    /// changes are durable. FUSE mounts set this to `true`.
-    ///
-    /// Changes are queued only in a delegated directory, which the metadata leader has given to
-    /// this client for exclusive use. They are creates, closes of small new files, removals,
-    /// renames of files and changes of attributes (docs/change/PROTOCOL.md, R143).
-    pub queues_metadata_changes: bool,
+    /// When creates, closes, removals, renames and changes of attributes are durable.
+    pub change_mode: ChangeMode,
+    /// Whether buffered writes outlast `call_timeout` and the session, so that an outage fails only
+    /// the calls that wait for them (R290). FUSE mounts set this to `true`.
+    pub keeps_writes_in_outage: bool,
     /// Maximum age of the metadata leader's last revalidation of a file against S3. Within this
     /// time, the client may open the file using only cached metadata. After it, an open asks the
     /// leader, so that a change by another S3 writer is noticed.
@@ -123,7 +135,8 @@ impl Default for ClientConfig {
             readahead_window_bytes: 8 << 20,
             readahead_request_bytes: 1 << 20,
             call_timeout: CLUSTER_CALL_TIMEOUT_DEFAULT,
-            queues_metadata_changes: false,
+            change_mode: ChangeMode::Direct,
+            keeps_writes_in_outage: false,
             s3_revalidation_interval: Duration::from_secs(1),
             caches_closed_small_files: true,
             registers_for_shutdown_cleanup: true,

@@ -64,10 +64,13 @@ pub struct ClientStats {
     /// and already reported as successful. If so, later changes and syncs fail.
     #[serde(default)]
     pub has_lost_changes: bool,
-    /// Whether calls such as create, close and rename may return before they are durable. That is
-    /// so in a mount, unless it has the option `wsync`.
+    /// Whether calls such as close and rename may return before they are durable. That is so in a
+    /// mount with the option `nowsync`.
     #[serde(default)]
     pub queues_changes: bool,
+    /// The part of `write_buffer_bytes` that has waited a minute or more for a server.
+    #[serde(default)]
+    pub stuck_write_bytes: u64,
     /// Bytes of readahead data that are in memory now.
     pub read_buffer_bytes: u64,
     /// Bytes of all buffers of a mount together, with their copies in its journal.

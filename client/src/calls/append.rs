@@ -33,7 +33,8 @@ impl FileSystem {
                 // Waits until the write buffer has space, but doesn't keep the reservation:
                 // `try_append` makes its own. If another write takes the space first, the loop runs
                 // again.
-                file.inode.reserve_buffer(data.len()).await?;
+                let end = file.inode.state().size();
+                file.inode.admit_write(end, data.len()).await?;
                 file.inode.release_buffer(data.len());
             }
         }

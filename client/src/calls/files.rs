@@ -436,18 +436,27 @@ impl FileSystem {
     /// nothing for a read-only handle.
     ///
     /// Waits until the data nodes have acknowledged all writes, and the metadata plane has the
-    /// file's new size and times. In a write-through directory, also waits for the flush to S3. For
-    /// a small new file, the bytes may instead just be queued (see the head of `queue/mod.rs`).
-    /// So may appends to a new file (`queued_appends.rs`).
+    /// file's new size and times. In a write-through directory, also waits for the flush to S3. The
+    /// bytes of a small new file go through [the queue](crate::queue). With `Nowsync` the close
+    /// doesn't wait for them, nor for appends to a new file (`queued_appends.rs`).
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
-        if !file.is_open_for_write
-            || file.inode.try_queue_content(ContentQueuedAt::Close).await.unwrap_or(false)
-            || self.try_queue_appends(&file)
-        {
+        if !file.is_open_for_write {
             return Ok(());
         }
-        let committed = Self::sync_file(&file).await;
+        let is_queued =
+            file.inode.try_queue_content(self.content_queued_at_close()).await.unwrap_or(false);
+        let has_queued_appends = !is_queued && self.try_queue_appends(&file);
+        if self.waits_for_queued_changes() {
+            file.inode.wait_for_own_queued_changes().await?;
+        } else if has_queued_appends {
+            return Ok(());
+        }
+        if is_queued {
+            file.inode.state().record_queued_content();
+            return Ok(());
+        }
+        let committed = Self::sync_file(&file, false).await;
         file.peek_write_failure()?;
         committed
     }
@@ -457,9 +466,11 @@ impl FileSystem {
     pub async fn fsync(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         self.state.cluster.queue().lock().report_loss_in_dir(file.inode.id);
-        file.inode.try_queue_content(ContentQueuedAt::Fsync).await?;
+        if file.inode.try_queue_content(ContentQueuedAt::WaitingCall).await? {
+            file.inode.state().record_queued_content();
+        }
         file.inode.sync_queued_content().await?;
-        let mut committed = Self::sync_file(&file).await;
+        let mut committed = Self::sync_file(&file, true).await;
         if committed.is_ok() && file.inode.state().batch_number_carrying_content.is_some() {
             // A concurrent close of another descriptor may have put this small file's bytes into
             // the client's queue of metadata changes, as inline data. The fsync must wait until
@@ -490,7 +501,7 @@ impl FileSystem {
     /// plane; they are sent later.
     pub async fn sync_data(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
-        file.inode.drain_write_buffer().await;
+        file.inode.store_writes().await?;
         file.take_write_failure()
     }
 
@@ -498,14 +509,15 @@ impl FileSystem {
     /// metadata plane. If the file is in a write-through directory, also waits until the file is
     /// flushed to S3.
     #[boxed]
-    async fn sync_file(file: &OpenFile) -> Result<()> {
-        file.inode.drain_write_buffer().await;
-        // A job's temporary file is given up if its only data node is lost, even after an fsync
-        // (R91). This sync must report that loss. Normally the size update to the metadata leader
-        // reveals it. If no update is due, ask the leader whether the file still exists.
+    async fn sync_file(file: &OpenFile, is_fsync: bool) -> Result<()> {
+        let size = file.inode.state().size();
+        file.inode.store_writes().await?;
+        // A file is given up with its only data node, even after an fsync (R24, R91). This sync
+        // must report that loss. Normally the commit reveals it. If none is due, ask the leader
+        // whether the file still exists.
         let must_ask = {
             let state = file.inode.state();
-            state.last_known_attr().is_in_job_dir && !state.has_uncommitted_changes()
+            (is_fsync || state.last_known_attr().is_in_job_dir) && !state.has_uncommitted_changes()
         };
         file.inode.commit_size_and_attrs().await?;
         if must_ask {
@@ -514,6 +526,7 @@ impl FileSystem {
         // After a failed write, the write-through flush to S3 is skipped: the incomplete file would
         // replace a good object.
         file.peek_write_failure()?;
+        file.inode.state().record_confirmed_size(size);
         file.inode.flush_if_write_through().await
     }
 
@@ -534,6 +547,10 @@ impl FileSystem {
             let _ = inode.acquire_leader_handles(self.state.cluster.new_call_deadline()).await;
         }
         inode.drain_write_buffer().await;
+        if let Err(error) = inode.settle_failed_writes(self.state.cluster.new_call_deadline()).await
+        {
+            tracing::error!(inode = inode.id.0, %error, "a failed write may have left zeros");
+        }
         if inode.state().append_lock.is_some()
             && let Err(e) = inode.release_append_lock().await
         {
@@ -544,7 +561,7 @@ impl FileSystem {
             state.is_write_through
                 && state.local_change_count_at_s3_flush != Some(state.local_change_count)
         };
-        let flushed = if must_flush { Self::sync_file(&file).await } else { Ok(()) };
+        let flushed = if must_flush { Self::sync_file(&file, false).await } else { Ok(()) };
         let mut committed = Ok(());
         if self.state.locks.handle_may_hold_locks(inode.id, file.id) {
             // Send the file's new size and times to the metadata plane before releasing the locks.
@@ -624,7 +641,7 @@ impl FileSystem {
         // The cached size may be out of date, so the metadata plane decides whether the file must
         // grow. First send this client's earlier writes and the size that they result in, so that
         // the metadata plane knows the true size.
-        file.inode.drain_write_buffer().await;
+        file.inode.store_writes().await?;
         if file.inode.state().has_uncommitted_changes() {
             file.inode.commit_size_and_attrs().await?;
         }

@@ -3,6 +3,7 @@
 
 use crate::Result;
 use crate::base::budget::BufferReservation;
+use crate::base::config::ChangeMode;
 use crate::base::scale::ScaledSemaphore;
 use crate::base::stats::ClientStats;
 use crate::connection::cluster::Cluster;
@@ -17,6 +18,7 @@ use ebb_metaplane_protocol::query::{DirEntry, StatFs};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
+use futures::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -52,13 +54,15 @@ impl FileSystem {
     /// durable. Returns the first error.
     pub async fn sync_all(&self) -> Result<()> {
         let open: Vec<_> = self.state.open_inodes().values().cloned().collect();
-        let mut first = Ok(());
-        for inode in open {
-            inode.drain_write_buffer().await;
-            let committed = inode.commit_size_and_attrs().await;
-            let failure = inode.state().last_write_error.clone();
-            first = first.and(committed).and(failure.map_or(Ok(()), Err));
-        }
+        let sync = async |inode: &Arc<OpenInode>| {
+            let size = inode.state().size();
+            inode.store_writes_and_commit().await?;
+            let mut state = inode.state();
+            state.last_write_error.clone().map_or(Ok(()), Err)?;
+            state.record_confirmed_size(size);
+            Ok(())
+        };
+        let first = Result::<()>::from_iter(join_all(open.iter().map(sync)).await);
         first.and(self.sync_queued_changes().await)
     }
 
@@ -66,6 +70,7 @@ impl FileSystem {
     pub async fn close(&self) -> Result<()> {
         self.stop_queueing_changes();
         let synced = self.sync_all().await;
+        self.state.stuck_writes.give_up();
         let handles: Vec<u64> = self.state.open_files_by_handle().keys().copied().collect();
         for handle in handles {
             let _ = self.release(FileHandle(handle)).await;
@@ -219,7 +224,9 @@ impl FileSystem {
         if let Some(open) = &open {
             if let Some(size) = set.size {
                 let sets_only_size = set == SetAttr { size: Some(size), ..SetAttr::default() };
-                if !(sets_only_size && open.try_resize_unsent(Resize::To(size))) {
+                // Only a writer's close makes the new size of an unsent file durable.
+                let may_wait = sets_only_size && self.has_own_writer(inode);
+                if !(may_wait && open.try_resize_unsent(Resize::To(size))) {
                     open.truncate(size, set).await?;
                 }
                 return Ok(open.state().effective_attr());
@@ -373,21 +380,43 @@ impl FileSystem {
 
     /// Removes a file or a symbolic link. An open file can still be used.
     pub async fn unlink(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        if self.try_unlink_or_rmdir_locally(parent, name, false).await? {
+        self.unlink_as(None, parent, name).await
+    }
+
+    /// Like [`Self::unlink`]. Fails with EPERM if the sticky bit forbids it to `caller_uid`.
+    pub async fn unlink_as(
+        &self,
+        caller_uid: Option<u32>,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<()> {
+        if caller_uid.is_none() && self.try_unlink_or_rmdir_locally(parent, name, false).await? {
             return Ok(());
         }
-        let removed =
-            self.state.mutate_discarding_reply(Op::Unlink { parent, name: name.to_vec() }).await;
+        let op = Op::Unlink { parent, name: name.to_vec(), caller_uid };
+        let removed = self.state.mutate_discarding_reply(op).await;
         self.state.record_local_unlink();
         removed
     }
 
     /// Removes an empty directory.
     pub async fn rmdir(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        if self.try_unlink_or_rmdir_locally(parent, name, true).await? {
+        self.rmdir_as(None, parent, name).await
+    }
+
+    /// Like [`Self::rmdir`]. Fails with EPERM if the sticky bit forbids it to `caller_uid`.
+    pub async fn rmdir_as(
+        &self,
+        caller_uid: Option<u32>,
+        parent: InodeId,
+        name: &[u8],
+    ) -> Result<()> {
+        if caller_uid.is_none() && self.try_unlink_or_rmdir_locally(parent, name, true).await? {
             return Ok(());
         }
-        self.state.mutate_discarding_reply(Op::Rmdir { parent, name: name.to_vec() }).await
+        self.state
+            .mutate_discarding_reply(Op::Rmdir { parent, name: name.to_vec(), caller_uid })
+            .await
     }
 
     /// Renames; `flags` are `RENAME_NOREPLACE`, `RENAME_EXCHANGE` and `RENAME_KEEP_WRITTEN`.
@@ -399,15 +428,46 @@ impl FileSystem {
         new_name: &[u8],
         flags: u32,
     ) -> Result<()> {
-        let to = NameInDir { dir: new_parent, name: new_name };
-        if self.try_rename_locally(NameInDir { dir: parent, name }, to, flags).await? {
+        self.rename_as(None, (parent, name), (new_parent, new_name), flags).await
+    }
+
+    /// Like [`Self::rename`]. Fails with EPERM if a sticky bit forbids it to `caller_uid`.
+    pub async fn rename_as(
+        &self,
+        caller_uid: Option<u32>,
+        (parent, name): (InodeId, &[u8]),
+        (new_parent, new_name): (InodeId, &[u8]),
+        flags: u32,
+    ) -> Result<()> {
+        let (from, to) =
+            (NameInDir { dir: parent, name }, NameInDir { dir: new_parent, name: new_name });
+        if caller_uid.is_none() && self.try_rename_locally(from, to, flags).await? {
             return Ok(());
         }
+        self.store_writes_before_rename(from).await?;
         let (name, new_name) = (name.to_vec(), new_name.to_vec());
-        let op = Op::Rename { parent, name, new_parent, new_name, flags };
+        let op = Op::Rename { parent, name, new_parent, new_name, flags, caller_uid };
         let renamed = self.state.mutate_discarding_reply(op).await;
         self.state.record_local_unlink();
         renamed
+    }
+
+    /// Makes the bytes of an open file durable before its new name is, as NFS does. Otherwise a
+    /// crash could leave an empty file in place of the one that it replaces.
+    async fn store_writes_before_rename(&self, from: NameInDir<'_>) -> Result<()> {
+        if !self.waits_for_queued_changes() || self.state.open_inodes().is_empty() {
+            return Ok(());
+        }
+        let found = self.lookup(from.dir, from.name).await.ok();
+        match found.and_then(|attr| self.state.find_open_inode(attr.inode)) {
+            Some(open) if !open.state().is_stale => open.store_writes_and_commit().await,
+            _ => Ok(()),
+        }
+    }
+
+    fn has_own_writer(&self, inode: InodeId) -> bool {
+        let files = self.state.open_files_by_handle();
+        files.values().any(|file| file.is_open_for_write && file.inode.id == inode)
     }
 
     /// Returns the file system's used space and its number of inodes, as for statfs(2).
@@ -453,6 +513,7 @@ impl FileSystem {
         let has_lost_changes = queue.losses.has_lost_changes();
         let has_ever_lost_data = queue.losses.has_ever_lost_data();
         drop(queue);
+        let stuck_bytes = self.state.stuck_writes.moved_bytes();
         ClientStats {
             leader_queries: counters.leader_queries.snapshot(),
             leader_changes: counters.metadata_mutations.snapshot(),
@@ -463,10 +524,11 @@ impl FileSystem {
             metadata_hits: leases.hit_count,
             metadata_misses: leases.miss_count,
             recalls: leases.recall_count + counters.delegation_recalls.load(Ordering::Relaxed),
-            write_buffer_bytes: self.state.write_budget.used_bytes() as u64,
+            write_buffer_bytes: (self.state.write_budget.used_bytes() + stuck_bytes) as u64,
+            stuck_write_bytes: stuck_bytes as u64,
             queued_batches,
             has_lost_changes,
-            queues_changes: cluster.config.queues_metadata_changes,
+            queues_changes: cluster.config.change_mode == ChangeMode::Nowsync,
             read_buffer_bytes: self.state.read_budget.used_bytes() as u64,
             all_buffers_bytes: cluster.buffer_memory.used_bytes() as u64,
             buffer_scale: cluster.buffer_scale.get() as u64,

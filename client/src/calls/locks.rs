@@ -63,7 +63,7 @@ impl FileSystem {
         if has_some {
             // First send the buffered writes, and the file's new size and times. The next owner of
             // the lock must see what was written while this owner held it.
-            inode.drain_write_buffer().await;
+            inode.store_writes().await?;
             committed = inode.commit_size_and_attrs().await;
         }
         if lock.mode != LockMode::Unlock {

@@ -6,6 +6,7 @@
 //! queued, and must be sent to the leader directly (docs/change/PROTOCOL.md, R143).
 
 use crate::Result;
+use crate::base::config::ChangeMode;
 use crate::calls::fs::FileSystem;
 use crate::calls::queued_appends::is_tensorboard_log;
 use crate::journal::call::{check_interrupt_before_modifying_fs, run_cancel_safe_interruptible};
@@ -26,7 +27,36 @@ use std::time::Instant;
 
 impl FileSystem {
     pub(crate) fn can_queue_metadata_changes(&self) -> bool {
-        self.state.cluster.config.queues_metadata_changes
+        self.state.cluster.config.change_mode != ChangeMode::Direct
+    }
+
+    /// Whether a call that has queued a change must wait until that is durable (R289).
+    pub(crate) fn waits_for_queued_changes(&self) -> bool {
+        self.state.cluster.config.change_mode == ChangeMode::Wsync
+    }
+
+    pub(crate) fn content_queued_at_close(&self) -> ContentQueuedAt {
+        match self.waits_for_queued_changes() {
+            true => ContentQueuedAt::WaitingCall,
+            false => ContentQueuedAt::QueuedClose,
+        }
+    }
+
+    /// Hands a change by path to the queue, and waits for it unless the mode is `Nowsync`.
+    async fn change_through_queue(
+        &self,
+        target: ChangeTarget<'_>,
+        may_queue: bool,
+        decide: impl FnMut(&mut ClientDelegationTable, MonotonicAndWallTime) -> QueueChangeOutcome,
+    ) -> Result<Enqueued> {
+        let queue = self.state.cluster.queue();
+        let enqueued = queue.try_enqueue(target, may_queue, decide).await?;
+        if let Enqueued::Now(_, batch) = enqueued
+            && self.waits_for_queued_changes()
+        {
+            queue.wait_until_durable(batch).await?;
+        }
+        Ok(enqueued)
     }
 
     /// Creates a directory or a symbolic link locally, and queues the change for the metadata
@@ -53,9 +83,8 @@ impl FileSystem {
         let create = |delegations: &mut ClientDelegationTable, now| {
             delegations.try_queue_create(parent, name, new, now)
         };
-        let queue = self.state.cluster.queue();
-        match queue.try_enqueue(ChangeTarget::EntryOf(parent), may_queue, create).await? {
-            Enqueued::Now(attr) => Ok(Some(attr)),
+        match self.change_through_queue(ChangeTarget::EntryOf(parent), may_queue, create).await? {
+            Enqueued::Now(attr, _) => Ok(Some(attr)),
             Enqueued::BeforeCrash(inode) => self.state.getattr(inode).await.map(Some),
             Enqueued::No => Ok(None),
         }
@@ -90,6 +119,7 @@ impl FileSystem {
             if let QueueChangeOutcome::Queued(attr) = &decided {
                 let inode = self.acquire_new_inode_ref(parent, attr, true);
                 inode.state().is_create_uncommitted = true;
+                inode.state().last_queued_batch = Some(delegations.newest_batch());
                 file = Some(OpenResult { created: true, ..self.add_queued_open(inode, true) });
             }
             decided
@@ -102,7 +132,7 @@ impl FileSystem {
                 let file = Box::pin(self.open(inode, flags)).await?;
                 Ok(Some(OpenResult { created: true, ..file }))
             }
-            Enqueued::Now(_) | Enqueued::No => {
+            Enqueued::Now(..) | Enqueued::No => {
                 Ok(file.map(|file| self.record_open_file_in_journal(file)))
             }
         }
@@ -189,7 +219,7 @@ impl FileSystem {
         // A reader's close leaves the bytes to the writer, which may not have written them all.
         let is_left_to_writer = !file.is_open_for_write && has_other_writer(&inode.state());
         let is_done = is_left_to_writer
-            || inode.try_queue_content(ContentQueuedAt::Close).await.unwrap_or(false);
+            || inode.try_queue_content(self.content_queued_at_close()).await.unwrap_or(false);
         let is_unsent = {
             let delegations = &mut queue.lock().delegations;
             let state = inode.state();
@@ -256,9 +286,9 @@ impl FileSystem {
         let remove = |delegations: &mut ClientDelegationTable, now| {
             delegations.try_queue_remove(parent, name, is_dir, is_open, now)
         };
-        let queue = self.state.cluster.queue();
-        let may_queue = self.can_queue_metadata_changes();
-        Ok(queue.try_enqueue(ChangeTarget::EntryOf(parent), may_queue, remove).await?.is_queued())
+        let (target, may_queue) =
+            (ChangeTarget::EntryOf(parent), self.can_queue_metadata_changes());
+        Ok(self.change_through_queue(target, may_queue, remove).await?.is_queued())
     }
 
     /// Renames a closed file within or between delegated directories locally, and queues the change
@@ -293,7 +323,7 @@ impl FileSystem {
         };
         let target = ChangeTarget::Rename { from, to_dir: to.dir };
         let may_queue = self.can_queue_metadata_changes() && flags & !RENAME_NOREPLACE == 0;
-        Ok(self.state.cluster.queue().try_enqueue(target, may_queue, decide).await?.is_queued())
+        Ok(self.change_through_queue(target, may_queue, decide).await?.is_queued())
     }
 
     /// Changes the mode, owner or times of an inode in a delegated directory locally, and queues
@@ -319,10 +349,9 @@ impl FileSystem {
             }
             decided
         };
-        let queue = self.state.cluster.queue();
         let may_queue = self.can_queue_metadata_changes();
-        match queue.try_enqueue(ChangeTarget::Inode(inode), may_queue, decide).await? {
-            Enqueued::Now(attr) => Ok(Some(attr)),
+        match self.change_through_queue(ChangeTarget::Inode(inode), may_queue, decide).await? {
+            Enqueued::Now(attr, _) => Ok(Some(attr)),
             Enqueued::BeforeCrash(_) | Enqueued::No => Ok(None),
         }
     }

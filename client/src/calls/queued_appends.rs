@@ -4,6 +4,7 @@
 //! 1. The first open is an ordinary one. It brings a handle, a grant and the append lock.
 //! 2. The close sends nothing. It adds the *kept open*, which shares that handle, and belongs to no
 //!    program. So the appended bytes stay in the write buffer, and in the mount's journal.
+//!    Except with `nowsync`, the close then sends them after all, and waits (R289).
 //! 3. Further opens for appending share the handle, too.
 //! 4. When [the queue](crate::queue) says so, the kept open is released like any other. That sends
 //!    the bytes and the commit. The next open begins at step 1.
@@ -61,6 +62,7 @@ impl FileSystem {
                 file: inode.id,
                 kept_open: kept.handle.0,
                 is_due: false,
+                is_durable: self.waits_for_queued_changes(),
             });
             let fs = self.clone();
             self.state.runtime.spawn(async move {
@@ -77,8 +79,8 @@ impl FileSystem {
         let (_, epoch) = self.state.cluster.session.id_and_epoch();
         self.state.cluster.queue().with_possible_log(file, |delegations, _| {
             let kept = self.file(FileHandle(delegations.appends_to_join(file)?.kept_open)).ok()?;
-            let may_queue = kept.inode.state().may_queue_appends(epoch);
-            may_queue.then(|| self.share_handle_of(&kept, epoch))?
+            let may_share = kept.inode.state().may_share_kept_open(epoch);
+            may_share.then(|| self.share_handle_of(&kept, epoch))?
         })
     }
 
@@ -110,7 +112,7 @@ impl FileSystem {
             let _ = self.release(FileHandle(ended.file_handle)).await;
         }
         // The journal doesn't have the directory, so only the file reports a loss again.
-        let appends = QueuedAppends { dir: file, file, kept_open, is_due: true };
+        let appends = QueuedAppends { dir: file, file, kept_open, is_due: true, is_durable: false };
         self.state.cluster.queue().lock().delegations.queued_appends = Some(appends);
         let fs = self.clone();
         Some(self.state.runtime.spawn(async move {

@@ -589,6 +589,7 @@ impl InodeState {
             saved.change_count_at_last_write.max(saved.change_count_at_last_setattr);
         (self.session_epoch_of_file_locks, self.is_stale, self.is_write_through) =
             (saved.session_epoch_of_file_locks, saved.is_stale, saved.is_write_through);
+        self.failed_writes.old_data_end = saved.data_end.unwrap_or(self.failed_writes.old_data_end);
         self.write_failure_count = saved.write_failure_count;
         self.last_write_error =
             (saved.write_failure_count > 0).then_some(ClientError::UnsyncedLost);

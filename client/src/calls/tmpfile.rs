@@ -113,7 +113,7 @@ impl FileSystem {
         let PublishFileOptions { mode, owner: FileOwner { uid, gid }, replace_condition } = new;
         let file = self.writable_file(handle)?;
         let inode = &file.inode;
-        inode.drain_write_buffer().await;
+        inode.store_writes().await?;
         file.peek_write_failure()?;
         let op_of = |commit, handle| {
             let (name, object) = (name.to_vec(), object.cloned().map(Box::new));

@@ -5,11 +5,15 @@
 //! cached attributes say that the file has none. The values of extended attributes are not cached.
 
 use crate::Result;
+use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
+use crate::open::file::FileHandle;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::xattr::{SetXattrCondition, Xattrs, check_name};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
+
+const CAPABILITY_XATTR: &[u8] = b"security.capability";
 
 impl FileSystem {
     /// Returns all extended attributes of an inode, sorted by name.
@@ -53,6 +57,29 @@ impl FileSystem {
     /// Removes an extended attribute. ENODATA if it doesn't exist.
     pub async fn remove_xattr(&self, inode: InodeId, name: &[u8]) -> Result<Attr> {
         self.change_xattr(inode, name, None, SetXattrCondition::Any).await
+    }
+
+    /// Whether the open file may have `security.capability`, which each write must remove.
+    pub fn may_have_capability(&self, handle: FileHandle) -> bool {
+        self.file(handle).is_ok_and(|file| {
+            let state = file.inode.state();
+            let attr = state.last_known_attr();
+            attr.has_xattrs && state.lacks_capability_at != Some(attr.ctime)
+        })
+    }
+
+    /// Removes `security.capability` from the open file, if it has that attribute.
+    pub async fn clear_capability(&self, handle: FileHandle) -> Result<()> {
+        let inode = &self.file(handle)?.inode;
+        let ctime = inode.state().last_known_attr().ctime;
+        if self.xattrs(inode.id).await?.iter().any(|(name, _)| name == CAPABILITY_XATTR) {
+            match self.remove_xattr(inode.id, CAPABILITY_XATTR).await {
+                Ok(_) | Err(ClientError::Fs(FsError::NoAttribute)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        inode.state().lacks_capability_at = Some(ctime);
+        Ok(())
     }
 
     async fn change_xattr(

@@ -89,7 +89,8 @@ impl ClusterLink for ClusterClientState {
         let data = file.data.clone();
         let acknowledged = Box::pin(async move {
             let sequence_guard = self.data_request_sequences.allocate();
-            write_chunk_range(&attempt, 0, data, sequence_guard.request_sequence()).await
+            let (sequence, timeout) = (sequence_guard.request_sequence(), self.config.call_timeout);
+            write_chunk_range(&attempt, 0, data, sequence, timeout).await.map_err(|e| e.error)
         });
         Ok(StagedWriteInFlight { inode, acknowledged })
     }

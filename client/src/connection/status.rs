@@ -1,6 +1,8 @@
 //! Maps each status of a data node to what the client does next (PROTOCOL R1–R27).
 
-use ebb_dataplane_protocol::ReplyStatus;
+use crate::base::error::ClientError;
+use ebb_dataplane_protocol::{NodeId, ReplyStatus};
+use ebb_metaplane_protocol::FsError;
 use std::time::Duration;
 
 /// What to do after a data request whose reply was not `Ok`.
@@ -39,6 +41,47 @@ pub(crate) enum RetryAction {
     /// S3 refuses to let the data node read the file's object. Fail with EACCES now. The string is
     /// the explanation for the user.
     Refused(&'static str),
+}
+
+/// Why a write has not been acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteFailureCause {
+    /// A server has refused it, and would do so again.
+    Refusal,
+    /// This node doesn't serve, so its other writes would wait, too.
+    SilentNode(NodeId),
+    /// The leader or S3 doesn't answer, or the write has to wait for another reason.
+    Outage,
+}
+
+impl WriteFailureCause {
+    pub(crate) fn of_reply(status: ReplyStatus, node: NodeId) -> Self {
+        match retry_action_for_status(status, 0) {
+            Some(RetryAction::Fail) => Self::Refusal,
+            _ if status == ReplyStatus::NoLease => Self::SilentNode(node),
+            _ => Self::Outage,
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct FailedWrite {
+    pub(crate) error: ClientError,
+    pub(crate) cause: WriteFailureCause,
+}
+
+impl FailedWrite {
+    /// `cause` counts only if `error` says that a later attempt may succeed.
+    pub(crate) fn new(error: ClientError, cause: WriteFailureCause) -> Self {
+        let cause = match error {
+            ClientError::WriteLost { .. } | ClientError::Fs(FsError::SessionExpired) => {
+                WriteFailureCause::Outage
+            }
+            _ if error.is_outage() => cause,
+            _ => WriteFailureCause::Refusal,
+        };
+        Self { error, cause }
+    }
 }
 
 /// Pause before a retry, if the data node's reply doesn't ask for a particular pause.

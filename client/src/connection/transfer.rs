@@ -20,7 +20,9 @@ use crate::connection::request::{
     build_data_request_context, build_read_reply, choose_connection_index,
     send_request_with_access_grant, verify_read_reply,
 };
-use crate::connection::status::{RetryAction, retry_action_for_status};
+use crate::connection::status::{
+    FailedWrite, RetryAction, WriteFailureCause, retry_action_for_status,
+};
 use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
 use ebb_dataplane_protocol::checksum::per_block_checksums;
@@ -124,13 +126,15 @@ pub(crate) async fn send_readahead_hint(file: &impl TransferredFile, offset: u64
 }
 
 /// Writes `data` at the file offset `start`; the range must lie in one chunk. Returns the file's
-/// write generation under which the data node has stored the data.
+/// write generation under which the data node has stored the data. Gives up after `timeout` without
+/// progress.
 pub(crate) async fn write_chunk_range(
     file: &impl TransferredFile,
     start: u64,
     data: Bytes,
     request_sequence: Sequence,
-) -> Result<Generation> {
+    timeout: Duration,
+) -> std::result::Result<Generation, FailedWrite> {
     let end = start + data.len() as u64;
     let encoded_block_crcs =
         encode_checksums(&per_block_checksums(start % u64::from(CHUNK_BYTES), &data));
@@ -143,6 +147,15 @@ pub(crate) async fn write_chunk_range(
     if file.is_in_job_dir() {
         t.header_flags = FLAG_JOB_TEMP_FILE_WRITE;
     }
+    (t.timeout, t.deadline) = (timeout, t.began_at + timeout);
+    let written = write_until_acknowledged(&mut t).await;
+    written.map_err(|error| FailedWrite::new(error, t.cause))
+}
+
+async fn write_until_acknowledged(
+    t: &mut ChunkTransfer<'_, impl TransferredFile>,
+) -> Result<Generation> {
+    let (file, start, end) = (t.file, t.start_offset, t.end_offset);
     loop {
         let span = tracing::debug_span!(target: RequestId::LOG_TARGET, "write", request = %t.id());
         let inode = file.inode_id().0;
@@ -182,7 +195,10 @@ struct ChunkTransfer<'a, F> {
     header_flags: u16,
     /// When the transfer began, or when a node last said that it makes progress.
     began_at: Instant,
+    timeout: Duration,
     deadline: Instant,
+    /// Why the transfer is about to fail, if it does.
+    cause: WriteFailureCause,
     /// The state of the wait for free space on the data nodes. `None` until the first `NoSpace`
     /// reply.
     enospc_retry_state: Option<EnospcRetryState>,
@@ -234,7 +250,9 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
             write_payload,
             header_flags: 0,
             began_at,
+            timeout: cluster.config.call_timeout,
             deadline: began_at + cluster.config.call_timeout,
+            cause: WriteFailureCause::Outage,
             enospc_retry_state: None,
             last_refused_grant: None,
             grant_of_unanswered_write: None,
@@ -283,8 +301,7 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
     }
 
     async fn sleep_before_retry(&mut self, pause: Duration, why: String) -> Result<()> {
-        let ClusterClientState { transfer_progress, config, .. } = self.cluster;
-        let postponed = transfer_progress.deadline(self.began_at, config.call_timeout);
+        let postponed = self.cluster.transfer_progress.deadline(self.began_at, self.timeout);
         self.deadline = self.deadline.max(postponed);
         if Instant::now() + pause >= self.deadline {
             return Err(self.transfer_error(why));
@@ -318,6 +335,7 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
     async fn back_off_with_retry_limit(&mut self, why: String) -> Result<()> {
         self.failed_attempt_count += 1;
         if self.failed_attempt_count >= FAILED_ATTEMPTS_MAX {
+            self.cause = WriteFailureCause::Refusal;
             return Err(self.transfer_error(why));
         }
         self.sleep_before_retry(RETRY_DELAY_MIN * (1 << self.failed_attempt_count), why).await
@@ -329,7 +347,7 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
         starts_nodes: bool,
     ) -> Result<Arc<ClusterMap>> {
         let deadline = self.deadline.max(Instant::now() + RETRY_DELAY_MAX);
-        let has_little_time = deadline.time_remaining() < self.cluster.config.call_timeout / 4;
+        let has_little_time = deadline.time_remaining() < self.timeout / 4;
         let ClusterClientState { cluster_map_cache, meta_client, .. } = self.cluster;
         let fetched = cluster_map_cache.refresh(meta_client, map.version, starts_nodes, deadline);
         match (fetched.await, &self.last_failure) {
@@ -415,6 +433,7 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
             }
             let identity =
                 || self.cluster.identity_for_data_node(map.cluster, session, connection_index);
+            self.cause = WriteFailureCause::SilentNode(primary.node);
             let link = match self
                 .cluster
                 .data_node_connections
@@ -453,6 +472,7 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
             match answer {
                 Ok((status, frame, retry)) => {
                     self.grant_of_unanswered_write = None;
+                    self.cause = WriteFailureCause::of_reply(status, primary.node);
                     self.record_progress(status, &frame.header);
                     match retry_action_for_status(status, retry) {
                         None => return Ok((frame, grant)),

@@ -139,6 +139,9 @@ pub(crate) struct OpenInodeRecord {
     /// Whether the buffer has appends or a resize of an unsent file (R271).
     #[rkyv(with = Since<2>)]
     pub(crate) needs_append_lock: bool,
+    /// The offset from which the file may have holes (R291). `None`: it was not written.
+    #[rkyv(with = Since<3>)]
+    pub(crate) data_end: Option<u64>,
 }
 
 /// The journal record of a batch of metadata changes that are queued for the leader. The changes

@@ -78,13 +78,17 @@ impl InodeState {
     /// Whether a close may leave the file's unsent changes to the queue (R272). They must be a few
     /// appends that the cached grant allows, and nothing else may depend on the close.
     pub(crate) fn may_queue_appends(&self, session_epoch: u64) -> bool {
+        self.has_uncommitted_changes() && self.may_share_kept_open(session_epoch)
+    }
+
+    /// Whether an open for appending needs no request, also after a sync or a durable close.
+    pub(crate) fn may_share_kept_open(&self, session_epoch: u64) -> bool {
         let (known, end) = (self.last_known_attr(), self.size());
         let is_granted = self.access_grant.as_ref().is_some_and(|grant| {
             grant.session_epoch == session_epoch && grant.allows_read_or_write_up_to(Some(end))
         });
         self.has_current_append_lock(session_epoch)
             && is_granted
-            && self.has_uncommitted_changes()
             && self.buffer.start_offset().is_none_or(|start| start >= known.size)
             && end - known.size <= QUEUED_APPEND_BYTES_MAX
             && self.session_epoch_of_file_locks.is_none()
@@ -131,7 +135,7 @@ impl OpenInode {
         check_end_offset(offset, data.len())?;
         if state.is_truncating
             || !(is_unsent || state.has_current_append_lock(epoch))
-            || !self.try_reserve_buffer(data.len())
+            || !self.try_admit_write(&state, offset, data.len())
         {
             return Ok(None);
         }
@@ -163,8 +167,7 @@ impl OpenInode {
         // The leader will grant the append lock together with the file's size, and that size must
         // be up to date. So first finish this client's earlier writes, and report the resulting
         // size to the leader.
-        self.drain_write_buffer().await;
-        self.commit_size_and_attrs().await?;
+        self.store_writes_and_commit().await?;
         let (opened, epoch) = self
             .send_op_on_open_file_to_leader(true, deadline, |handle| Op::Append {
                 inode: self.id,

@@ -123,8 +123,9 @@ impl OpenInode {
     /// recorded before this call. Concurrent callers share one request, if it began after all of
     /// them had arrived.
     pub(crate) async fn commit_size_and_attrs(self: &Arc<Self>) -> Result<()> {
-        let wanted = self.state().local_change_count;
         let deadline = self.fs_state.cluster.new_call_deadline();
+        self.settle_failed_writes(deadline).await?;
+        let wanted = self.state().local_change_count;
         let _guard = self.fs_state.cluster.lock_in_call(&self.commit_lock, deadline).await?;
         let covered = {
             let state = self.state();
@@ -298,6 +299,12 @@ impl OpenInode {
     /// new generation number, by which the data nodes tell them from writes before the truncate
     /// (PROTOCOL R11–R17).
     pub(crate) async fn begin_truncate(self: &Arc<Self>, size: u64) -> Result<RunningTruncate<'_>> {
+        let paused = self.pause_writes_and_commits().await?;
+        Ok(RunningTruncate { _expected_etag: Some(self.expect_etag_from_truncate(size)), ..paused })
+    }
+
+    /// Like [`Self::begin_truncate`], for a caller that doesn't know the new size yet.
+    pub(crate) async fn pause_writes_and_commits(self: &Arc<Self>) -> Result<RunningTruncate<'_>> {
         loop {
             self.wait_for_end_of_truncate().await;
             if !std::mem::replace(&mut self.state().is_truncating, true) {
@@ -305,14 +312,10 @@ impl OpenInode {
             }
         }
         let writes = BlockedWrites(self);
-        self.drain_write_buffer().await;
+        self.store_writes().await?;
         let deadline = self.fs_state.cluster.new_call_deadline();
         let commits = self.fs_state.cluster.lock_in_call(&self.commit_lock, deadline).await?;
-        Ok(RunningTruncate {
-            _expected_etag: self.expect_etag_from_truncate(size),
-            _commits: commits,
-            writes,
-        })
+        Ok(RunningTruncate { _expected_etag: None, _commits: commits, writes })
     }
 
     pub(crate) async fn wait_for_end_of_truncate(&self) {
@@ -340,7 +343,7 @@ impl Drop for BlockedWrites<'_> {
 /// after the truncate would set the mtime of an earlier write.
 #[must_use]
 pub(crate) struct RunningTruncate<'a> {
-    _expected_etag: ExpectedEtagGuard<'a>,
+    _expected_etag: Option<ExpectedEtagGuard<'a>>,
     _commits: tokio::sync::MutexGuard<'a, ()>,
     writes: BlockedWrites<'a>,
 }
@@ -365,6 +368,7 @@ impl RunningTruncate<'_> {
         deferred.gid.take_if(|_| set.gid.is_some());
         deferred.mode = deferred.mode.map(|mode| set.mode_after_change(mode, FileKind::File));
         state.update_attr(attr);
+        state.record_truncate(attr.size);
         state.last_truncate_seen_at = Some(Instant::now());
         state.access_grant = None;
         drop(state);

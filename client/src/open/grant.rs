@@ -304,7 +304,14 @@ impl OpenInode {
         self.fs_state.cluster.metadata_cache.evict_open_lease_and_content(&opened.attr);
         let mut state = self.state();
         state.cached_content = None;
-        if opened.object_lineage != state.object_lineage {
+        // Late writes must not land in a file that another client has written anew (R290).
+        let is_late = state.stuck.is_some()
+            || state.access_grant.as_ref().is_some_and(|old| old.session_epoch < epoch);
+        let is_rewritten = self.fs_state.cluster.config.keeps_writes_in_outage
+            && is_late
+            && !state.buffer.is_empty()
+            && opened.last_truncated_generation >= Some(state.generation_at_last_write);
+        if opened.object_lineage != state.object_lineage || is_rewritten {
             state.is_stale = true;
             return Err(ClientError::Stale);
         }

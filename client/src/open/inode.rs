@@ -15,13 +15,16 @@ use crate::metadata_cache::contents::CachedFileContent;
 use crate::open::append::AppendLock;
 use crate::open::buffer::WriteBuffer;
 use crate::open::cached_read::VersionCheck;
+use crate::open::gaps::FailedWrites;
 use crate::open::owners::VersionSinceLock;
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::readahead::ReadaheadBlockCache;
 use crate::open::refresh::OpenFileRefreshState;
 use crate::open::shared::FileSystemState;
+use crate::open::stuck::StuckCount;
 use crate::open::whole_file::ReadCoverage;
 use crate::open::writer::UserWriteBudget;
+use crate::queue::delegations::BatchId;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Lineage};
 use ebb_metaplane_protocol::attr::{Attr, SetAttr, TimeChange, UnixNanos};
@@ -123,7 +126,16 @@ pub(crate) struct InodeState {
     /// was lost. Every fsync must check that, so the field stays set even after the file was opened
     /// at the leader.
     pub(crate) batch_number_carrying_content: Option<u64>,
+    /// The batch with the file's last queued change, until a close has seen that it is durable.
+    pub(crate) last_queued_batch: Option<BatchId>,
     pub(crate) buffer: WriteBuffer,
+    /// The writes that wait for the end of an outage, if there are any.
+    pub(crate) stuck: Option<StuckCount>,
+    pub(crate) failed_writes: FailedWrites,
+    /// The file's write generation, as this client knew it when it accepted its last write.
+    pub(crate) generation_at_last_write: Generation,
+    /// The ctime at which the file was found to have no `security.capability`.
+    pub(crate) lacks_capability_at: Option<UnixNanos>,
     /// The end offsets of acknowledged writes that the client must still report to the metadata
     /// plane, which derives the file's size from them. Each flush to S3 begins a new write
     /// generation, and the map keeps the highest end offset of each generation.
@@ -290,6 +302,11 @@ impl InodeState {
             is_unsent: false,
             needs_append_lock: false,
             batch_number_carrying_content: None,
+            last_queued_batch: None,
+            stuck: None,
+            failed_writes: FailedWrites::new(attr.size),
+            generation_at_last_write: attr.write_generation,
+            lacks_capability_at: None,
             buffer: WriteBuffer::new(segment_bytes, journal_and_inode_key.clone()),
             uncommitted_end_offsets: BTreeMap::new(),
             uncommitted_mtime: None,
@@ -346,6 +363,8 @@ impl InodeState {
             is_stale: self.is_stale,
             is_write_through: self.is_write_through,
             needs_append_lock: self.needs_append_lock,
+            data_end: (!self.buffer.is_empty() || self.local_change_count > 0)
+                .then(|| self.failed_writes.data_end()),
         };
         let record = || ClientJournalRecord::Inode(Box::new(now.clone()));
         match &mut self.journal_record {
@@ -455,7 +474,7 @@ impl InodeState {
     /// Whether this client has not changed the file since it opened it. Only then may a read use
     /// bytes that were cached for the file's version (R170, R248).
     pub(crate) fn may_use_cached_content(&self) -> bool {
-        !self.is_stale && self.local_change_count == 0
+        !self.is_stale && self.local_change_count == 0 && !self.attr.has_gaps
     }
 
     /// Permission bits, with uncommitted changes.
@@ -509,6 +528,7 @@ impl InodeState {
     /// follow anyway.
     pub(crate) fn can_defer_setattr_to_commit(&self) -> bool {
         !self.is_stale
+            && self.stuck.is_none()
             && (self.is_create_uncommitted
                 || self.has_uncommitted_changes()
                 || !self.buffer.is_empty())

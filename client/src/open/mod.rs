@@ -10,6 +10,9 @@
 //! 3. `connection/transfer.rs` sends each buffered range to its primary.
 //! 4. At close or fsync, `commit.rs` reports the new size and times to the metadata plane.
 //!
+//! `stuck.rs` keeps writes through an outage. `gaps.rs` hides the zeros that a refused write
+//! leaves.
+//!
 //! A small new file skips steps 2 to 4: `queued_content.rs` queues its bytes with its metadata.
 //! Until then, `unsent.rs` answers each call on the file from its buffer.
 //!
@@ -24,6 +27,7 @@ pub(crate) mod buffer;
 pub(crate) mod cached_read;
 pub(crate) mod commit;
 pub(crate) mod file;
+pub(crate) mod gaps;
 pub(crate) mod grant;
 pub(crate) mod inode;
 pub(crate) mod open_lease;
@@ -35,6 +39,7 @@ pub(crate) mod readahead;
 pub(crate) mod reader;
 pub(crate) mod refresh;
 pub(crate) mod shared;
+pub(crate) mod stuck;
 pub(crate) mod unsent;
 pub(crate) mod whole_file;
 pub(crate) mod writer;

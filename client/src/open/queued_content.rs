@@ -15,14 +15,16 @@ use crate::queue::delegations::{QueueChangeOutcome, QueuedContentKind};
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
 use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 
-/// The call at which a new file's content may be queued.
+/// The call at which a new file's content may be queued. An empty file stays unsent, so that a
+/// later call can still queue its content: a shell closes one descriptor before it writes through
+/// another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ContentQueuedAt {
-    /// The close of a descriptor. An empty file stays unsent, so that a later close can still queue
-    /// its content. A shell, for example, closes one descriptor before it writes through another.
-    Close,
-    /// Like `Close`, but stages nothing: the caller waits anyway, and must learn of a full node.
-    Fsync,
+    /// A close that returns before the file is durable.
+    QueuedClose,
+    /// An fsync, or a close that waits. It stages nothing, because it must learn of a full node,
+    /// and a silent node must not hold up the queue.
+    WaitingCall,
 }
 
 impl InodeState {
@@ -89,6 +91,14 @@ impl OpenInode {
         synced
     }
 
+    /// Waits until the file's queued create and content are durable (R289).
+    pub(crate) async fn wait_for_own_queued_changes(&self) -> Result<()> {
+        let Some(batch) = self.state().last_queued_batch else { return Ok(()) };
+        self.fs_state.cluster.queue().wait_until_durable(batch).await?;
+        self.state().last_queued_batch.take_if(|last| *last == batch);
+        Ok(())
+    }
+
     /// Adds a small new file's attributes and bytes to the queue of changes for the metadata plane.
     /// Returns `false` if that is not possible. The caller must then write the bytes to the data
     /// nodes, and commit the size.
@@ -105,7 +115,9 @@ impl OpenInode {
         let size = self.state().size();
         let queue = self.fs_state.cluster.queue();
         let kind = match queue.choose_content_kind(self.id, size) {
-            Some(QueuedContentKind::Staged) if call == ContentQueuedAt::Fsync => return Ok(false),
+            Some(QueuedContentKind::Staged) if call == ContentQueuedAt::WaitingCall => {
+                return Ok(false);
+            }
             Some(kind) => kind,
             None => return Ok(false),
         };
@@ -128,8 +140,8 @@ impl OpenInode {
                 self.release_buffer(state.buffer.discard_dirty_segments());
                 // If only the attributes were queued, a later close may queue the content.
                 (state.is_unsent, state.needs_append_lock) = (!has_data, false);
-                state.batch_number_carrying_content =
-                    Some(core.batch_queue.last_created_batch_number());
+                state.batch_number_carrying_content = Some(core.newest_batch().number);
+                state.last_queued_batch = Some(core.newest_batch());
                 state.set_attr_and_clear_pending_changes(attr);
             }
             decided

@@ -87,6 +87,7 @@ impl OpenInode {
         len: u64,
     ) -> Result<Bytes> {
         self.fs_state.open_count_since_last_read.store(0, Relaxed);
+        self.check_for_gap(offset..offset.saturating_add(len)).await?;
         let mut repeats = 0;
         loop {
             let (truncate_before, committed_size, oldest_generation) = {

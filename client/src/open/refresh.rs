@@ -67,7 +67,9 @@ pub(crate) struct OpenFileRefreshState {
     /// The etag that the file will have once the metadata plane has applied this client's pending
     /// write or size change. Any other new etag means that another client has changed the file.
     expected_etag_after_local_write: Option<Etag>,
-    is_cached_data_outdated: bool,
+    pub(super) is_cached_data_outdated: bool,
+    /// Whether another client may have changed the bytes since this one opened the file.
+    pub(super) has_seen_remote_change: bool,
     is_running: bool,
     /// Whether the file's S3 object was replaced or deleted. Then the file needs no more refreshes.
     is_s3_object_replaced_or_deleted: bool,
@@ -79,8 +81,9 @@ impl OpenFileRefreshState {
     /// this client's own change, marks the cached bytes as outdated.
     pub(crate) fn detect_remote_change(&mut self, known: &Attr, new: &Attr) {
         if new.etag != known.etag {
-            self.is_cached_data_outdated |=
-                self.expected_etag_after_local_write.take() != Some(new.etag);
+            let is_remote = self.expected_etag_after_local_write.take() != Some(new.etag);
+            self.is_cached_data_outdated |= is_remote;
+            self.has_seen_remote_change |= is_remote;
         }
     }
 }

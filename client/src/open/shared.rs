@@ -13,6 +13,7 @@ use crate::open::inode::{OpenInode, ServerSideFileHandle};
 use crate::open::owners::FileLockTracker;
 use crate::open::prefetch::BackgroundPrefetch;
 use crate::open::refresh::OpenFileRefresher;
+use crate::open::stuck::StuckWrites;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::Attr;
@@ -50,6 +51,7 @@ pub(crate) struct FileSystemState {
     /// The part of the write buffer that is in short segments on their way to the nodes. Its limit
     /// isn't scaled, because each segment also takes a task, a journal record and a page (R279).
     pub(crate) short_segment_budget: MemoryBudget,
+    pub(crate) stuck_writes: StuckWrites,
     pub(crate) read_budget: MemoryBudget,
     pub(crate) joined_read_permits: Semaphore,
     pub(crate) read_turns: ReadTurns,
@@ -102,6 +104,7 @@ impl FileSystemState {
             runtime: Handle::current(),
             write_budget: write_budget.scaled_by(scale),
             short_segment_budget: MemoryBudget::new(config.write_buffer_bytes),
+            stuck_writes: StuckWrites::new(config, scale),
             read_budget: MemoryBudget::new(config.read_cache_bytes).scaled_by(scale),
             joined_read_permits: Semaphore::new(JOINED_READS_BEYOND_BUDGET_MAX),
             read_turns: ReadTurns::new(),

@@ -6,17 +6,21 @@ use crate::base::begin::poll_inline_then_spawn;
 use crate::base::budget::MemoryBudget;
 use crate::base::config::ClientConfig;
 use crate::base::error::ClientError;
+use crate::connection::status::{FailedWrite, WriteFailureCause};
 use crate::connection::transfer;
 use crate::journal::call::{
     check_interrupt_before_modifying_fs, resent_syscall_write_offset, run_cancel_safe_interruptible,
 };
+use crate::journal::sequence::UnansweredRequestGuard;
 use crate::open::buffer::SegmentId;
 use crate::open::inode::{InodeState, OpenInode};
 use bytes::Bytes;
+use ebb_dataplane_protocol::Generation;
 use ebb_dataplane_protocol::ids::FILE_BYTES_MAX;
+use ebb_rpc::awake;
 use futures::FutureExt;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// A buffered write of up to this many bytes starts its transfer on the calling thread. For a
@@ -27,6 +31,10 @@ const LONG_SEGMENT_BYTES_MIN: usize = 64 << 10;
 
 /// Segments of the write buffer that are ready to be sent, as pairs of file offset and data.
 pub(crate) type SendableWriteSegments = Vec<(u64, Bytes)>;
+
+/// The generation under which a node has stored a segment, and the guard of its sequence number.
+pub(crate) type SegmentResult =
+    (std::result::Result<Generation, FailedWrite>, Option<UnansweredRequestGuard>);
 
 /// Limits one user's part of a client's write buffer and of its writes in flight. One user's writes
 /// may wait indefinitely, for example for space in that user's quota. Without this limit, those
@@ -78,6 +86,20 @@ impl Drop for UnsentWriteSegments {
 }
 
 impl OpenInode {
+    /// Reserves room for a write of `bytes` at `offset`, unless that write would get stuck.
+    pub(crate) fn try_admit_write(&self, state: &InodeState, offset: u64, bytes: usize) -> bool {
+        !self.would_get_stuck(state, offset, bytes) && self.try_reserve_buffer(bytes)
+    }
+
+    /// Waits until [`Self::try_admit_write`] succeeds.
+    pub(crate) async fn admit_write(&self, offset: u64, bytes: usize) -> Result<()> {
+        let admitted = async {
+            self.wait_for_end_of_obstacle(offset, bytes).await?;
+            self.reserve_buffer(bytes).await
+        };
+        self.wait_unless_stuck(Some(offset), admitted).await
+    }
+
     /// Reserves `bytes` in the client's write buffer, and in the user's share of that buffer.
     /// Returns `false`, and reserves nothing, if either is full.
     pub(crate) fn try_reserve_buffer(&self, bytes: usize) -> bool {
@@ -95,7 +117,7 @@ impl OpenInode {
     }
 
     /// Waits for space in the write buffer, and reserves it.
-    pub(crate) async fn reserve_buffer(&self, bytes: usize) -> Result<()> {
+    async fn reserve_buffer(&self, bytes: usize) -> Result<()> {
         let own = self.user_write_budget.get().map(|share| &share.buffer_budget);
         // Wait until both the user's and the client's buffer budget have room, then try again.
         // Nothing is reserved while waiting, so a caller that a signal interrupts leaks no
@@ -134,7 +156,7 @@ impl OpenInode {
         if state.is_stale {
             return Err(ClientError::Stale);
         }
-        if state.is_truncating || !self.try_reserve_buffer(data.len()) {
+        if state.is_truncating || !self.try_admit_write(&state, offset, data.len()) {
             return Ok(None);
         }
         let ready = self.buffer_write(&mut state, offset, data)?;
@@ -159,17 +181,21 @@ impl OpenInode {
     }
 
     async fn write_up_to_one_segment(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
-        self.reserve_buffer(data.len()).await?;
+        let failures_before = self.state().write_failure_count;
+        self.admit_write(offset, data.len()).await?;
         loop {
             let changed = self.write_or_truncate_finished.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
             {
                 let mut state = self.state();
-                if state.is_stale {
+                // After a failure the file may have been cut, and this write would leave a hole.
+                let has_failed = state.write_failure_count > failures_before;
+                let failure = state.last_write_error.clone().filter(|_| has_failed);
+                if let Some(error) = state.is_stale.then_some(ClientError::Stale).or(failure) {
                     drop(state);
                     self.release_buffer(data.len());
-                    return Err(ClientError::Stale);
+                    return Err(error);
                 }
                 if !state.is_truncating {
                     let ready = self.buffer_write(&mut state, offset, data)?;
@@ -192,6 +218,7 @@ impl OpenInode {
     ) -> Result<SendableWriteSegments> {
         check_interrupt_before_modifying_fs().inspect_err(|_| self.release_buffer(data.len()))?;
         state.record_write_syscall(offset);
+        state.generation_at_last_write = state.last_known_attr().write_generation;
         let grown = state.buffer.write(offset, data, Instant::now());
         state.record_write_time(crate::base::now());
         // A write sets the mtime to now. So discard the mtime from an earlier `utimes` that has not
@@ -219,9 +246,34 @@ impl OpenInode {
         }
     }
 
+    /// Tries for `timeout` to store the segment at `start`. Also returns the guard of its sequence
+    /// number, if it has got one. Keep that until the result is in the journal.
+    pub(crate) async fn try_store_segment(
+        &self,
+        start: u64,
+        data: &Bytes,
+        timeout: Duration,
+    ) -> SegmentResult {
+        // The first grant may wait for the queue. A sequence number that stayed unanswered
+        // meanwhile could fill a node's window, and so block the queue's own writes (R254).
+        let (end, deadline) = (start + data.len() as u64, awake::Instant::now() + timeout);
+        let granted = self.get_or_request_grant(Some(end), None, deadline).await;
+        let sequences = &self.fs_state.cluster.data_request_sequences;
+        let guard = self.state().buffer.assign_request_sequence(start, sequences);
+        let sequence = guard.request_sequence();
+        let result = match granted {
+            Ok(_) => {
+                transfer::write_chunk_range(self, start, data.clone(), sequence, timeout).await
+            }
+            Err(error) => Err(FailedWrite::new(error, WriteFailureCause::Outage)),
+        };
+        (result, Some(guard))
+    }
+
     async fn send_segment_to_node(self: Arc<Self>, start: u64, data: Bytes) {
         let (end, short_bytes) = (start + data.len() as u64, bytes_if_short_segment(data.len()));
-        let (result, sequence_guard) = {
+        let config = &self.fs_state.cluster.config;
+        let (mut result, mut sequence_guard) = {
             // The result of `acquire` can be ignored: it fails only on a closed semaphore.
             let _own = match self.user_write_budget.get() {
                 Some(share) => Some(share.write_request_permits.acquire().await),
@@ -234,21 +286,21 @@ impl OpenInode {
                 true => None,
                 false => Some(self.fs_state.write_request_permits.acquire().await),
             };
-            // The first grant may wait for the queue. A sequence number that stayed unanswered
-            // meanwhile could fill a node's window, and so block the queue's own writes (R254).
-            let deadline = self.fs_state.cluster.new_call_deadline();
-            let granted = self.get_or_request_grant(Some(end), None, deadline).await;
-            let sequence_guard = self
-                .state()
-                .buffer
-                .assign_request_sequence(start, &self.fs_state.cluster.data_request_sequences);
-            let sequence = sequence_guard.request_sequence();
-            let result = match granted {
-                Ok(_) => transfer::write_chunk_range(&*self, start, data, sequence).await,
-                Err(error) => Err(error),
-            };
-            (result, sequence_guard)
+            let obstacle = self.obstacle_at(&self.state(), start).filter(|_| !was_in_flight);
+            match obstacle {
+                Some(failure) => (Err(failure), None),
+                None => self.try_store_segment(start, &data, config.call_timeout).await,
+            }
         };
+        if config.keeps_writes_in_outage
+            && let Err(failure) = &result
+            && failure.cause != WriteFailureCause::Refusal
+        {
+            drop(sequence_guard);
+            (result, sequence_guard) =
+                Box::pin(self.store_stuck_segment(start, &data, failure)).await;
+        }
+        let has_failed = result.is_err();
         let (completed, freed, ready) = {
             let mut state = self.state();
             // Drops the readahead blocks of this range. They may predate the write, and from now on
@@ -260,10 +312,12 @@ impl OpenInode {
                     *known = end.max(*known);
                     state.record_uncommitted_change();
                     state.change_count_at_last_write_ack = state.local_change_count;
+                    state.record_stored_range(start..end);
                 }
-                Err(e) => {
-                    tracing::error!(inode = self.id.0, start, end, error = %e, "a write has failed");
-                    state.record_write_failure(e);
+                Err(FailedWrite { error, .. }) => {
+                    tracing::error!(inode = self.id.0, start, end, %error, "a write has failed");
+                    state.record_write_failure(error);
+                    state.record_failed_range(start..end);
                 }
             }
             // Journal the write's result (its end offset, or its failure) before the written bytes
@@ -282,9 +336,25 @@ impl OpenInode {
         self.release_buffer(completed);
         self.fs_state.read_budget.release(freed as usize);
         self.write_or_truncate_finished.notify_waiters();
+        if has_failed {
+            // After an error, the next sync or close tries again.
+            let _ = self.settle_failed_writes(self.fs_state.cluster.new_call_deadline()).await;
+        }
     }
 
-    /// Sends everything written so far, and waits until it is acknowledged or has failed.
+    /// Like [`Self::drain_write_buffer`], for a program's call. Fails if writes are stuck (R290).
+    pub(crate) async fn store_writes(self: &Arc<Self>) -> Result<()> {
+        self.wait_unless_stuck(None, self.drain_write_buffer().map(Ok)).await
+    }
+
+    /// Makes all that was written so far durable, with the file's size and times.
+    pub(crate) async fn store_writes_and_commit(self: &Arc<Self>) -> Result<()> {
+        self.store_writes().await?;
+        self.commit_size_and_attrs().await
+    }
+
+    /// Sends everything written so far, and waits until it is acknowledged or has failed. In a
+    /// mount, that lasts as long as an outage does.
     pub(crate) async fn drain_write_buffer(self: &Arc<Self>) {
         let (last_segment, ready): (SegmentId, _) = {
             let mut state = self.state();
@@ -303,7 +373,7 @@ impl OpenInode {
     }
 }
 
-fn bytes_if_short_segment(len: usize) -> usize {
+pub(crate) fn bytes_if_short_segment(len: usize) -> usize {
     if len < LONG_SEGMENT_BYTES_MIN { len } else { 0 }
 }
 

@@ -46,7 +46,7 @@ impl ChangeQueue<'_> {
             }
         };
         let _ = tokio::time::timeout(BATCH_SEND_DELAY_MAX, awaited).await;
-        self.lock().delegations.queued_appends.iter_mut().for_each(|all| all.is_due = true);
+        self.make_appends_due();
     }
 
     /// Ends the queued appends, and wakes what waits for them. After an error they count as lost.
@@ -54,11 +54,19 @@ impl ChangeQueue<'_> {
         let mut state = self.lock();
         if let (Some(appends), Err(error)) = (state.delegations.queued_appends.take(), sent) {
             state.delegations.forget_possible_log(appends.file);
-            state.record_loss_in([appends.dir, appends.file], error);
+            if !appends.is_durable {
+                state.record_loss_in([appends.dir, appends.file], error);
+            }
         }
         drop(state);
         self.shared.appends_changed_notify.notify_waiters();
         self.shared.delegation_returner_wakeup.notify_one();
+    }
+
+    /// Has the kept open released at once.
+    pub(super) fn make_appends_due(self) {
+        self.lock().delegations.queued_appends.iter_mut().for_each(|all| all.is_due = true);
+        self.shared.appends_changed_notify.notify_waiters();
     }
 
     /// Has the queued appends sent at once, unless they belong to the file `except`. Returns a
@@ -70,7 +78,7 @@ impl ChangeQueue<'_> {
         let awaited = {
             let mut state = self.lock();
             let appends = state.delegations.queued_appends.as_mut();
-            let appends = appends.filter(|appends| Some(appends.file) != except)?;
+            let appends = appends.filter(|all| !all.is_durable && Some(all.file) != except)?;
             appends.is_due = true;
             appends.kept_open
         };

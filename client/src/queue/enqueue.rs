@@ -3,7 +3,7 @@
 
 use crate::Result;
 use crate::journal::call::{Syscall, check_interrupt_before_modifying_fs, run_interruptible};
-use crate::queue::delegations::{MonotonicAndWallTime, QueueChangeOutcome};
+use crate::queue::delegations::{BatchId, MonotonicAndWallTime, QueueChangeOutcome};
 use crate::queue::state::{ChangeQueue, ClientDelegationTable, QueueState};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::Attr;
@@ -38,7 +38,7 @@ impl ChangeTarget<'_> {
 /// Whether a call's change is in the queue.
 pub(crate) enum Enqueued {
     /// It is now. These are the attributes of the inode that was created, changed or removed.
-    Now(Attr),
+    Now(Attr, BatchId),
     /// The mount's previous server process has queued it, and died before its reply. This is the
     /// inode that was created, renamed or removed. Never the result for [`ChangeTarget::Inode`].
     BeforeCrash(InodeId),
@@ -101,8 +101,13 @@ impl ChangeQueue<'_> {
             return Ok(Enqueued::No);
         }
         loop {
-            match self.try_enqueue_once(target, &mut decide) {
-                QueueChangeOutcome::Queued(attr) => return Ok(Enqueued::Now(attr)),
+            let (outcome, newest_batch) = {
+                let mut state = self.lock();
+                let outcome = self.try_enqueue_once(&mut state, target, &mut decide);
+                (outcome, state.delegations.newest_batch())
+            };
+            match outcome {
+                QueueChangeOutcome::Queued(attr) => return Ok(Enqueued::Now(attr, newest_batch)),
                 QueueChangeOutcome::SendToLeader => return Ok(Enqueued::No),
                 QueueChangeOutcome::RetryAfterBatch(batch) => {
                     let inode = target.inode();
@@ -138,17 +143,17 @@ impl ChangeQueue<'_> {
 
     fn try_enqueue_once(
         self,
+        state: &mut QueueState,
         target: ChangeTarget<'_>,
         decide: impl FnOnce(&mut ClientDelegationTable, MonotonicAndWallTime) -> QueueChangeOutcome,
     ) -> QueueChangeOutcome {
         let inode = target.inode();
-        let mut state = self.lock();
         let monotonic = Instant::now();
         state.report_loss_in_dir(inode);
         let can_queue = !state.losses.has_lost_changes()
             && !state.is_stopping
             && state.delegations.is_under_delegation(inode);
-        if !can_queue || self.delegation_time_left(&mut state, inode).is_none() {
+        if !can_queue || self.delegation_time_left(state, inode).is_none() {
             return QueueChangeOutcome::SendToLeader;
         }
         if state.is_in_flight_batch_older_than(BATCH_REPLY_BACKPRESSURE_THRESHOLD) {
@@ -171,7 +176,7 @@ impl ChangeQueue<'_> {
         {
             pending.modified_temporary_dirs.insert(pending.last_changed_dir);
         }
-        self.start_tasks(&mut state);
+        self.start_tasks(state);
         decided
     }
 

@@ -1,8 +1,9 @@
 //! The queue of changes in delegated directories.
 //!
 //! The leader can *delegate* a directory to this client (R49). The client then decides changes
-//! there by itself, answers the program at once, and sends the changes later, in order, in
-//! *batches* (R143). The rules are in docs/change/PROTOCOL.md.
+//! there by itself, and sends them in order, in *batches* (R143). By default each close and each
+//! change by path waits for its batch (R289). With `nowsync` it returns at once. The rules are in
+//! docs/change/PROTOCOL.md.
 //!
 //! # The path of a create and a close
 //!
@@ -16,19 +17,19 @@
 //! 3. **Keep** (`pending.rs`). The metadata cache drops what the change makes stale. A mount copies
 //!    the change to its journal (`journal.rs`). Now the create returns.
 //! 4. **Close.** The file's size and bytes take steps 1 to 3, too. Up to 16 KiB are *inline data*,
-//!    in the batch itself (R142). Up to 1 MiB are *staged*: they stay beside the batch (R252).
+//!    in the batch itself (R142). With `nowsync`, up to 1 MiB are *staged* beside the batch (R252).
 //!    Before that, the file is *unsent*, and its buffer answers each call (`open/unsent.rs`).
-//! 5. **Send** (`sender.rs`). Within 0.2 s, but behind the batch before it, a task takes the batch.
+//! 5. **Send** (`sender.rs`). When a call waits, or within 0.2 s, a task takes the next batch.
 //!    It writes the staged files to the nodes (`staging.rs`), and sends the batch as one log entry.
 //!    The reply frees the copies of step 3, and wakes the calls that wait (`wait.rs`).
 //! 6. **Return** (`returns.rs`). An idle or recalled delegation goes back, behind its changes.
 //!
 //! # What a close waits for
 //!
-//! - If the file's bytes join the queue: for nothing, so the file is not durable yet. It waits for
-//!   a batch's reply if the queue is full, or that batch is 100 ms old or asks for a delegation.
+//! - If the file's bytes join the queue: for their batch, which usually has the create, too. With
+//!   `nowsync` only if the queue is full, or a batch is 100 ms old or asks for a delegation.
 //! - If they can't: for the batch with the create, the nodes' replies, and the leader to record the
-//!   size. In a write-through directory also for S3. They can't if the file is above 1 MiB, the
+//!   size. In a write-through directory also for S3. They can't if the file is too large, the
 //!   leader knows it to be open, the delegation ends, or a node is known to be down or filling up.
 //!
 //! An fsync always waits until all queued changes are durable. `wait.rs` lists all waits.

@@ -19,7 +19,7 @@ impl ChangeQueue<'_> {
     /// return them.
     pub(crate) fn handle_recalls(self, shard: u8, dirs: &[InodeId]) {
         if !dirs.is_empty() {
-            drop(self.expedite_appends(None));
+            self.make_appends_due();
             let mut state = self.lock();
             dirs.iter().for_each(|dir| state.delegations.handle_recall(shard, *dir));
             state.has_pending_delegation_recall = true;

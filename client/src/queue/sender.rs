@@ -1,7 +1,7 @@
 //! The background task that sends the batches to the leader, in order and one at a time. It runs
 //! only while the queue has batches.
 //!
-//! Programs already have the results of these changes, so an outage, a new leader or an expired
+//! Programs may already have the results of these changes, so an outage, a new leader or an expired
 //! session only repeats a batch. The log applies it once (docs/change/PROTOCOL.md, R165).
 
 use crate::Result;
@@ -218,6 +218,11 @@ impl ChangeQueue<'_> {
         state.in_flight_batch_sent_at = None;
         state.batch_auth_error = None;
         state.may_writes_wait = reply.as_ref().is_some_and(|reply| reply.may_writes_wait);
+        if taken.session != self.connection.session_id() {
+            let number = taken.batch_number;
+            let run = state.late_batches.take().filter(|late| late.end() + 1 == number);
+            state.late_batches = Some(run.map_or(number, |late| *late.start())..=number);
+        }
         state.delegations.handle_batch_reply(taken, reply, sent, now);
         if let Err(error) = result {
             // The change batch has failed. Drop all batches that are queued behind it, too, because

@@ -17,6 +17,7 @@ use crate::queue::sender::run_batch_sender;
 use ebb_metaplane_protocol::batch::{BATCH_BYTES_WITH_TOKEN_AUTH_MAX, CHANGE_BATCH_BYTES_MAX};
 use ebb_rpc::LogLimiter;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -53,6 +54,8 @@ pub(crate) struct QueueState {
     /// leader. The reply then doesn't reflect these changes, but may have been cached. So while
     /// this is set, the metadata cache is cleared each time a change batch ends.
     pub(super) has_request_bypassed_queue: bool,
+    /// The latest run of batches that were answered after the end of their session.
+    pub(super) late_batches: Option<RangeInclusive<u64>>,
     /// The client is about to end, and queues no more changes.
     pub(super) is_stopping: bool,
 }
@@ -71,7 +74,8 @@ impl QueueState {
     /// appends count as one.
     pub(crate) fn unanswered_batch_count(&self) -> usize {
         let batches = self.pending_batches().values().filter(|b| !b.changed_items.is_empty());
-        batches.count() + usize::from(self.delegations.queued_appends.is_some())
+        batches.count()
+            + usize::from(self.delegations.queued_appends.is_some_and(|all| !all.is_durable))
     }
 
     /// Whether a change batch is in flight, and has had no reply for longer than `time`.
@@ -129,6 +133,7 @@ impl SharedQueue {
             has_pending_delegation_recall: false,
             batch_auth_error: None,
             has_request_bypassed_queue: false,
+            late_batches: None,
             is_stopping: false,
         };
         Self {

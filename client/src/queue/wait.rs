@@ -2,21 +2,23 @@
 //!
 //! | the call | waits for |
 //! |---|---|
-//! | a queued change, such as a create or the close of a small new file | nothing, unless the queue is full, or its batch in flight is 100 ms old or asks for a delegation: then for the reply to that batch (`enqueue.rs`) |
+//! | a queued change by path, and the close of a new file | its batch ([`ChangeQueue::wait_until_durable`]), except with `nowsync` |
+//! | the create of an open file; with `nowsync` each queued change | nothing, unless the queue is full, or its batch in flight is 100 ms old or asks for a delegation: then for the reply to that batch (`enqueue.rs`) |
 //! | a change that asks for a delegation | the reply to the batch with that request (`enqueue.rs`) |
 //! | an fsync, and a change that is sent directly | all queued changes. It fails if one was lost ([`ChangeQueue::sync`]) |
 //! | an open, a request for a grant, a query | all queued changes ([`ChangeQueue::wait_for_queued_batches`]). A query that they don't affect passes them (R255) |
 //! | the close of a file whose bytes can't be queued | the queue, as the open and the commit that it sends do, and the data nodes (`FileSystem::flush`) |
-//! | each change, queued or not, and each fsync | also the queued appends (`appends.rs`) |
+//! | each change, queued or not, and each fsync | with `nowsync`, also the queued appends (`appends.rs`) |
 //!
 //! When a batch has had no reply for a second, the queue is *stalled*. Requests to other shards
 //! then pass it. So do grants of files that it doesn't change, if it waits for nodes (R143, R254).
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::queue::delegations::BatchId;
 use crate::queue::sender::is_sender_task;
 use crate::queue::state::{ChangeQueue, QueueState};
-use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::{InodeId, RequestId};
 use ebb_metaplane_protocol::Op;
 use ebb_rpc::awake;
 use std::time::Duration;
@@ -77,6 +79,24 @@ impl ChangeQueue<'_> {
     /// changes must not be applied without it.
     pub(crate) async fn sync(self, deadline: awake::Instant) -> Result<()> {
         self.sync_except_appends_to(None, deadline).await
+    }
+
+    /// Sends `batch` at once, and waits until it is durable (R289). After an error the batch stays
+    /// in the queue, so its changes may still happen.
+    pub(crate) async fn wait_until_durable(self, batch: BatchId) -> Result<()> {
+        let deadline = self.connection.new_call_deadline();
+        Box::pin(self.wait_for_batch_reply(batch.number, |_| true, deadline)).await?;
+        let state = self.lock();
+        if state.losses.is_batch_lost(batch.number) {
+            return Err(ClientError::ChangesLost(
+                "the leader has dropped this call's batch".into(),
+            ));
+        }
+        // A late change gives way to those of other clients, and the reply doesn't say so (R166).
+        match state.late_batches.as_ref().is_some_and(|late| late.contains(&batch.number)) {
+            true => Err(ClientError::OutcomeLost(RequestId::without_sequence(batch.session))),
+            false => Ok(()),
+        }
     }
 
     /// Like [`Self::sync`], before `op` is sent. A commit or a truncate passes the queued appends

@@ -1,7 +1,7 @@
 //! A whole cluster in this process, with real parts only: the embedded S3 server, one metadata
 //! server, and data nodes on files in a temporary directory.
 
-use ebb_client::{ClientConfig, Cluster, FileSystem};
+use ebb_client::{ChangeMode, ClientConfig, Cluster, FileSystem};
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::{ClusterId, CoreId, CoreRef, NodeId, NodeState, PgId, SessionId};
 use ebb_local_s3::{EmbeddedServer, ServerConfig};
@@ -233,7 +233,7 @@ impl TestCluster {
 
     /// The same for a client that queues its changes, as a mount does. It has its lease already.
     pub(crate) async fn queueing_fs(&self, label: &str) -> FileSystem {
-        let config = ClientConfig { queues_metadata_changes: true, ..ClientConfig::default() };
+        let config = ClientConfig { change_mode: ChangeMode::Nowsync, ..ClientConfig::default() };
         let fs = FileSystem::new(&self.connect_with(label, config).await);
         until("the root is remembered", || async {
             let before = fs.cluster().metadata_cache_stats().hit_count;

@@ -44,6 +44,8 @@ pub enum ProtocolChange {
     UserTableIsSigned,
     /// A dump may be loaded over names that the cluster has imported from its bucket by itself.
     LoadReplacesImportedNames,
+    /// A file's attributes say whether a failed write has left a gap in it (R291).
+    InodeShowsGaps,
 }
 
 impl ProtocolChange {
@@ -66,7 +68,7 @@ impl ProtocolChange {
             | Self::AbandonPairsOldAndNewInode
             | Self::BucketLossIsLogged
             | Self::UserTableIsSigned => ProtocolVersion(2),
-            Self::LoadReplacesImportedNames => ProtocolVersion(3),
+            Self::LoadReplacesImportedNames | Self::InodeShowsGaps => ProtocolVersion(3),
         }
     }
 

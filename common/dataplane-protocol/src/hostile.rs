@@ -350,6 +350,7 @@ fn controls() -> Vec<Vec<u8>> {
             ports: vec![1, 2],
             capacity_bytes: 9,
             zone: String::new(),
+            machine_id: 0,
         }],
         default_pool_size: 0,
         pgs: vec![PgEntry {

@@ -3,7 +3,7 @@
 //! metadata plane commits the map with a version, and all others only read it. They keep their copy
 //! current with a [`ClusterMapUpdate`], which has only what has changed.
 
-use crate::codec::SinceEarly2;
+use crate::codec::{Since, SinceEarly2};
 use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -76,6 +76,11 @@ pub struct NodeInfo {
     #[rkyv(with = SinceEarly2)]
     #[serde(default)]
     pub zone: String,
+    /// Equal for the nodes that run on one kernel, also in containers. It changes at a reboot. 0 if
+    /// it is not known.
+    #[rkyv(with = Since<3>)]
+    #[serde(skip)]
+    pub machine_id: u64,
 }
 
 /// Where a node keeps its data. The medium is encoded in the identity of the node's store, so it

@@ -251,6 +251,8 @@ pub enum AdminCall {
     },
     /// Lists the tokens that have sessions, and the revoked ids. Reply [`AdminReply::Tokens`].
     Tokens(#[rkyv(with = Needs<2>)] ()),
+    /// Makes closed files and deletes due at once, for a few seconds (R292). Reply `Done`.
+    SuspendFlushDelay(#[rkyv(with = Needs<3>)] ()),
 }
 
 impl AdminCall {
@@ -628,6 +630,11 @@ pub struct ClusterStatus {
     /// The kept paths, sorted.
     #[rkyv(with = Since<2>)]
     pub kept: Vec<crate::keep::KeptStatus>,
+    /// Each bucket's directory, and the encryption that its new objects ask for, or "". The first
+    /// bucket comes first, with the directory "".
+    #[rkyv(with = Since<3>)]
+    #[serde(skip)]
+    pub sse_by_bucket_dir: Vec<(String, String)>,
 }
 
 /// Request counters of the whole cluster, since the current leader was elected. They include the

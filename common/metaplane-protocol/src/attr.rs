@@ -1,6 +1,7 @@
 //! Attributes of an inode.
 
 use crate::object::Etag;
+use ebb_dataplane_protocol::codec::Since;
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -168,6 +169,9 @@ pub struct Attr {
     /// The volume that contains the inode. When an existing directory becomes a volume, the inodes
     /// below it are updated in the background, and show their old volume id until then.
     pub volume: VolumeId,
+    /// Whether the file has the attribute [`crate::xattr::GAPS_XATTR`].
+    #[rkyv(with = Since<3>)]
+    pub has_gaps: bool,
 }
 
 impl Attr {
@@ -189,6 +193,7 @@ impl Attr {
             object_lineage: Default::default(),
             is_dirty: false,
             has_xattrs: false,
+            has_gaps: false,
             is_in_job_dir: false,
             etag: Default::default(),
             is_dir_without_s3_marker: false,

@@ -240,6 +240,8 @@ fn requests() -> Vec<Vec<u8>> {
             open: op::OpenMode { write: true, is_reclaim: true, ..Default::default() },
         }),
         Request::Admin(AdminCall::Tokens(())),
+        Request::Admin(AdminCall::SuspendFlushDelay(())),
+        Request::Shard(crate::shards::ShardCall::SuspendFlushDelay(())),
         Request::Admin(AdminCall::Change(user_table::UserTableChange::RevokeToken("a".into()))),
         Request::Admin(AdminCall::Change(user_table::UserTableChange::RestoreToken("a".into()))),
     ]

@@ -20,9 +20,9 @@ pub const JOBS_MAX: usize = 1_024;
 /// How long the leader waits, after an unreachable node's lease has ended, before it gives up the
 /// temporary job files on that node. In ms.
 ///
-/// The lease ends 3.5 s after the node's last heartbeat, so the files are given up after 10 s of
-/// silence.
-pub const LOST_NODE_JOB_FILE_GRACE_MS: u64 = 6_500;
+/// The lease ends 3.5 s after the node's last heartbeat, so the files are given up after five
+/// minutes of silence.
+pub const LOST_NODE_JOB_FILE_GRACE_MS: u64 = 296_500;
 /// Maximum length of a job's label in bytes. A label has letters, digits, `.`, `_` and `-`.
 pub const JOB_LABEL_BYTES_MAX: usize = 64;
 /// Marks a job (a temporary directory) that serves as the inline volume of a Kubernetes pod: the

@@ -68,6 +68,9 @@ pub enum NodeCall {
         /// The zone in the node's configuration, or empty.
         #[rkyv(with = SinceEarly2)]
         zone: String,
+        /// As in [`NodeInfo::machine_id`](ebb_dataplane_protocol::NodeInfo::machine_id).
+        #[rkyv(with = Since<3>)]
+        machine_id: u64,
     },
     /// A data node's periodic heartbeat. Renews the lease that allows the node to serve its
     /// placement groups. Reply `Lease`. Fails with `NotSupported` unless the node's program

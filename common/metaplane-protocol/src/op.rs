@@ -122,6 +122,9 @@ pub enum Op {
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
+        /// A user who may remove or replace only its own names in a sticky directory (R293).
+        #[rkyv(with = Since<3>)]
+        caller_uid: Option<u32>,
     },
     /// Removes an empty directory. Reply [`OpReply::Done`].
     Rmdir {
@@ -129,6 +132,9 @@ pub enum Op {
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
+        /// A user who may remove or replace only its own names in a sticky directory (R293).
+        #[rkyv(with = Since<3>)]
+        caller_uid: Option<u32>,
     },
     /// Renames a file or directory. Reply [`OpReply::Done`].
     ///
@@ -146,6 +152,9 @@ pub enum Op {
         new_name: EntryName,
         /// A combination of [`RENAME_NOREPLACE`], [`RENAME_EXCHANGE`] and [`RENAME_KEEP_WRITTEN`].
         flags: u32,
+        /// A user who may remove or replace only its own names in a sticky directory (R293).
+        #[rkyv(with = Since<3>)]
+        caller_uid: Option<u32>,
     },
     /// Closes up to [`HANDLES_PER_RELEASE_MAX`] file handles that have no unreported writes. No
     /// system call waits for this operation, so the client can collect many handles for one log
@@ -452,6 +461,9 @@ pub struct OpenFileReply {
     /// Whether the file is write-through: fsync and close must wait until S3 has the data
     /// ([`OpReply::WriteThrough`]). Set only if the file is new or open for writing.
     pub is_write_through: bool,
+    /// The newest write generation that a truncate has cut (R290). Set only with a write grant.
+    #[rkyv(with = Since<3>)]
+    pub last_truncated_generation: Option<Generation>,
 }
 
 /// The leader's reply to a client's mutation. The server builds it from the state machine's

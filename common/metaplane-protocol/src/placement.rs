@@ -11,7 +11,8 @@
 //! 4. The other groups get the cores that are still below their share.
 //!
 //! A group's members are in different zones. If there are too few zones, each zone has as few
-//! members of a group as possible (R257). A node without a zone counts as a zone of its own.
+//! members of a group as possible (R257). Among nodes without a zone, or all in one, each machine
+//! counts as a zone.
 //!
 //! The result depends on the present members, which change many times during a migration. So the
 //! metadata leader keeps the result until the nodes change. Placing a map that already has the
@@ -69,6 +70,27 @@ pub fn place_pgs(
         }
     }
     targets
+}
+
+/// Numbers the failure domains of `nodes` from 0, in their order, and returns each node's.
+///
+/// A failure domain is a zone, if there are several, and otherwise a machine. Machines are told
+/// apart by their kernels if the nodes report several, and otherwise by the nodes' addresses.
+pub fn failure_domains(nodes: &[&NodeInfo]) -> Vec<usize> {
+    let has_zones = nodes.iter().any(|node| node.zone != nodes[0].zone);
+    let has_kernels = nodes.iter().all(|node| node.machine_id != 0)
+        && nodes.iter().any(|node| node.machine_id != nodes[0].machine_id);
+    let mut numbers = BTreeMap::new();
+    let number_of = |node: &&NodeInfo| {
+        let domain = match node.zone.as_str() {
+            zone if has_zones && !zone.is_empty() => (zone.to_owned(), 0, String::new()),
+            _ if has_kernels => (String::new(), node.machine_id, String::new()),
+            _ => (String::new(), 0, node.host.clone()),
+        };
+        let next = numbers.len();
+        *numbers.entry(domain).or_insert(next)
+    };
+    nodes.iter().map(number_of).collect()
 }
 
 /// Whether a placement group has exactly the members `target`, with the first one as its primary.
@@ -170,8 +192,8 @@ impl<'a> PoolPlacement<'a> {
         cached: &CachedKibByPg,
     ) -> Self {
         let mut zones: Vec<Vec<&NodeInfo>> = Vec::new();
-        for &node in nodes {
-            match zones.iter_mut().find(|zone| !node.zone.is_empty() && zone[0].zone == node.zone) {
+        for (&node, domain) in nodes.iter().zip(failure_domains(nodes)) {
+            match zones.get_mut(domain) {
                 Some(zone) => zone.push(node),
                 None => zones.push(vec![node]),
             }

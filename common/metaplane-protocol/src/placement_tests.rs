@@ -12,6 +12,7 @@ fn node(id: u32, cores: usize, capacity_bytes: u64) -> NodeInfo {
         ports: vec![1; cores],
         capacity_bytes,
         zone: String::new(),
+        machine_id: 0,
     }
 }
 
@@ -322,5 +323,29 @@ fn growth_moves_no_more_groups_because_of_cached_data() {
         map.nodes.push(node(id, 2, 100));
         let added = take_targets_with_cache(&mut map, 1, &cached, "growth");
         assert!(added.iter().all(|core| core.node == NodeId(id)), "node {id}: {added:?}");
+    }
+}
+
+#[test]
+fn two_copies_are_never_on_one_machine_if_there_are_several() {
+    let by_address = |machine: u64, node| NodeInfo { host: format!("10.0.0.{machine}"), ..node };
+    // Each pod has an address of its own, and the pods may all be in one zone.
+    let by_kernel = |machine_id: u64, node: NodeInfo| NodeInfo {
+        host: format!("pod-{}", node.id),
+        zone: "a".into(),
+        machine_id,
+        ..node
+    };
+    let ways: [&dyn Fn(u64, NodeInfo) -> NodeInfo; 2] = [&by_address, &by_kernel];
+    for on_machine in ways {
+        for machines in [&[1, 1, 2][..], &[1, 2, 1, 2], &[1, 1, 1, 2, 3]] {
+            let nodes = (1..).zip(machines).map(|(id, at)| on_machine(*at, node(id, 2, 1 << 30)));
+            let mut map = empty_map(64, nodes);
+            settle(&mut map, 2, "machines");
+            for (_, entry) in map.pgs_in_use() {
+                let machine = |copy: usize| machines[entry.members[copy].node.0 as usize - 1];
+                assert_ne!(machine(0), machine(1), "{machines:?}");
+            }
+        }
     }
 }

@@ -378,6 +378,7 @@ impl AdminCall {
             | Self::MovePg { .. }
             | Self::Shutdown { .. }
             | Self::ConfirmShutdown
+            | Self::SuspendFlushDelay(())
             | Self::Resume
             | Self::Abandon { .. }
             | Self::ForgetNode { .. }

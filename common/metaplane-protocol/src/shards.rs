@@ -391,6 +391,8 @@ pub enum ShardCall {
     /// Asks for the pending deletes, after this key, of the objects that renames to other shards
     /// have left behind, and hastens them (R264). Reply `OldKeys`.
     OldKeys(#[rkyv(with = Needs<2>)] String),
+    /// Passes on [`crate::AdminCall::SuspendFlushDelay`]. Reply `Done`.
+    SuspendFlushDelay(#[rkyv(with = Needs<3>)] ()),
 }
 
 /// The faults of the network that one metadata server has seen, or has heard of (R268).

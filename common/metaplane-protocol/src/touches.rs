@@ -114,12 +114,12 @@ impl Op {
                 needs_metadata_space: true,
                 ..none
             },
-            Self::Unlink { parent, name }
-            | Self::Rmdir { parent, name }
+            Self::Unlink { parent, name, .. }
+            | Self::Rmdir { parent, name, .. }
             | Self::Delete { parent, name, .. } => {
                 OpEffects { removed_name: name_in_dir(*parent, name), ..none }
             }
-            Self::Rename { parent, name, new_parent, new_name, flags } => OpEffects {
+            Self::Rename { parent, name, new_parent, new_name, flags, .. } => OpEffects {
                 removed_name: name_in_dir(*parent, name),
                 added_name: name_in_dir(*new_parent, new_name),
                 exchanges_names: flags & RENAME_EXCHANGE != 0,

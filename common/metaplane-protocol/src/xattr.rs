@@ -63,9 +63,28 @@ pub fn replicas_setting(xattrs: &Xattrs) -> Option<ReplicationPolicy> {
     parse_replicas_xattr(if value == b"5/5" { b"5/4" } else { value })
 }
 
+/// The attribute that names the byte ranges of a file whose writes have failed, such as
+/// `4096-8192 65536-70000`. Each range ends before its second offset. Reads there fail
+/// (docs/change/PROTOCOL.md, R291).
+pub const GAPS_XATTR: &[u8] = b"user.ebb.gaps";
+
 /// The attribute that set a quota in earlier versions. Setting it is refused now, so that no script
 /// relies on a quota that isn't enforced.
 const OBSOLETE_QUOTA_XATTR: &[u8] = b"trusted.ebb.quota";
+
+/// Parses the value of [`GAPS_XATTR`]. Any user can set that, so other text names no gap.
+pub fn parse_gaps(value: &[u8]) -> impl Iterator<Item = std::ops::Range<u64>> {
+    let parse = |text: &[u8]| {
+        let (start, end) = str::from_utf8(text).ok()?.split_once('-')?;
+        Some(start.parse().ok()?..end.parse().ok()?)
+    };
+    value.split(|byte| *byte == b' ').filter_map(parse).filter(|gap| !gap.is_empty())
+}
+
+/// Returns the value of [`GAPS_XATTR`] that names these ranges of bytes.
+pub fn format_gaps(gaps: impl Iterator<Item = std::ops::Range<u64>>) -> Vec<u8> {
+    Vec::from_iter(gaps.map(|gap| format!("{}-{}", gap.start, gap.end))).join(" ").into()
+}
 
 /// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md,
 /// R120). [`REPLICAS_XATTR`] and [`S3_REVALIDATION_INTERVAL_XATTR`] need them because they consume

@@ -134,6 +134,7 @@ mod tests {
             ports: vec![1],
             capacity_bytes: 1,
             zone: zone(letter),
+            machine_id: 0,
         };
         let voter = |(id, letter)| VoterStatus {
             id,

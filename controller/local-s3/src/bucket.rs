@@ -29,7 +29,7 @@ use super::{
     durable::{DirFsyncBatcher, run_blocking, sync_dir},
     format::{self, ObjectFileHeader, ObjectFileHeaderError},
     listing::{ListingPage, ListingQuery, list_page},
-    logged_internal_error,
+    logged_internal_error, requester,
     stage::{StagedFile, StagingDir},
     uploads::MultipartUploads,
 };
@@ -287,6 +287,7 @@ impl BucketStore {
                 if_match.as_ref(),
                 if_none_match.as_ref(),
             )?;
+            requester::ensure_client_waits().await?;
             let path = this.object_file_path(&key_location);
             let head = run_blocking(move || staged.rename_into_place(&path))
                 .await
@@ -316,6 +317,7 @@ impl BucketStore {
             let key_location = location_of_key(&key);
             let _guard = this.lock_key(&key_location).await;
             this.check_preconditions(&key, &key_location, if_match.as_ref(), None)?;
+            requester::ensure_client_waits().await?;
             let path = this.object_file_path(&key_location);
             let existed = run_blocking(move || match fs::remove_file(&path) {
                 Ok(()) => Ok(true),
@@ -380,7 +382,7 @@ fn damaged_object_error(key: &str) -> S3Error {
 pub(super) async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = S3Result<T>> + Send + 'static,
 ) -> S3Result<T> {
-    match tokio::spawn(work).await {
+    match tokio::spawn(requester::inherit(work)).await {
         Ok(result) => result,
         Err(e) => Err(logged_internal_error("finish a request", io::Error::other(e))),
     }

@@ -20,7 +20,8 @@ const CONNECTIONS_MAX: usize = 512;
 pub(super) fn s3_listener_config(service: S3Service, faults: FaultInjector) -> HttpListenerConfig {
     let answer = Box::new(move |request| {
         let (service, faults) = (service.clone(), faults.clone());
-        Box::pin(async move { handle_request_with_faults(request, &service, &faults).await }) as _
+        let handler = async move { handle_request_with_faults(request, &service, &faults).await };
+        Box::pin(crate::requester::serve(handler)) as _
     });
     HttpListenerConfig { request_handler: answer, connections_max: CONNECTIONS_MAX, tls: None }
 }

@@ -31,6 +31,7 @@ mod http;
 mod listing;
 mod multipart;
 mod objects;
+mod requester;
 mod service;
 mod stage;
 mod store;

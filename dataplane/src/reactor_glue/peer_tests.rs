@@ -40,6 +40,7 @@ fn map(version: u64, host: &str, port: u16) -> Arc<ClusterMap> {
         ports: vec![1, port],
         capacity_bytes: 0,
         zone: String::new(),
+        machine_id: 0,
     };
     let nodes = vec![other];
     Arc::new(ClusterMap {

@@ -93,6 +93,7 @@ impl RpcRequestHandler for FakeMeta {
                         ports,
                         capacity_bytes,
                         zone: String::new(),
+                        machine_id: 0,
                     });
                     let reply = NodeReply::Registered {
                         node: id,

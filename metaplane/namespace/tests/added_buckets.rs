@@ -91,7 +91,7 @@ fn no_file_crosses_the_border_of_a_bucket_and_its_directory_stays() {
     let s = w.session();
     let dir = add(&mut w, s);
     w.mkdir(s, ROOT, "empty").expect("made");
-    let rmdir = Op::Rmdir { parent: ROOT, name: "data".into() };
+    let rmdir = Op::Rmdir { parent: ROOT, name: "data".into(), caller_uid: None };
     assert_eq!(w.op(s, rmdir).map(drop), Err(FsError::Busy));
     assert_eq!(w.rename(s, (ROOT, "data"), (ROOT, "new")), Err(FsError::Busy));
     assert_eq!(w.rename(s, (ROOT, "empty"), (ROOT, "data")), Err(FsError::Busy));

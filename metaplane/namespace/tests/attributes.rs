@@ -5,7 +5,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{SetAttr, TimeChange};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{Op, WriteCommitRequest};
-use ebb_metaplane_protocol::{Attr, FileKind, UnixNanos};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, UnixNanos};
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -66,4 +66,38 @@ fn a_change_has_the_time_at_which_its_client_made_it() {
     let a = done(i64::MAX, SetAttr::default());
     assert!(a.ctime < UnixNanos(made.0 + 1_000_000_000), "the ctime is never in the future");
     let _open = w.open(s, f.inode, WRITE).expect("open");
+}
+
+#[test]
+fn a_sticky_directory_keeps_each_users_names_from_the_others() {
+    let mut w = World::new();
+    let s = w.session();
+    let (parent, mode) = (w.mkdir(s, ROOT, "tmp").expect("made"), 0o777);
+    let set = SetAttr { mode: Some(0o1777), uid: Some(9), ..SetAttr::default() };
+    w.op(s, Op::SetAttr { inode: parent, set }).expect("set");
+    let name = |n: &str| n.as_bytes().to_vec();
+    for uid in [5, 6] {
+        let link = crate::common::symlink(parent, name(&format!("l{uid}")), name("x"), uid, 0);
+        w.op(s, link).expect("made");
+        let name = name(&format!("d{uid}"));
+        w.op(s, Op::Mkdir { parent, name, mode, uid, gid: 0 }).expect("made");
+    }
+    let unlink = |uid, n| Op::Unlink { parent, name: name(n), caller_uid: Some(uid) };
+    let rmdir = |uid, n| Op::Rmdir { parent, name: name(n), caller_uid: Some(uid) };
+    let rename = |uid, from, to| Op::Rename {
+        parent,
+        name: name(from),
+        new_parent: parent,
+        new_name: name(to),
+        flags: 0,
+        caller_uid: Some(uid),
+    };
+    for op in [unlink(5, "l6"), rmdir(5, "d6"), rename(5, "l6", "new"), rename(5, "l5", "l6")] {
+        let refused = w.op(s, op.clone());
+        assert!(matches!(refused, Err(FsError::NotPermitted(_))), "{op:?}: {refused:?}");
+    }
+    for op in [rename(5, "l5", "new"), unlink(5, "new"), rmdir(5, "d5"), unlink(9, "l6")] {
+        w.op(s, op).expect("its own name, or its own directory");
+    }
+    assert_eq!(w.names(parent), ["d6"]);
 }

@@ -40,12 +40,12 @@ impl Client {
                 open: WRITE,
             },
             (4, _) => Op::Mkdir { parent: dir, name, mode, uid, gid },
-            (5, _) => Op::Unlink { parent: dir, name },
-            (6, _) => Op::Rmdir { parent: dir, name },
+            (5, _) => Op::Unlink { parent: dir, name, caller_uid: None },
+            (6, _) => Op::Rmdir { parent: dir, name, caller_uid: None },
             (7, _) => {
                 let new_parent = self.dirs[rng.random_range(0..self.dirs.len())];
                 let new_name = format!("n{}", rng.random_range(0..6)).into_bytes();
-                Op::Rename { parent: dir, name, new_parent, new_name, flags: 0 }
+                Op::Rename { parent: dir, name, new_parent, new_name, flags: 0, caller_uid: None }
             }
             (8, Some((inode, ..))) => {
                 let set = SetAttr { size: Some(rng.random_range(0..9)), ..SetAttr::default() };

@@ -152,7 +152,7 @@ fn rmdir_takes_its_marker() {
     w.settle_all();
     assert_eq!(keys(&w), ["d/", "d/f"]);
     w.unlink(s, d, "f").expect("unlink");
-    w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec() }).expect("rmdir");
+    w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec(), caller_uid: None }).expect("rmdir");
     w.settle_all();
     assert!(keys(&w).is_empty());
 }
@@ -489,6 +489,7 @@ fn a_swap_of_names_goes_through_a_temporary_key() {
             new_parent: ROOT,
             new_name: b"b".to_vec(),
             flags: RENAME_EXCHANGE,
+            caller_uid: None,
         },
     )
     .expect("exchange");

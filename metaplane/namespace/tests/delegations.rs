@@ -34,6 +34,7 @@ fn operations(d: InodeId) -> Vec<Op> {
         new_parent: to.0,
         new_name: to.1.into(),
         flags,
+        caller_uid: None,
     };
     vec![
         Op::Create {
@@ -47,13 +48,13 @@ fn operations(d: InodeId) -> Vec<Op> {
         },
         Op::Mkdir { parent, name: b"new".to_vec(), mode: 0, uid: 0, gid: 0 },
         symlink(parent, b"new".to_vec(), b"t".to_vec(), 0, 0),
-        Op::Unlink { parent, name: name.clone() },
-        Op::Rmdir { parent, name },
+        Op::Unlink { parent, name: name.clone(), caller_uid: None },
+        Op::Rmdir { parent, name, caller_uid: None },
         rename((d, "first"), (ROOT, "elsewhere"), 0),
         rename((ROOT, "file"), (d, "first"), 0),
         rename((ROOT, "file"), (d, "first"), RENAME_EXCHANGE),
         // And operations that would remove the directory itself.
-        Op::Rmdir { parent: ROOT, name: b"d".to_vec() },
+        Op::Rmdir { parent: ROOT, name: b"d".to_vec(), caller_uid: None },
         rename((ROOT, "empty"), (ROOT, "d"), 0),
     ]
 }
@@ -216,7 +217,11 @@ fn an_open_file_gets_a_handle_before_a_request_removes_its_conflict_name() {
     else {
         panic!("asks")
     };
-    let unlink = Op::Unlink { parent: d, name: format!("f.conflict-{:x}", file.inode.0).into() };
+    let unlink = Op::Unlink {
+        parent: d,
+        name: format!("f.conflict-{:x}", file.inode.0).into(),
+        caller_uid: None,
+    };
     assert_eq!(core.begin_mutation(&unlink.effects(), None, false).files_to_open, [file.inode]);
 }
 
@@ -296,7 +301,8 @@ fn a_writer_does_not_wait_for_the_holder_that_has_moved_its_file() {
     let mut file = w.create(b, ROOT, "f").expect("made");
     w.write(&mut file, 0, b"bytes").expect("written");
     let (name, new_name) = (b"f".to_vec(), b"f".to_vec());
-    w.op(a, Op::Rename { parent: ROOT, name, new_parent: d, new_name, flags: 0 }).expect("moved");
+    w.op(a, Op::Rename { parent: ROOT, name, new_parent: d, new_name, flags: 0, caller_uid: None })
+        .expect("moved");
     assert_eq!(w.read().list_delegated_dir(a, d), Ok(None), "the holder must not know the size");
     w.close(file).expect("closed");
 }

@@ -95,7 +95,7 @@ fn a_half_evicted_tree_is_listed_again_before_a_rename_an_rmdir_or_a_delegation(
     let deep = w.put_file(s, sub, "deep", b"deep");
     w.settle_all();
     w.evict(&[files[1], deep]);
-    let rmdir = Op::Rmdir { parent: dir, name: b"sub".into() };
+    let rmdir = Op::Rmdir { parent: dir, name: b"sub".into(), caller_uid: None };
     assert!(is_deferred(&w.op(s, rmdir.clone()), RetryReason::NeedsS3Listing));
     let renamed = w.rename(s, (ROOT, "d"), (ROOT, "e"));
     assert!(is_deferred(&renamed, RetryReason::NeedsS3Listing));
@@ -175,8 +175,9 @@ fn no_operation_takes_an_evicted_name_for_missing() {
     w.evict(&[b, new]);
     let mkdir = |name: &str| Op::Mkdir { parent: dir, name: name.into(), mode: 0, uid: 0, gid: 0 };
     let (name, new_name) = (b"a".to_vec(), b"b".to_vec());
-    let replace = Op::Rename { parent: dir, name, new_parent: dir, new_name, flags: 0 };
-    let unlink = Op::Unlink { parent: dir, name: b"b".into() };
+    let replace =
+        Op::Rename { parent: dir, name, new_parent: dir, new_name, flags: 0, caller_uid: None };
+    let unlink = Op::Unlink { parent: dir, name: b"b".into(), caller_uid: None };
     for (op, added_name_absent_at) in
         [(mkdir("b"), 0), (replace, 0), (unlink, 0), (mkdir("new"), absent_long_ago)]
     {

@@ -163,7 +163,7 @@ fn keys_that_are_being_deleted_bring_no_removed_directory_back() {
     w.put_file(s, d, "x", b"1");
     w.settle_all();
     w.unlink(s, d, "x").expect("unlink");
-    w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec() }).expect("rmdir");
+    w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec(), caller_uid: None }).expect("rmdir");
     ingest(&mut w, ROOT, vec![dir("d")], page("", None));
     assert!(w.names(ROOT).is_empty());
 }
@@ -182,8 +182,8 @@ fn a_late_object_below_a_removed_directory_does_not_bring_it_back() {
     w.take_plan(e, plan);
     w.flight_done(0, Fate::LostRequest, true);
     w.look_up_keys();
-    w.op(s, Op::Rmdir { parent: d, name: b"e".to_vec() }).expect("rmdir");
-    w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec() }).expect("rmdir");
+    w.op(s, Op::Rmdir { parent: d, name: b"e".to_vec(), caller_uid: None }).expect("rmdir");
+    w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec(), caller_uid: None }).expect("rmdir");
     assert!(w.bucket.objects.is_empty());
     w.zombie_acts(0, true);
     assert!(w.bucket.objects.contains_key("d/e/"), "it has come");
@@ -225,7 +225,7 @@ fn a_late_listing_brings_no_directory_back_of_which_much_was_deleted_before() {
     deletes(&mut w);
     let listed_at = w.read().last_applied_command_sequence().expect("readable");
     w.unlink(s, d, "z").expect("unlink");
-    w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec() }).expect("rmdir");
+    w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec(), caller_uid: None }).expect("rmdir");
     deletes(&mut w);
     assert!(w.bucket.objects.is_empty());
     w.done(Command::Ingest {
@@ -258,7 +258,7 @@ fn a_directory_rename_waits_for_its_listing() {
     let d = w.lookup(ROOT, "d").expect("there").inode;
     let refused = w.rename(s, (ROOT, "d"), (ROOT, "e"));
     assert!(matches!(refused, Err(ref e) if e.retry_reason() == Some(RetryReason::NeedsS3Listing)));
-    let rmdir = Op::Rmdir { parent: ROOT, name: b"d".to_vec() };
+    let rmdir = Op::Rmdir { parent: ROOT, name: b"d".to_vec(), caller_uid: None };
     assert!(is_again(&w.op(s, rmdir)), "it may not be empty");
     let x = file(&w, "d/", "x", true);
     ingest(&mut w, d, vec![x], page("", None));

@@ -45,6 +45,7 @@ fn register(w: &mut World, store: u128) -> CoreRef {
         boot: 1,
         program: ebb_dataplane_protocol::Program::own(),
         zone: String::new(),
+        machine_id: 0,
     };
     match w.apply(Command::RegisterNode(call)) {
         CommandReply::Node(Ok(node)) => CoreRef { node, core: CoreId(0) },
@@ -182,7 +183,7 @@ fn no_name_crosses_the_border_of_a_job_and_only_look_ups_find_it() {
         assert!(matches!(w.create(s, dir, "x"), Err(FsError::NotPermitted(_))));
     }
     for (dir, name) in [(ROOT, ".ebb"), (top, "jobs"), (all, "one-1")] {
-        let refused = w.op(s, Op::Rmdir { parent: dir, name: name.into() });
+        let refused = w.op(s, Op::Rmdir { parent: dir, name: name.into(), caller_uid: None });
         assert!(matches!(refused, Err(FsError::NotPermitted(_))), "{name}: {refused:?}");
         let refused = w.rename(s, (dir, name), (ROOT, "x"));
         assert!(matches!(refused, Err(FsError::NotPermitted(_))), "{name}: {refused:?}");

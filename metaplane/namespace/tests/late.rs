@@ -155,8 +155,14 @@ impl Paused {
             Use::RenameAndBack => {
                 [(name, "away"), ("away", name)].into_iter().try_for_each(|(from, to)| {
                     let (name, new_name) = (from.into(), to.into());
-                    let rename =
-                        Op::Rename { parent: dir, name, new_parent: dir, new_name, flags: 0 };
+                    let rename = Op::Rename {
+                        parent: dir,
+                        name,
+                        new_parent: dir,
+                        new_name,
+                        flags: 0,
+                        caller_uid: None,
+                    };
                     w.op(other, rename).map(drop)
                 })
             }
@@ -319,7 +325,14 @@ fn a_late_batch_gets_nothing_beyond_a_quota_and_nothing_after_that() {
 fn no_change_follows_inline_data_that_is_lost() {
     let mut it = Paused::new();
     let (parent, name, new_name) = (it.dir, b"open".to_vec(), b"moved".to_vec());
-    let rename = Op::Rename { parent, name, new_parent: InodeId::ROOT, new_name, flags: 0 };
+    let rename = Op::Rename {
+        parent,
+        name,
+        new_parent: InodeId::ROOT,
+        new_name,
+        flags: 0,
+        caller_uid: None,
+    };
     it.w.op(it.other, rename).expect("moved");
     let changes = [it.set(it.open, 0, Some(b"x")), making(it.number, it.dir, "_SUCCESS", None)];
     assert_eq!(it.send(1, &changes), Ok(false));
@@ -332,7 +345,8 @@ fn a_repeated_late_batch_reports_its_removed_directory_again() {
     it.w.unlink(it.other, it.dir, "open").expect("removed");
     assert_eq!(it.send(1, &[it.set(it.open, 0, Some(b"x"))]), Ok(true), "the unlink is later");
     it.w.unlink(it.other, it.dir, "closed").expect("removed");
-    it.w.op(it.other, Op::Rmdir { parent: InodeId::ROOT, name: b"d".into() }).expect("removed");
+    it.w.op(it.other, Op::Rmdir { parent: InodeId::ROOT, name: b"d".into(), caller_uid: None })
+        .expect("removed");
     let made = [making(it.number, it.dir, "new", None)];
     assert_eq!([it.send(2, &made), it.send(2, &made)], [Ok(false), Ok(false)]);
 }
@@ -425,7 +439,8 @@ fn a_late_rename_to_a_name_that_was_free_keeps_both_files() {
 fn nothing_follows_a_late_rename_out_of_a_directory_that_is_gone() {
     let mut p = Paused::new();
     let gone = p.w.mkdir(p.other, p.dir, "tmp").expect("made");
-    p.w.op(p.other, Op::Rmdir { parent: p.dir, name: "tmp".into() }).expect("removed");
+    p.w.op(p.other, Op::Rmdir { parent: p.dir, name: "tmp".into(), caller_uid: None })
+        .expect("removed");
     let make = making(p.number, gone, "closed", Some(b"next version"));
     let rename = DelegatedChange { dir: gone, inode: make.inode, ..p.rename("next", None) };
     assert_eq!(p.send(0, &[make, rename, p.remove(p.closed, "closed")]), Ok(false));

@@ -231,7 +231,14 @@ fn a_rename_of_one_name_to_another_of_the_same_file_does_nothing() {
     for flags in [0, RENAME_EXCHANGE] {
         for (from, to) in [("a", "b"), ("b", "a")] {
             let (name, new_name) = (from.into(), to.into());
-            let op = Op::Rename { parent: ROOT, name, new_parent: ROOT, new_name, flags };
+            let op = Op::Rename {
+                parent: ROOT,
+                name,
+                new_parent: ROOT,
+                new_name,
+                flags,
+                caller_uid: None,
+            };
             w.op(s, op).expect("nothing to do");
             assert_eq!(w.names(ROOT), ["a", "b"]);
         }
@@ -253,7 +260,7 @@ fn names_go_with_their_directories() {
     let dir = w.mkdir(s, ROOT, "d").expect("made");
     w.link(s, id, dir, "c").expect("linked");
     w.settle_all();
-    let refused = w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec() });
+    let refused = w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec(), caller_uid: None });
     assert_eq!(refused.map(|_| ()), Err(FsError::NotEmpty));
     w.rename(s, (ROOT, "d"), (ROOT, "e")).expect("renamed");
     w.settle_all();

@@ -18,6 +18,7 @@ pub(crate) fn register(w: &mut World, store: u128, boot: u128) -> CoreRef {
         boot,
         program: ebb_dataplane_protocol::Program::own(),
         zone: String::new(),
+        machine_id: 0,
     };
     match w.apply(Command::RegisterNode(call)) {
         CommandReply::Node(Ok(node)) => CoreRef { node, core: CoreId(0) },
@@ -314,6 +315,7 @@ fn a_node_that_was_removed_without_groups_may_erase_its_store() {
         boot: 2,
         program: ebb_dataplane_protocol::Program::own(),
         zone: String::new(),
+        machine_id: 0,
     };
     let stale = CommandReply::Node(Err(ebb_metaplane_protocol::FsError::Stale));
     assert_eq!(w.apply(Command::RegisterNode(call)), stale);

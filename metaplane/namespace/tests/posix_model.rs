@@ -369,12 +369,12 @@ impl Run {
                 }
             }
             4 => {
-                let got = self.op(s, Op::Unlink { parent, name });
+                let got = self.op(s, Op::Unlink { parent, name, caller_uid: None });
                 let want = self.model.remove(p, n, false);
                 self.check(&got, &want, "unlink");
             }
             5 => {
-                let got = self.op(s, Op::Rmdir { parent, name });
+                let got = self.op(s, Op::Rmdir { parent, name, caller_uid: None });
                 let want = self.model.remove(p, n, true);
                 self.check(&got, &want, "rmdir");
             }
@@ -382,8 +382,14 @@ impl Run {
                 let flags = *[0, 0, RENAME_NOREPLACE, RENAME_EXCHANGE]
                     .choose(&mut self.rng)
                     .expect("flags");
-                let op =
-                    Op::Rename { parent, name, new_parent: InodeId(q), new_name: m.into(), flags };
+                let op = Op::Rename {
+                    parent,
+                    name,
+                    new_parent: InodeId(q),
+                    new_name: m.into(),
+                    flags,
+                    caller_uid: None,
+                };
                 let got = self.op(s, op);
                 let want = self.model.rename(p, n, q, m, flags);
                 self.check(&got, &want, &format!("rename {p}/{n} {q}/{m} {flags}"));

@@ -29,7 +29,8 @@ fn a_retry_gets_the_first_answer_and_an_unknown_old_one_is_never_done() {
     // An error is remembered, too: the retry gets it although the name is free by now.
     let refused = w.apply(client(s, 6, 0, mkdir("d")));
     assert_eq!(refused, CommandReply::Op(Err(FsError::Exists)));
-    w.op(s, Op::Rmdir { parent: InodeId::ROOT, name: b"d".to_vec() }).expect("rmdir");
+    w.op(s, Op::Rmdir { parent: InodeId::ROOT, name: b"d".to_vec(), caller_uid: None })
+        .expect("rmdir");
     assert_eq!(w.apply(client(s, 6, 0, mkdir("d"))), refused);
     // Sequences may arrive out of order. Below the confirmed ones, all are refused as too old.
     w.apply(client(s, 9, 8, mkdir("e")));
@@ -122,6 +123,7 @@ fn register(store: u128, ports: Vec<u16>) -> Command {
         boot: 1,
         program: ebb_dataplane_protocol::Program::own(),
         zone: String::new(),
+        machine_id: 0,
     })
 }
 

@@ -363,8 +363,8 @@ impl World {
         let known = self.model.get(&path).cloned();
         let may = known.is_some() && !self.has_below(&path);
         let op = match known {
-            Some(Node::Dir) => Op::Rmdir { parent, name },
-            _ => Op::Unlink { parent, name },
+            Some(Node::Dir) => Op::Rmdir { parent, name, caller_uid: None },
+            _ => Op::Unlink { parent, name, caller_uid: None },
         };
         match self.op(shard, op) {
             Err(FsError::Again { .. }) => {}

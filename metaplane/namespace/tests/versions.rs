@@ -27,6 +27,7 @@ fn register(store: u128, oldest: u8, newest: u8) -> Command {
         boot: store,
         program: Program { release: format!("0.{newest}.0"), versions },
         zone: String::new(),
+        machine_id: 0,
     })
 }
 
@@ -271,8 +272,11 @@ fn imports_and_dump(version: u8) -> (World, Vec<DumpRecord>) {
     }
     old.settle_all();
     let (name, new_name) = (b"before".to_vec(), b"after".to_vec());
-    old.op(s, Op::Rename { parent: dir, name, new_parent: dir, new_name, flags: 0 })
-        .expect("moved");
+    old.op(
+        s,
+        Op::Rename { parent: dir, name, new_parent: dir, new_name, flags: 0, caller_uid: None },
+    )
+    .expect("moved");
     let mut new = World::format_in_version(true, ProtocolVersion(version));
     new.check_every = usize::MAX;
     new.volume("volume", u64::MAX, u64::MAX).expect("made");

@@ -165,7 +165,7 @@ fn nothing_crosses_a_border_not_even_before_the_pass_has_ended() {
         let stays = |r: FsResult<()>| assert_eq!(r, Err(FsError::Busy));
         stays(w.rename(s, (teams, "a"), (teams, "c")));
         stays(w.rename(s, (ROOT, "teams"), (ROOT, "others")));
-        stays(w.op(s, Op::Rmdir { parent: teams, name: "b".into() }).map(drop));
+        stays(w.op(s, Op::Rmdir { parent: teams, name: "b".into(), caller_uid: None }).map(drop));
         // Its files would be in a volume without their stamps.
         stays(w.rename(s, (ROOT, "f"), (ROOT, "later")));
         w.stamp_all();

@@ -13,7 +13,7 @@ use crate::clients::lookups::Lookups;
 use crate::flush::Flusher;
 use crate::nodes::DataNodeManager;
 use crate::users::table::UserTableAdmin;
-use ebb_bucket::BucketConfig;
+use ebb_bucket::{BucketConfig, StoreKind};
 use ebb_dataplane_protocol::{BucketId, VolumeId};
 use ebb_metaplane_protocol::buckets::{
     AddedBucket, BucketCall, BucketCommand, BucketPhase, BucketState, BucketStatus,
@@ -50,6 +50,24 @@ fn new_entry(id: BucketId, directory: &str, config: &BucketConfig) -> FsResult<A
         prefix_bytes: config.key_prefix().len() as u32,
         is_unverified: false,
     })
+}
+
+/// Refuses a new bucket whose server would get the servers' own token for Google or Azure, which is
+/// good for their other buckets, too. A signature for S3 is good for one request only.
+fn check_no_token_goes_to_other_server(new: &BucketConfig, first: &BucketConfig) -> FsResult<()> {
+    match &new.endpoint {
+        Some(endpoint)
+            if new.store != StoreKind::S3
+                && new.credentials_name.is_none()
+                && new.endpoint != first.endpoint =>
+        {
+            invalid(format!(
+                "{endpoint} would get the servers' own token, which also opens their other \
+                 buckets: name other credentials with --credentials"
+            ))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Refuses to remove a bucket that has a volume, whose next files would go to the first bucket.
@@ -113,6 +131,7 @@ impl BucketAdmin {
         {
             // A silent endpoint must not hold the lock, for which all other additions wait.
             let config = self.with_limits_of_servers(parse_bucket_config(config_json)?);
+            check_no_token_goes_to_other_server(&config, &self.context.config.bucket)?;
             let entry = new_entry(BucketId(1), directory, &config)?;
             let bucket = self.bucket_manager.first_bucket.open_other(entry.id, config);
             let _ = Box::pin(first_answer_of(&bucket)).await?;

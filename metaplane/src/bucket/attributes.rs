@@ -331,6 +331,7 @@ mod tests {
             object_lineage: Lineage(u64::MAX),
             is_dirty: true,
             has_xattrs: true,
+            has_gaps: false,
             is_in_job_dir: false,
             volume: Default::default(),
         };

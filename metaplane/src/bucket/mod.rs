@@ -41,7 +41,7 @@ pub(crate) mod lookup;
 pub(crate) mod open;
 mod opened;
 pub(crate) mod outside;
-mod own_objects;
+pub(crate) mod own_objects;
 pub(crate) mod owner;
 pub(crate) mod path_prefix;
 pub(crate) mod policy_signature;

@@ -4,10 +4,11 @@
 use super::open::OpenBucket;
 use bytes::Bytes;
 pub(super) use ebb_bucket::BUCKET_OWNER_OBJECT_KEY;
-use ebb_bucket::{ErrorKind, Etag, S3Error, WritePrecondition};
+use ebb_bucket::{Bucket, BucketConfig, ErrorKind, Etag, Operation, S3Error, WritePrecondition};
 use ebb_dataplane_protocol::version::UnsupportedVersion;
-use ebb_dataplane_protocol::{BucketId, ProtocolVersion};
+use ebb_dataplane_protocol::{BucketId, Incarnation, ProtocolVersion};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// Maximum number of bytes to read from `.ebb/owner`, the S3 object that names the bucket's owning
 /// cluster.
@@ -69,6 +70,49 @@ pub(super) fn refuse_newer_object(key: &str, json: &[u8]) -> Result<(), String> 
     }
 }
 
+async fn read_small_object(
+    bucket: &Bucket,
+    key: &str,
+    bytes_max: u64,
+) -> Result<Option<(Bytes, Etag)>, S3Error> {
+    let info = match bucket.head(key).await {
+        Ok(info) => info,
+        Err(e) if e.is_not_found() => return Ok(None),
+        Err(e) => return Err(e),
+    };
+    match bucket.get_bytes(key, Some(&info.etag), 0..info.size.clamp(1, bytes_max)).await {
+        Err(e) if e.is_not_found() => Ok(None),
+        bytes => Ok(Some((bytes?, info.etag))),
+    }
+}
+
+fn parse_owner_object(json: &[u8]) -> Result<BucketOwnerObject, S3Error> {
+    let invalid = |text: String| {
+        S3Error::new(ErrorKind::Invalid, Operation::Get, BUCKET_OWNER_OBJECT_KEY, text)
+    };
+    refuse_newer_object(BUCKET_OWNER_OBJECT_KEY, json).map_err(invalid)?;
+    serde_json::from_slice(json).map_err(|e| {
+        invalid(format!(
+            "the owner object is unreadable: {e}. Delete it, unless another cluster uses this \
+             bucket"
+        ))
+    })
+}
+
+/// Returns the id and the incarnation of the cluster that owns a bucket, or has owned it last.
+/// `None`: the bucket names no owner. Fails if the store refuses, or gives no answer in `timeout`.
+pub async fn read_last_bucket_owner(
+    config: BucketConfig,
+    timeout: Duration,
+) -> Result<Option<(String, Incarnation)>, S3Error> {
+    let (key, bytes_max) = (BUCKET_OWNER_OBJECT_KEY, BUCKET_OWNER_OBJECT_BYTES_MAX);
+    let read = async { read_small_object(&Bucket::connect(config).await, key, bytes_max).await };
+    let silent = |_| S3Error::new(ErrorKind::Timeout, Operation::Get, key, "no answer");
+    let found = tokio::time::timeout(timeout, Box::pin(read)).await.map_err(silent)??;
+    let owner = found.map(|(json, _)| parse_owner_object(&json)).transpose()?;
+    Ok(owner.map(|owner| (owner.cluster, Incarnation(owner.incarnation))))
+}
+
 impl OpenBucket {
     /// Reads up to `bytes_max` bytes of an object below `.ebb/`. Returns the bytes and the etag, or
     /// `None` if the object doesn't exist.
@@ -77,16 +121,7 @@ impl OpenBucket {
         key: &str,
         bytes_max: u64,
     ) -> Result<Option<(Bytes, Etag)>, S3Error> {
-        let key = &self.id().qualify_key(key);
-        let info = match self.head(key).await {
-            Ok(info) => info,
-            Err(e) if e.is_not_found() => return Ok(None),
-            Err(e) => return Err(e),
-        };
-        match self.get_bytes(key, Some(&info.etag), 0..info.size.clamp(1, bytes_max)).await {
-            Err(e) if e.is_not_found() => Ok(None),
-            bytes => Ok(Some((bytes?, info.etag))),
-        }
+        read_small_object(self, &self.id().qualify_key(key), bytes_max).await
     }
 
     /// Writes an object below `.ebb/` by compare-and-swap: only if the object still has the etag
@@ -135,18 +170,7 @@ impl OpenBucket {
         else {
             return Ok(None);
         };
-        let invalid = |text: String| {
-            let get = ebb_bucket::Operation::Get;
-            S3Error::new(ErrorKind::Invalid, get, BUCKET_OWNER_OBJECT_KEY, text)
-        };
-        refuse_newer_object(BUCKET_OWNER_OBJECT_KEY, &bytes).map_err(invalid)?;
-        let owner = serde_json::from_slice(&bytes).map_err(|e| {
-            invalid(format!(
-                "the owner object is unreadable: {e}. Delete it, unless another cluster uses \
-                 this bucket"
-            ))
-        })?;
-        Ok(Some((owner, etag)))
+        Ok(Some((parse_owner_object(&bytes)?, etag)))
     }
 
     /// Replaces `.ebb/owner`, the S3 object that names the bucket's owning cluster, if it still has

@@ -1,7 +1,7 @@
 //! Reports the state of each bucket, for `ebb bucket list` and the status.
 
 use super::BucketManager;
-use super::open::{AddedBucketOwnership, OpenBucket};
+use super::open::{AddedBucketOwnership, OpenBucket, parse_bucket_config};
 use ebb_bucket::BucketConfig;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::buckets::{BucketPhase, BucketState, BucketStatus};
@@ -16,6 +16,16 @@ impl BucketManager {
             self.bucket_status(&self.bucket_by_id(record.entry.id), Some(record))
         };
         Ok(records.iter().map(status).collect())
+    }
+
+    /// Each bucket's directory, and the encryption that its new objects ask for, or "".
+    pub(crate) fn sse_by_bucket_dir(&self) -> FsResult<Vec<(String, String)>> {
+        let mut all = vec![(String::new(), self.config.bucket.sse.clone().unwrap_or_default())];
+        for entry in &self.user_table()?.buckets {
+            let sse = parse_bucket_config(&entry.config_json).ok().and_then(|config| config.sse);
+            all.push((entry.directory.clone(), sse.unwrap_or_default()));
+        }
+        Ok(all)
     }
 
     /// `record` is `None` for the first bucket.

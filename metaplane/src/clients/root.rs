@@ -161,6 +161,7 @@ mod tests {
             object_lineage: Lineage(0),
             is_dirty: false,
             has_xattrs: false,
+            has_gaps: false,
             is_in_job_dir: false,
             volume: Default::default(),
         };

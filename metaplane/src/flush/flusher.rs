@@ -30,9 +30,9 @@ use ebb_namespace::{DirtyInode, FlushStage, StateReader};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// Maximum number of inodes in one flush batch. Applying each Raft command of a batch takes some
@@ -48,6 +48,8 @@ const SPACE_PRESSURE_FLUSH_DELAY_MS: i64 = 1_000;
 /// The same while no node is much more than half full. It is the default of the normal delay, so a
 /// short burst that fits ends before its uploads compete with it.
 const MILD_PRESSURE_FLUSH_DELAY_MS: i64 = 5_000;
+/// How long one request for uploads without a delay holds. The controller repeats it.
+const FLUSH_DELAY_SUSPENSION: Duration = Duration::from_secs(5);
 /// The flush loop measures how long it spends reading the queue of dirty inodes, and then pauses
 /// this many times as long. So a long queue takes at most a third of a processor.
 const PAUSE_TO_QUEUE_READ_TIME_RATIO: u32 = 2;
@@ -110,6 +112,25 @@ impl PlannedFlushBatch<'_> {
 }
 
 impl Flusher {
+    /// Makes closed files and deletes due at once, for [`FLUSH_DELAY_SUSPENSION`].
+    pub(crate) fn suspend_flush_delay(&self) {
+        let suspended_at = &self.flush_tracker.delay_suspended_at;
+        *suspended_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        self.loop_wakeups.flush_due.notify_one();
+        self.trigger_s3_deletes_now();
+    }
+
+    pub(super) fn is_flush_delay_suspended(&self) -> bool {
+        let suspended_at = self.flush_tracker.delay_suspended_at.lock();
+        let suspended_at = *suspended_at.unwrap_or_else(PoisonError::into_inner);
+        suspended_at.is_some_and(|at| at.elapsed() < FLUSH_DELAY_SUSPENSION)
+    }
+
+    /// How long after its change a file is due for its upload, in ms.
+    pub(super) fn flush_delay_ms(&self) -> u64 {
+        if self.is_flush_delay_suspended() { 0 } else { self.config.timings.flush_after_ms }
+    }
+
     /// The leader's loop that periodically flushes a bucket's due inodes, until `stop`.
     pub(crate) async fn run_flusher(self: &Arc<Self>, bucket: &Arc<OpenBucket>, stop: StopSignal) {
         let batch_permits = Arc::new(Semaphore::new(CONCURRENT_FLUSH_BATCHES_MAX));
@@ -147,7 +168,7 @@ impl Flusher {
         scan: &mut DirtyQueueScan,
         stop: &StopSignal,
     ) -> FsResult<()> {
-        let age = i64::try_from(self.config.timings.flush_after_ms).unwrap_or(i64::MAX);
+        let age = i64::try_from(self.flush_delay_ms()).unwrap_or(i64::MAX);
         loop {
             let before =
                 |age_ms: i64| UnixNanos(now().0.saturating_sub(age_ms.saturating_mul(1_000_000)));

@@ -216,7 +216,7 @@ impl<'a> OrderCheck<'a> {
             let checked_at = r.last_applied_command_sequence()?;
             return Ok(exception.map_or(Turn::Now { checked_at }, |_| Turn::Unordered));
         };
-        let flush_after = Duration::from_millis(self.flusher.config.timings.flush_after_ms);
+        let flush_after = Duration::from_millis(self.flusher.flush_delay_ms());
         if order == Order::Keep && now >= later(change.first, flush_after + PULL_AFTER) {
             order = Order::Pull;
         }

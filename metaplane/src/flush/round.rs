@@ -328,7 +328,8 @@ impl Flusher {
         if matches!(urgency, FlushUrgency::Usual(_)) {
             // An error means a damaged record. It is ignored, because the flush itself reports it.
             let is_open = r.is_open_for_writing(inode).unwrap_or(false);
-            is_reupload = r.has_s3_object_at_current_path(inode).unwrap_or(false);
+            is_reupload = r.has_s3_object_at_current_path(inode).unwrap_or(false)
+                && !self.is_flush_delay_suspended();
             let file = DirtyFile { inode, dirtied_at, is_open_for_writing: is_open, is_reupload };
             let throttle = self.flush_tracker.upload_throttle();
             if !has_failed

@@ -71,6 +71,8 @@ pub(crate) struct FlushTracker {
     pub(crate) tree_view_permits: Semaphore,
     /// While this is set, every dirty inode is flushed, whatever its age.
     pub(crate) is_flushing_everything: AtomicBool,
+    /// When a controller last asked for uploads without a delay (R292).
+    pub(super) delay_suspended_at: Mutex<Option<Instant>>,
 }
 
 impl FlushTracker {
@@ -93,6 +95,7 @@ impl FlushTracker {
             temporary_object_permits: Semaphore::new(super::parts::TEMPORARY_OBJECTS_MAX),
             tree_view_permits: Semaphore::new(TREE_VIEWS_MAX),
             is_flushing_everything: AtomicBool::new(false),
+            delay_suspended_at: Mutex::default(),
         }
     }
 

@@ -131,7 +131,7 @@ impl GroupMover {
         }
         self.nodes.clear_dirty_data_of_replaced_nodes(&map);
         let (replicas, min_in_sync) =
-            (self.context.config.replicas, self.context.config.min_in_sync);
+            (self.context.config.replica_count(), self.context.config.min_in_sync);
         if current_replication != (replicas, min_in_sync) {
             self.context
                 .submit_server_command(Command::SetReplication { replicas, min_in_sync })
@@ -242,7 +242,7 @@ impl GroupMover {
                 self.context.loop_wakeups.former_pg_member_cleanup_due.notify_one();
             }
             PgMembershipChange::Lost(_)
-                if map.replica_count_or_default(pg, self.context.config.replicas) <= 1 =>
+                if map.replica_count_or_default(pg, self.context.config.replica_count()) <= 1 =>
             {
                 self.spawn_pg_membership_change(map, pg, step, stop)
             }
@@ -279,7 +279,8 @@ impl GroupMover {
                 return;
             }
             let primary = map.pg(pg).and_then(|group| map.node(group.primary()?.node));
-            let is_urgent = map.replica_count_or_default(pg, mover.context.config.replicas) <= 1
+            let is_urgent = map.replica_count_or_default(pg, mover.context.config.replica_count())
+                <= 1
                 || primary.is_none_or(|n| n.state.is_draining());
             let mut moves = mover.nodes.pg_migrations.state();
             match result {

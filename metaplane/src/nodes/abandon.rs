@@ -1,5 +1,5 @@
 //! Finds the files whose unflushed writes exist only on a data node that is away. For jobs'
-//! temporary files, accepts their loss after some seconds (PROTOCOL R91). The loss of other files
+//! temporary files, accepts their loss after some minutes (PROTOCOL R91). The loss of other files
 //! needs an operator's consent (`flush/abandon.rs`).
 
 use super::DataNodeManager;
@@ -18,6 +18,8 @@ use std::time::Duration;
 pub(crate) const INODES_ABANDONED_PER_COMMAND_MAX: usize = 100;
 /// Pause between two checks for data nodes whose leases have ended.
 const LOST_NODE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Pause before the files of a lost node are looked at again.
+const LOST_NODE_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 impl DataNodeManager {
     /// The leader's loop that handles jobs' temporary files on dead data nodes. If a node with the
@@ -35,14 +37,14 @@ impl DataNodeManager {
     }
 
     /// Finds data nodes whose lease ended at least [`LOST_NODE_JOB_FILE_GRACE_MS`] ago, and
-    /// declares the temporary job files on them lost. Waits the same delay before handling a node
-    /// again; `handled_at_by_node` records when each node was last handled.
+    /// declares the temporary job files on them lost. `handled_at_by_node` records when each node
+    /// was last handled.
     async fn abandon_job_data_on_all_lost_nodes(
         &self,
         handled_at_by_node: &mut BTreeMap<NodeId, Instant>,
     ) -> FsResult<()> {
         let (map, wait) = (self.cluster_map()?, Duration::from_millis(LOST_NODE_JOB_FILE_GRACE_MS));
-        handled_at_by_node.retain(|_, at| at.elapsed() < wait);
+        handled_at_by_node.retain(|_, at| at.elapsed() < LOST_NODE_REPEAT_INTERVAL);
         for node in map.nodes.iter().map(|n| n.id) {
             let Some((since, _)) = self.lease_expiry_age_and_sequence(node).await? else {
                 continue;
@@ -55,7 +57,7 @@ impl DataNodeManager {
             }
             self.abandon_job_data_on_lost_node(node).await?;
             // Record the time, so that a later call repeats this cleanup for the data node after
-            // `LOST_NODE_JOB_FILE_GRACE_MS`. Files with an S3 request in flight couldn't be
+            // `LOST_NODE_REPEAT_INTERVAL`. Files with an S3 request in flight couldn't be
             // declared lost yet, and need that second pass.
             handled_at_by_node.insert(node, Instant::now());
         }

@@ -297,6 +297,7 @@ mod tests {
             ports: vec![listener.local_addr().expect("an address").port()],
             capacity_bytes: 1,
             zone: String::new(),
+            machine_id: 0,
         };
         let map = ClusterMap { nodes: vec![node], ..ClusterMap::default() };
         let core = CoreRef { node: NodeId(1), core: CoreId(0) };

@@ -57,6 +57,7 @@ impl ModelCluster {
             ports: vec![1],
             capacity_bytes: 1 << 30,
             zone: String::new(),
+            machine_id: 0,
         });
         self.map.version.0 += 1;
         self.alive.insert(NodeId(n));

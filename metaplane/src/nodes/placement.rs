@@ -45,7 +45,7 @@ impl DataNodeManager {
         moves.retry_at_by_pg.retain(|_, until| *until > Instant::now());
         let known = PgMembershipPlanInput {
             map,
-            default_replica_count: self.config.replicas,
+            default_replica_count: self.config.replica_count(),
             alive_nodes: &map
                 .nodes
                 .iter()
@@ -79,7 +79,7 @@ impl DataNodeManager {
     fn placement_on_active_nodes(&self, map: &ClusterMap) -> Arc<TargetMembers> {
         let mut state = self.pg_migrations.state();
         let cached = self.liveness.cache_reports();
-        state.planner.placement_on_active_nodes(map, self.config.replicas, &cached)
+        state.planner.placement_on_active_nodes(map, self.config.replica_count(), &cached)
     }
 
     /// Returns [`ebb_metaplane_protocol::ClusterStatus::misplaced_pgs`].
@@ -105,7 +105,7 @@ impl DataNodeManager {
         let synced_primaries = self.liveness.map_version_by_in_sync_core();
         let is_unsynced = |(pg, entry): &(PgId, &PgEntry)| {
             let Some(primary) = entry.primary() else { return false };
-            let has_copies = map.replica_count_or_default(*pg, self.config.replicas) > 1;
+            let has_copies = map.replica_count_or_default(*pg, self.config.replica_count()) > 1;
             let target = placement.get(pg).filter(|_| has_copies).map_or(&[][..], Vec::as_slice);
             let is_own = entry.in_sync_and_syncing_members().any(|m| m.node == node)
                 || target.iter().any(|m| m.node == node);

@@ -31,8 +31,8 @@ pub(crate) struct PlannerCounts {
 /// What a placement was computed for.
 #[derive(Debug, PartialEq, Eq)]
 struct PlacementInputs {
-    /// Each node's id, number of cores, capacity and zone.
-    nodes: Vec<(NodeId, usize, u64, String)>,
+    /// Each node's id, number of cores, capacity and failure domain.
+    nodes: Vec<(NodeId, usize, u64, usize)>,
     pgs_in_use: usize,
     first_cache_report_count: u64,
     default_replicas: u8,
@@ -144,8 +144,8 @@ impl PlacementInputs {
         default_replicas: u8,
         cached: &CacheReports,
     ) -> Self {
-        let nodes =
-            nodes.iter().map(|n| (n.id, n.ports.len(), n.capacity_bytes, n.zone.clone())).collect();
+        let domains = nodes.iter().zip(ebb_metaplane_protocol::placement::failure_domains(nodes));
+        let nodes = domains.map(|(n, at)| (n.id, n.ports.len(), n.capacity_bytes, at)).collect();
         Self {
             nodes,
             pgs_in_use: map.pgs_in_use().count(),

@@ -9,6 +9,7 @@ use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::{AutoscaleLimits, FlushReport};
 use ebb_metaplane_protocol::dump::{DUMP_RECORDS_PER_PAGE_MAX, DumpLoadStep};
+use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Command, FsError, FsResult, check};
 use ebb_namespace::NamespaceStatus;
@@ -169,6 +170,11 @@ impl MetadataShardService {
             )),
             AdminCall::ConfirmShutdown => {
                 self.admin.shutdown.confirm_shutdown().await.map(|()| AdminReply::Done)
+            }
+            AdminCall::SuspendFlushDelay(()) => {
+                self.flusher.suspend_flush_delay();
+                self.call_other_shard_leaders(&ShardCall::SuspendFlushDelay(())).await?;
+                Ok(AdminReply::Done)
             }
             AdminCall::Resume => {
                 self.admin.shutdown.resume_service().await.map(|()| AdminReply::Done)

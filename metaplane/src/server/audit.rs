@@ -89,6 +89,7 @@ fn is_routine_admin_call(call: &AdminCall) -> bool {
         )
         || matches!(call, Check(Some(_)) | Dump(Some(_)) | StrayData | StoreLost { .. } | History)
         || matches!(call, PollStatus(..) | UnsyncedPgs(_) | Bucket(BucketCall::List) | Tokens(()))
+        || matches!(call, SuspendFlushDelay(()))
 }
 
 /// Whether an error counts as a refusal for the audit trail. Refusals are the errors that a caller

@@ -402,6 +402,9 @@ impl MetadataShardService {
                     || grant.mode != AccessGrantMode::Read
                     || op.may_return_write_grant();
                 let is_write_through = changes && self.is_write_through(attr.inode);
+                let last_truncated_generation = (changes && !is_newly_created)
+                    .then(|| self.read_state(|r| r.last_truncated_generation(attr.inode)).ok()?)
+                    .flatten();
                 let grant = self.sign_grant(&grant);
                 let has_other_writers =
                     matches!(op, Op::Append { .. }) && self.has_other_writers(session, attr.inode);
@@ -413,6 +416,7 @@ impl MetadataShardService {
                     object_lineage,
                     has_other_writers,
                     is_write_through,
+                    last_truncated_generation,
                 }))
             }
         }

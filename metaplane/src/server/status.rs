@@ -164,7 +164,7 @@ impl MetadataShardService {
                 let is_unheld = map.pg(*pg).is_some_and(|group| group.members.is_empty());
                 is_unheld
                     || to.is_empty()
-                    || map.replica_count_or_default(*pg, self.config.replicas) <= 1
+                    || map.replica_count_or_default(*pg, self.config.replica_count()) <= 1
             });
         let mut moves = Vec::from_iter(moves.map(|(pg, _)| pg));
         moves.extend(map.pgs_in_use().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
@@ -362,6 +362,7 @@ impl MetadataShardService {
             upgrade,
             zones,
             kept,
+            sse_by_bucket_dir: self.bucket_manager.sse_by_bucket_dir()?,
             map: Arc::unwrap_or_clone(map),
         })
     }

@@ -167,6 +167,10 @@ impl MetadataShardService {
                 self.admin.shutdown.set_own_shutdown_flag(down).await?;
                 ShardReply::Done
             }
+            ShardCall::SuspendFlushDelay(()) => {
+                self.flusher.suspend_flush_delay();
+                ShardReply::Done
+            }
             ShardCall::Drain => ShardReply::Number(self.admin.shutdown.drain_own_shard().await?),
             ShardCall::Prepare(p, _) => {
                 ShardReply::Payload(self.prepare_rename_at_source_shard(p).await?, Vec::new())

@@ -69,7 +69,7 @@ impl MetadataShardService {
         op: &Op,
         absent_names: AbsentNames,
     ) -> FsResult<FsResult<OpOutcome>> {
-        let Op::Rename { parent, name, new_parent, new_name, flags } = op else {
+        let Op::Rename { parent, name, new_parent, new_name, flags, .. } = op else {
             return Err(FsError::Invalid("not a rename".into()));
         };
         if flags & RENAME_EXCHANGE != 0 {

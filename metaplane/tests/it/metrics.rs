@@ -55,6 +55,7 @@ async fn one_scrape_of_the_leader_has_the_stats_of_100_nodes() {
             boot,
             program: ebb_dataplane_protocol::Program::own(),
             zone: String::new(),
+            machine_id: 0,
         };
         let NodeReply::Registered { node, .. } = call(register).await else { panic!("refused") };
         let core = CoreStats { hits: 1, clean_bytes: 1 << 30, ..CoreStats::default() };

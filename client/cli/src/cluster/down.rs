@@ -1,6 +1,7 @@
 //! `ebb down`: flushes all data to S3, and stops a cluster.
 
 use super::local::cluster_dir_if_local;
+use super::orderly;
 use crate::jobs::commands as jobs;
 use crate::mount::commands::{has_writers, local_mount_points};
 use clap::Args;
@@ -18,7 +19,6 @@ use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use futures::future::join_all;
-use nix::sys::signal::{Signal, kill};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -89,16 +89,17 @@ pub(crate) async fn shut_down_cluster(
             ));
         }
         let mut why = format!("the cluster in {} is not running", cluster_dir.dir().display());
-        if cluster_dir.has_metadata() && !cluster_dir.load_config()?.read_only {
-            why += ". It has stopped without a flush, so keep that directory: it may have data \
+        if orderly::released_incarnation(&cluster_dir).is_some() {
+            why += ". Everything is in the bucket";
+        } else if cluster_dir.has_metadata() && !cluster_dir.load_config()?.read_only {
+            why += ". It has not released its bucket, so keep that directory: it may have data \
                     that the bucket lacks. To upload it, run `ebb up`, and then `ebb down`";
         }
         return Err(CliError::no_cluster(why));
     };
     let mounts = local_mount_points(cli).await;
     if args.keep {
-        kill(pid, Signal::SIGTERM)
-            .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
+        orderly::request_stop_without_flush(&cluster_dir, pid)?;
     } else {
         let upgrade_state = match cluster_dir.load_config()?.read_only {
             true => Some(super::read_only::SavedUpgradeState::fetch(cli).await?),
@@ -123,7 +124,11 @@ pub(crate) async fn shut_down_cluster(
     spinner.finish_and_clear();
     // Check that the controller removed the cluster's metadata and stopped all machines before it
     // exited. Skip the check if a concurrent `ebb up` has already started a new controller.
-    if !args.keep && process::running_pid(&cluster_dir, "controller").is_none() {
+    // An orderly shutdown that has come first keeps the directory.
+    if !args.keep
+        && process::running_pid(&cluster_dir, "controller").is_none()
+        && orderly::released_incarnation(&cluster_dir).is_none()
+    {
         let machines = ebb_controller::exec::load_machines_file(&cluster_dir)?.names();
         let problem = match (cluster_dir.has_metadata(), machines.is_empty()) {
             (true, _) => {
@@ -211,8 +216,8 @@ async fn block_writes_and_flush(
         std::process::exit(130);
     });
     let spinner = output::spinner("flushing to the bucket", cli.json);
-    let mut flushed =
-        flush_until_clean(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
+    let (timeout, progress) = (Duration::from_secs(args.timeout), |m| spinner.set_message(m));
+    let mut flushed = flush_until_clean(&meta, args.abandon, timeout, &interrupted, progress).await;
     spinner.finish_and_clear();
     if flushed.is_ok() {
         let conflicts = async {
@@ -238,7 +243,7 @@ async fn block_writes_and_flush(
         }
         return Err(error);
     }
-    let timeout = Duration::from_secs(args.timeout).max(SHUTDOWN_CALL_TIMEOUT_MIN);
+    let timeout = timeout.max(SHUTDOWN_CALL_TIMEOUT_MIN);
     admin_call_with_timeout(&meta, AdminCall::ConfirmShutdown, timeout).await.map_err(|e| {
         CliError::data_at_risk(format!("the cluster may still run, see `ebb status`: {e}"))
     })?;
@@ -257,21 +262,21 @@ async fn describe_s3_errors(meta: &MetaClient) -> Vec<String> {
     errors.iter().map(|error| format!("bucket error: {error}")).collect()
 }
 
-/// Repeats the shutdown call until nothing is dirty. Fails if `--timeout` passes without progress,
+/// Repeats the shutdown call until nothing is dirty. Fails if `timeout` passes without progress,
 /// or if `interrupted` is set.
-async fn flush_until_clean(
+pub(super) async fn flush_until_clean(
     meta: &MetaClient,
-    args: &DownArgs,
+    abandon: bool,
+    timeout: Duration,
     interrupted: &AtomicBool,
     progress: impl Fn(String),
 ) -> Result<(), CliError> {
-    let timeout = Duration::from_secs(args.timeout);
     // If several calls in a row fail, the first error is reported: the last call has only a short
     // timeout, so its error is less informative.
     let (mut fewest_remaining, mut first_error) = (u64::MAX, None);
     let mut last_progress = Instant::now();
     loop {
-        let call = AdminCall::Shutdown { abandon: args.abandon };
+        let call = AdminCall::Shutdown { abandon };
         let call_timeout = timeout.saturating_sub(last_progress.elapsed());
         let call_timeout = call_timeout.clamp(SHUTDOWN_CALL_TIMEOUT_MIN, SHUTDOWN_CALL_TIMEOUT);
         let report = match admin_call_with_timeout(meta, call, call_timeout).await {
@@ -287,7 +292,7 @@ async fn flush_until_clean(
                 FlushReport { dirty_inode_count: fewest_remaining, ..FlushReport::default() }
             }
             Err(e) => {
-                let (seconds, e) = (args.timeout, first_error.unwrap_or(e));
+                let (seconds, e) = (timeout.as_secs(), first_error.unwrap_or(e));
                 let why = format!("the cluster did not shut down within {seconds} s: {e}");
                 let advice = "`ebb down --keep` stops it without a flush. It then still owns the \
                               bucket, so another cluster needs --steal-bucket";
@@ -321,7 +326,7 @@ async fn flush_until_clean(
                  still runs.",
                 // Not each of them is a file: a request that S3 may still apply counts, too.
                 output::format_count(report.dirty_inode_count, "bucket operation"),
-                args.timeout
+                timeout.as_secs()
             ))
             .with_list(s3_errors)
             .with_list(failed.map(|(path, why)| format!("{path}: {why}")))

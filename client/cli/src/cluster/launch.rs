@@ -1,5 +1,6 @@
 //! Starts the servers of a local cluster: writes their configuration files and command lines.
 
+use ebb_cli::exit::CliError;
 use ebb_controller::layout::{
     ClusterConfig, ClusterDir, ForeignObjectDefaultAttrs, S3UploadSettings, medium_of_node_name,
     write_atomically,
@@ -15,7 +16,7 @@ use std::path::PathBuf;
 
 /// Seconds for which a starting metadata server waits for S3 to answer. After that, `ebb up`
 /// reports the error.
-const S3_START_TIMEOUT_S: u64 = 15;
+pub(super) const S3_START_TIMEOUT_S: u64 = 15;
 
 /// Configuration of `ebb serve s3`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -154,8 +155,7 @@ fn gateway_config_toml(
 }
 
 /// Upper bound, in milliseconds, on how late the embedded S3 server may still execute a request
-/// that got no reply. The bound is an assumption: it doesn't hold if the server is paused for
-/// longer (SIGSTOP, a stalled disk).
+/// that got no reply. That server changes nothing for a client that has closed its connection.
 const EMBEDDED_S3_REQUEST_DELAY_MS_MAX: u64 = 15_000;
 
 fn meta_config_toml(
@@ -262,4 +262,18 @@ fn data_node_config_toml(
         ready_file: Some(ready),
     };
     toml::to_string(&node).map_err(|e| e.to_string())
+}
+
+/// If `result` is an error, writes it to a `.failed` file beside the server's ready file (`ready`),
+/// where `ebb up` looks for it. Returns `result` unchanged.
+pub(crate) fn write_start_error_file_if_failed(
+    ready: Option<PathBuf>,
+    result: Result<(), CliError>,
+) -> Result<(), CliError> {
+    if let (Some(ready), Err(e)) = (ready, &result) {
+        // Write the file atomically, because `ebb up` reads the file as soon as it exists.
+        let report = format!("{}\n{e}", e.code());
+        let _ = write_atomically(&ready.with_extension("failed"), report.as_bytes());
+    }
+    result
 }

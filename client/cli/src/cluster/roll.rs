@@ -113,7 +113,7 @@ pub(super) async fn roll_to_own_executable(
         // may lack the bucket's credentials.
         let environment = program::environment_of(controller.unwrap_or(some_pid));
         let is_controller_running = || process::running_pid(cluster_dir, "controller").is_some();
-        // At SIGTERM the controller would stop all servers. It has no state to lose.
+        // At SIGTERM the controller would shut the cluster down. It has no state to lose.
         controller.map(|pid| kill(pid, Signal::SIGKILL));
         wait_for(|| !is_controller_running(), cluster_dir, "the old controller does not end")
             .await?;

@@ -1,10 +1,11 @@
 //! `ebb up`: starts a whole cluster on this machine, or moves a running one to this program.
 
-use super::down::{DownArgs, shut_down_cluster};
+use super::foreground;
 use super::local::check_machine_capacity;
+use super::orderly;
 use super::ports::find_free_ports;
 use super::roll::{check_cluster_version, roll_to_own_executable};
-use crate::mount::commands::local_mount_points;
+use crate::mount::commands::{local_mount_points, mount_detached, prepare_mount_point};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{GlobalOptions, maybe_empty_path_parser, parse_bytes};
@@ -22,7 +23,6 @@ use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, MetaClient, RpcError};
-use nix::sys::signal::{Signal, kill};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -34,6 +34,8 @@ use std::time::Duration;
 pub(super) const CLUSTER_START_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long `ebb up` waits for the nodes of the previous release to register again.
 const NODE_RETURN_WAIT_MAX: Duration = Duration::from_secs(20);
+/// How long `ebb up` waits for the end of an orderly shutdown, before it starts the cluster again.
+const ORDERLY_SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(30);
 pub(super) const CLUSTER_START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum size in bytes of a data node's device: enough for the node's journal and checkpoints,
 /// and for some data.
@@ -42,7 +44,7 @@ const NODE_CAPACITY_BYTES_MIN: u64 = 256 << 20;
 /// The command-line arguments of `ebb up`.
 #[derive(Args, Debug)]
 pub(crate) struct UpArgs {
-    /// s3://BUCKET[/PREFIX], gs://… or az://ACCOUNT/…; default: an embedded S3 server
+    /// s3://BUCKET[/PREFIX], gs://… or az://ACCOUNT/…; default: embedded S3
     #[arg(long, value_name = "S3-URL")]
     pub bucket: Option<String>,
     /// The bucket's S3 server; default: AWS_ENDPOINT_URL, else AWS
@@ -72,6 +74,10 @@ pub(crate) struct UpArgs {
     /// Run in the background; return once it is ready
     #[arg(long)]
     pub detach: bool,
+    /// With --mount, as the last option: run COMMAND, upload, and stop
+    #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "COMMAND")]
+    #[arg(requires = "mount", conflicts_with = "detach")]
+    pub run: Vec<OsString>,
     /// Take the bucket of a cluster that is gone; its unflushed data is lost
     #[arg(long)]
     pub steal_bucket: bool,
@@ -114,14 +120,32 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
             output::format_bytes(NODE_CAPACITY_BYTES_MIN)
         )));
     }
+    if let Some(dir) = args.mount.as_ref().filter(|_| !args.run.is_empty()) {
+        return foreground::run_command_in_cluster(cli, args, dir).await;
+    }
     let cluster_dir = find::local_cluster_dir(cli)?;
     let new_mount = match &args.mount {
         Some(dir) if is_mount_of_running_cluster(cli, &cluster_dir, dir).await => None,
         dir => dir.as_ref(),
     };
     if let Some(dir) = new_mount {
-        crate::mount::commands::prepare_mount_point(dir)?;
+        prepare_mount_point(dir)?;
     }
+    let has_started = start_cluster(cli, args).await?;
+    let mount = match new_mount {
+        Some(dir) => Some(mount_detached(cli, dir).await?),
+        None => None,
+    };
+    match args.detach {
+        true => Ok(()),
+        false => foreground::wait_and_stop(cli, args, has_started, mount).await,
+    }
+}
+
+/// Starts the cluster unless it runs, and prints a summary. Returns whether it was started.
+pub(super) async fn start_cluster(cli: &GlobalOptions, args: &UpArgs) -> Result<bool, CliError> {
+    let cluster_dir = find::local_cluster_dir(cli)?;
+    wait_for_end_of_orderly_shutdown(&cluster_dir).await?;
     ensure_aws_env_not_for_gateway(args, &cluster_dir)?;
     check_cluster_version(&cluster_dir)?;
     let (config, is_new) = load_or_create_config(args, &cluster_dir)?;
@@ -163,26 +187,25 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
     if config.read_only && started {
         super::read_only::warn_if_bucket_is_empty(&config).await?;
     }
-    if let Some(dir) = new_mount {
-        crate::mount::commands::mount_detached(cli, dir).await?;
+    // With `--run`, standard output belongs to the command.
+    if args.run.is_empty() {
+        print_startup_summary(cli, &cluster_dir, &config, &status, started, has_rolled, args)?;
     }
-    print_startup_summary(cli, &cluster_dir, &config, &status, started, has_rolled, args)?;
-    if args.detach {
-        return Ok(());
+    Ok(started)
+}
+
+async fn wait_for_end_of_orderly_shutdown(cluster_dir: &ClusterDir) -> Result<(), CliError> {
+    let deadline = Instant::now() + ORDERLY_SHUTDOWN_WAIT_MAX;
+    while orderly::is_under_way(cluster_dir) {
+        if Instant::now() > deadline {
+            return Err(CliError::new(
+                "the cluster is stopping after a signal, and waits for its mounts or its uploads. \
+                 Wait, or stop it with `ebb down --keep`. Then run `ebb up`",
+            ));
+        }
+        tokio::time::sleep(CLUSTER_START_POLL_INTERVAL).await;
     }
-    if !cli.json {
-        output::print_line(
-            "running in the foreground: Ctrl-C flushes everything to the bucket and stops the cluster; with --detach it keeps running",
-        )?;
-    }
-    tokio::signal::ctrl_c()
-        .await
-        .map_err(|e| CliError::new(format!("cannot wait for Ctrl-C: {e}")))?;
-    if let Some(dir) = &args.mount {
-        crate::mount::commands::unmount(dir, false)?;
-    }
-    shut_down_cluster(cli, &DownArgs { keep: false, abandon: false, end_jobs: false, timeout: 60 })
-        .await
+    Ok(())
 }
 
 /// Whether the cluster runs, and is mounted on `dir`, as it is after the same `ebb up`. That mount
@@ -426,7 +449,7 @@ fn parse_address_option(args: &UpArgs) -> Result<(String, u16), CliError> {
 async fn undo_failed_start(cluster_dir: &ClusterDir, is_new: bool) {
     let has_started = cluster_dir.load_endpoints().is_ok() && cluster_dir.has_metadata();
     if let Some(pid) = process::running_pid(cluster_dir, "controller") {
-        let _ = kill(pid, Signal::SIGTERM);
+        let _ = orderly::request_stop_without_flush(cluster_dir, pid);
         let deadline = Instant::now() + Duration::from_secs(30);
         while process::running_pid(cluster_dir, "controller").is_some() && Instant::now() < deadline
         {

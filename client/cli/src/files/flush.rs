@@ -55,15 +55,9 @@ pub(crate) struct SinglePathArg {
 pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Result<(), CliError> {
     let subtrees = resolve_subtree_roots(cli, &args.path).await?;
     let meta = find::admin_meta_client(cli)?;
-    let spinner = output::spinner("flushing to the bucket", cli.json || !args.wait);
     let timeout = Duration::from_secs(args.timeout);
     let old_conflicts = s3_key_conflicts(fetch_status(&meta).await);
-    let report = tokio::select! {
-        report = flush_subtrees(&meta, &subtrees, args.wait) => report,
-        error = poll_flush_and_fail_on_stall(&meta, timeout, |text| spinner.set_message(text)) => Err(error),
-    };
-    spinner.finish_and_clear();
-    let report = report?;
+    let report = flush_unless_stalled(&meta, &subtrees, args.wait, timeout, cli.json).await?;
     let status = fetch_status(&meta).await;
     let is_stored = args.wait && report.failed_paths_and_reasons.is_empty();
     let clocks_ms = match status.as_ref().filter(|_| is_stored) {
@@ -92,6 +86,37 @@ pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Resu
     let mut new_conflicts = s3_key_conflicts(status);
     new_conflicts.retain(|conflict| !old_conflicts.contains(conflict));
     print_flush_report(cli, args, &report, &new_conflicts, cut.as_deref())
+}
+
+/// Waits until the bucket has all that was written so far. Fails after `timeout` without progress.
+pub(crate) async fn flush_everything(
+    cli: &GlobalOptions,
+    timeout: Duration,
+) -> Result<(), CliError> {
+    let meta = find::admin_meta_client(cli)?;
+    let report = flush_unless_stalled(&meta, &[InodeId::ROOT], true, timeout, cli.json).await?;
+    let failures = report.failed_paths_and_reasons;
+    if failures.is_empty() {
+        return Ok(());
+    }
+    let lines = failures.iter().map(|(path, why)| format!("{path}: {why}"));
+    Err(CliError::data_at_risk("the bucket lacks these files:").with_list(lines))
+}
+
+async fn flush_unless_stalled(
+    meta: &MetaClient,
+    subtrees: &[InodeId],
+    wait: bool,
+    timeout: Duration,
+    is_quiet: bool,
+) -> Result<FlushReport, CliError> {
+    let spinner = output::spinner("flushing to the bucket", is_quiet || !wait);
+    let report = tokio::select! {
+        report = flush_subtrees(meta, subtrees, wait) => report,
+        error = poll_flush_and_fail_on_stall(meta, timeout, |text| spinner.set_message(text)) => Err(error),
+    };
+    spinner.finish_and_clear();
+    report
 }
 
 /// The leader's estimates of the clocks of the buckets that keep versions, and that a flush of

@@ -4,7 +4,7 @@
 use ebb_cli::exit::CliError;
 use ebb_cli::find;
 use ebb_cli::target::GlobalOptions;
-use ebb_client::{ClientConfig, ClientError, Cluster, FileSystem, InodeId};
+use ebb_client::{ChangeMode, ClientConfig, ClientError, Cluster, FileSystem, InodeId};
 use std::path::{Path, PathBuf};
 
 /// Connects to the cluster with a session for this command.
@@ -13,7 +13,7 @@ async fn connect(cli: &GlobalOptions, label_prefix: &str) -> Result<FileSystem, 
     let label = format!("{label_prefix}, pid {}", std::process::id());
     let call_timeout = std::time::Duration::from_secs(30);
     let config =
-        ClientConfig { call_timeout, queues_metadata_changes: true, ..ClientConfig::default() };
+        ClientConfig { call_timeout, change_mode: ChangeMode::Nowsync, ..ClientConfig::default() };
     let cluster = Cluster::connect(addresses, credential, &label, config).await?;
     Ok(FileSystem::new(&cluster))
 }

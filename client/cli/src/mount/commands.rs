@@ -1,6 +1,7 @@
 //! `ebb mount` and `ebb umount`.
 
 use super::options::MountOptions;
+use super::run::{exit_like_command, run_command_in_mount};
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
@@ -10,6 +11,8 @@ use ebb_controller::run::fetch_mount_labels;
 use ebb_fuse::{MountError, MountStats};
 use ebb_rpc::awake::Instant;
 use nix::mount::{MntFlags, umount2};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use std::ffi::OsString;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
@@ -46,7 +49,7 @@ pub(crate) struct MountArgs {
     /// JOURNAL is the descriptor of a file from which a later `ebb mount` can resume
     #[arg(long, value_name = "DEVICE[,JOURNAL]", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(3..))]
     pub fd: Vec<i32>,
-    /// Mount options, separated by commas: ro, allow_other, local_locks, wsync, metrics=IP:PORT,
+    /// Mount options, separated by commas: ro, allow_other, local_locks, nowsync, metrics=IP:PORT,
     /// cache_dir=DIR, cache_size=SIZE, warm=PATH, passthrough, memory=SIZE, token_file=FILE, and
     /// generic ones such as noexec and sync
     #[arg(short = 'o', value_name = "OPTIONS", value_delimiter = ',')]
@@ -123,7 +126,8 @@ pub(crate) async fn mount_command(cli: &GlobalOptions, args: &MountArgs) -> Resu
         Ok::<_, CliError>(process)
     };
     if !args.run.is_empty() {
-        return super::run::run_command_in_mount(cli, &dir, mounting, &args.run).await;
+        let (code, durable) = run_command_in_mount(cli, &dir, mounting, &args.run).await?;
+        return exit_like_command(code, durable);
     }
     mounting.await?;
     if !cli.json {
@@ -133,14 +137,24 @@ pub(crate) async fn mount_command(cli: &GlobalOptions, args: &MountArgs) -> Resu
 }
 
 /// Mounts in a separate process, for `ebb up --mount`.
-pub(crate) async fn mount_detached(cli: &GlobalOptions, dir: &Path) -> Result<(), CliError> {
-    spawn_mount_process(cli, &prepare_mount_point(dir)?, None, &[]).await.map(drop)
+pub(crate) async fn mount_detached(
+    cli: &GlobalOptions,
+    dir: &Path,
+) -> Result<MountProcess, CliError> {
+    spawn_mount_process(cli, &prepare_mount_point(dir)?, None, &[]).await
 }
 
 /// The supervisor of a mount that this process has started. It leads its own process group.
-pub(super) struct MountProcess {
+pub(crate) struct MountProcess {
     pub(super) supervisor: Child,
     pub(super) log_path: PathBuf,
+}
+
+impl MountProcess {
+    /// Sends SIGTERM, at which the mount ends once its programs have (R288).
+    pub(crate) fn request_stop(&self) {
+        let _ = killpg(Pid::from_raw(self.supervisor.id() as i32), Signal::SIGTERM);
+    }
 }
 
 /// Starts `ebb mount --foreground` as a new process, and waits until the mount appears.
@@ -219,8 +233,7 @@ async fn spawn_mount_process(
             )));
         }
         if Instant::now() > deadline {
-            let group = nix::unistd::Pid::from_raw(child.id() as i32);
-            let _ = nix::sys::signal::killpg(group, nix::sys::signal::Signal::SIGKILL);
+            let _ = killpg(Pid::from_raw(child.id() as i32), Signal::SIGKILL);
             return Err(CliError::new(format!(
                 "nothing was mounted within 30 s; see {}",
                 log_path.display()
@@ -303,9 +316,9 @@ pub(crate) async fn umount_command(args: &UmountArgs) -> Result<(), CliError> {
         let mut sync = Command::new("timeout");
         sync.args(["--foreground", "-s", "KILL", "2", "sync", "--"]).arg(&args.target);
         let (is_synced, began) = (sync.output().is_ok_and(|o| o.status.success()), Instant::now());
-        while !is_synced && let Ok(MountStats { client, .. }) = MountStats::read(&args.target) {
-            if client.queued_batches == 0 {
-                has_lost_changes = client.has_lost_changes;
+        while let Ok(MountStats { client, .. }) = MountStats::read(&args.target) {
+            if client.stuck_write_bytes == 0 && (is_synced || client.queued_batches == 0) {
+                has_lost_changes = !is_synced && client.has_lost_changes;
                 break;
             }
             if began.elapsed() > UMOUNT_QUEUE_DRAIN_TIMEOUT {

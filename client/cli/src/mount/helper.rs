@@ -8,6 +8,7 @@
 use super::options::{MountOptions, without_unknown_options};
 use clap::Parser;
 use ebb_cli::exit::CliError;
+use ebb_client::ChangeMode;
 use ebb_fuse::MountStats;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -60,7 +61,8 @@ fn is_invoked_by_mount_fuse() -> bool {
 
 /// Gives a mount the flags of `options`. The mount's process keeps the options that it began with.
 fn remount(dir: &Path, options: &MountOptions) -> Result<(), CliError> {
-    if options.wsync && MountStats::read(dir).is_ok_and(|stats| stats.client.queues_changes) {
+    let wants_waits = options.generic.change_mode().is_some_and(|mode| mode != ChangeMode::Nowsync);
+    if wants_waits && MountStats::read(dir).is_ok_and(|stats| stats.client.queues_changes) {
         return Err(CliError::usage(format!(
             "a remount can't turn on sync, dirsync or wsync: unmount {}, and mount it again",
             dir.display()

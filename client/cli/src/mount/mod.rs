@@ -18,5 +18,5 @@ pub(crate) mod commands;
 pub(crate) mod helper;
 pub(crate) mod metrics;
 pub(crate) mod options;
-mod run;
+pub(crate) mod run;
 pub(crate) mod server;

@@ -19,8 +19,6 @@ pub(crate) struct MountOptions {
     pub local_locks: bool,
     /// The kernel reads wholly cached files by itself.
     pub passthrough: bool,
-    /// Queue nothing: each close, rename and other change is durable when it returns.
-    pub wsync: bool,
     /// The address for `/metrics`, `/livez` and `/readyz`.
     pub metrics_address: Option<SocketAddr>,
     /// The cache of clean file data on this machine.
@@ -41,7 +39,8 @@ const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 13] = [
     ("allow_other", |o| o.allow_other = true),
     ("local_locks", |o| o.local_locks = true),
     ("passthrough", |o| o.passthrough = true),
-    ("wsync", |o| o.wsync = true),
+    // `GenericMountOptions` takes this one, and its opposite.
+    ("nowsync", |_| {}),
     // `Cli::normalize_global_options` has already turned `token_file` and `key_file` into global
     // options. They are listed only so that the error for an unknown option names them.
     ("token_file=FILE", |_| {}),
@@ -127,7 +126,6 @@ impl MountOptions {
             };
             set(&mut all);
         }
-        all.wsync |= all.generic.implies_wsync();
         all.local_cache =
             LocalCacheConfig::from_options(cache_dir, cache_size).map_err(CliError::usage)?;
         if all.local_cache.is_none() && !all.warm_paths.is_empty() {
@@ -149,6 +147,7 @@ impl MountOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ebb_client::ChangeMode::{Direct, Nowsync, Wsync};
     use nix::mount::MsFlags;
 
     fn parse(options: &str) -> Result<MountOptions, String> {
@@ -181,8 +180,9 @@ mod tests {
         let parsed = |options| parse(options).expect(options);
         assert!(parsed("exec,user").generic.flags.contains(MsFlags::MS_NOEXEC));
         assert_eq!(parsed("noexec,user,exec,relatime").generic.flags, MsFlags::MS_RELATIME);
-        let wsync = ["sync", "dirsync", "sync,async", "wsync,async"].map(|o| parsed(o).wsync);
-        assert_eq!(wsync, [true, true, false, true]);
+        let modes = ["sync", "dirsync,nowsync", "sync,async", "nowsync,wsync", "wsync,nowsync"];
+        let expected = [Some(Direct), Some(Direct), None, Some(Wsync), Some(Nowsync)];
+        assert_eq!(modes.map(|options| parsed(options).generic.change_mode()), expected);
         let quoted = parsed(r#"comment="a,ro",context="s0:c1,c2""#);
         assert_eq!(quoted.generic.security_options, [r#"context="s0:c1,c2""#]);
         assert!(!quoted.read_only);

@@ -15,7 +15,7 @@
 use super::commands::{MOUNT_STATE_POLL_INTERVAL, MountProcess, has_writers_after, unmount};
 use ebb_cli::child::{CaughtSignals, cluster_environment, exit_code};
 use ebb_cli::exit::CliError;
-use ebb_cli::output::print_note;
+use ebb_cli::output::{format_bytes, print_note};
 use ebb_cli::target::GlobalOptions;
 use ebb_fuse::{MountStats, child_programs, is_signal_ignored};
 use ebb_rpc::awake::Instant;
@@ -44,14 +44,14 @@ const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the mount's processes have to end. They wait 10 s for files that are still open.
 const MOUNT_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Mounts with `mounting`, runs `command`, and unmounts. Exits with the command's exit code, or
-/// with 5 if that is 0 and something isn't durable.
-pub(super) async fn run_command_in_mount(
+/// Mounts with `mounting`, runs `command`, and unmounts. Returns the command's exit code, and
+/// whether all that it wrote is durable.
+pub(crate) async fn run_command_in_mount(
     cli: &GlobalOptions,
     dir: &Path,
     mounting: impl Future<Output = Result<MountProcess, CliError>>,
     command: &[OsString],
-) -> Result<(), CliError> {
+) -> Result<(u8, Result<(), CliError>), CliError> {
     let command = command.strip_prefix(&[OsString::from("--")]).unwrap_or(command);
     if command.is_empty() {
         return Err(CliError::usage("--run needs a command"));
@@ -61,7 +61,11 @@ pub(super) async fn run_command_in_mount(
     let mut caught = FORWARDED_SIGNALS.to_vec();
     caught.retain(|signal| !is_signal_ignored(*signal as i32));
     let mut signals = CaughtSignals::catch(&caught)?;
-    let mut mount = mounting.await?;
+    let (mut mount, early_signal) = match (mounting.await, signals.next().now_or_never()) {
+        (Ok(mount), early_signal) => (mount, early_signal),
+        (Err(_), Some(signal)) => return Ok((128 + signal as u8, Ok(()))),
+        (Err(error), None) => return Err(error),
+    };
     let root = match File::open(dir) {
         Ok(root) => root,
         Err(e) => {
@@ -71,7 +75,7 @@ pub(super) async fn run_command_in_mount(
         }
     };
     let device = device_mounted_at(dir);
-    let code = match signals.next().now_or_never() {
+    let code = match early_signal {
         Some(signal) => Ok(128 + signal as u8),
         None => run_and_forward_signals(cli, dir, command, &mount, &mut signals).await,
     };
@@ -93,10 +97,15 @@ pub(super) async fn run_command_in_mount(
         let (dir, log) = (dir.display(), mount.log_path.display());
         CliError::data_at_risk(format!("not all in {dir} is durable: {why}. See {log}"))
     });
-    match (code?, durable.and(unmounted)) {
+    Ok((code?, durable.and(unmounted)))
+}
+
+/// Exits with a command's exit code. If that is 0, the result of the `cleanup` after it decides.
+pub(crate) fn exit_like_command(code: u8, cleanup: Result<(), CliError>) -> Result<(), CliError> {
+    match (code, cleanup) {
         (0, result) => result,
         (code, Ok(())) => std::process::exit(code.into()),
-        (code, Err(e)) => Err(CliError::with_code(e.to_string(), code)),
+        (code, Err(e)) => Err(CliError::from_lines(&e.to_string(), code)),
     }
 }
 
@@ -164,7 +173,7 @@ async fn wait_for_orphans(
             Some(signal) if signalled.is_empty() => {
                 print_note(&format!("waiting for processes that outlive the command: {orphans:?}"));
                 // SIGKILL may follow at any time, so the mount must stop queueing.
-                let _ = killpg(Pid::from_raw(mount.supervisor.id() as i32), SIGTERM);
+                mount.request_stop();
                 forward(signal, &orphans, &mut signalled);
             }
             Some(signal) => forward(signal, &orphans, &mut signalled),
@@ -216,6 +225,10 @@ fn sync_and_check(root: &File) -> Result<(), String> {
     let stats = || MountStats::read_through(root).map_err(has_ended);
     let sync = || match (root.sync_all(), stats()?.client) {
         (_, stats) if stats.has_ever_lost_data => Err("writes or other changes were lost".into()),
+        (_, stats) if stats.stuck_write_bytes > 0 => Err(format!(
+            "{} of writes wait for a server that doesn't answer",
+            format_bytes(stats.stuck_write_bytes)
+        )),
         (Err(e), _) => Err(format!("the cluster has not confirmed the last changes ({e})")),
         (Ok(()), _) => Ok(()),
     };
@@ -233,7 +246,7 @@ fn sync_and_check(root: &File) -> Result<(), String> {
 /// Ends a detached mount's processes, even if a program still has its working directory there.
 async fn stop_mount(mount: &mut MountProcess, root: Option<File>) {
     // While `root` is open the mount's server runs, so the group's id belongs to no other process.
-    let _ = killpg(Pid::from_raw(mount.supervisor.id() as i32), SIGTERM);
+    mount.request_stop();
     drop(root);
     let deadline = Instant::now() + MOUNT_EXIT_TIMEOUT;
     while matches!(mount.supervisor.try_wait(), Ok(None)) && Instant::now() < deadline {

@@ -6,7 +6,7 @@ use super::options::MountOptions;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, log};
-use ebb_client::{BufferScaleLimit, ClientConfig, Cluster, Credential, FileSystem};
+use ebb_client::{BufferScaleLimit, ChangeMode, ClientConfig, Cluster, Credential, FileSystem};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::Token;
 use ebb_fuse::{MountConfig, MountError, MountProcessRole, StopSignals, SupervisorLink};
@@ -136,7 +136,6 @@ pub(crate) async fn run_fuse_server(
         allow_other,
         local_locks,
         passthrough,
-        wsync,
         metrics_address,
         local_cache,
         warm_paths,
@@ -146,6 +145,7 @@ pub(crate) async fn run_fuse_server(
     if local_cache.as_ref().is_some_and(|cache| cache.dir.starts_with(&dir)) {
         return Err(CliError::usage("cache_dir must be outside of the mount"));
     }
+    let change_mode = generic.change_mode().unwrap_or(ChangeMode::Wsync);
     let mut config = MountConfig::new(&dir);
     // Put SOURCE into the mount table exactly as the user wrote it, because mount(8) compares that
     // text to recognise a file system that is already mounted.
@@ -173,9 +173,8 @@ pub(crate) async fn run_fuse_server(
         token,
     };
     let saved = serde_json::to_string(&saved).map_err(|e| failed(e.into()))?;
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let label =
-        format!("mount on {}, pid {} of {}", dir.display(), std::process::id(), host.trim());
+        format!("mount on {}, pid {} of {}", dir.display(), std::process::id(), host_name());
     let request_meter = Arc::clone(&config.request_meter);
     let connect = async move |takeover| {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
@@ -186,7 +185,8 @@ pub(crate) async fn run_fuse_server(
                 memory,
             ),
             all_buffers_bytes: Some(MOUNT_BUFFER_BYTES_MAX),
-            queues_metadata_changes: !wsync,
+            change_mode,
+            keeps_writes_in_outage: true,
             caches_closed_small_files: false,
             readahead_window_bytes: READAHEAD_BYTES_PER_FILE,
             local_cache,
@@ -242,4 +242,9 @@ async fn serve_metrics(
         .zip([metrics])
         .for_each(|(metrics_server, metrics)| metrics_server.set_metrics_source(metrics));
     std::future::pending().await
+}
+
+/// This machine's name, as the labels of its mounts' sessions have it.
+pub(crate) fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }

@@ -296,8 +296,12 @@ fn format_stats_table(
         text,
         "\nbuffer scale    {scale} (its machine or the option `memory` allows {limit})"
     );
-    if !c.queues_changes {
-        text.push_str("\nwsync           each close and rename is durable when it returns");
+    if c.queues_changes {
+        text.push_str("\nnowsync         a close or rename may return before it is durable");
+    }
+    if c.stuck_write_bytes > 0 {
+        let bytes = output::format_bytes(c.stuck_write_bytes);
+        let _ = write!(text, "\nstuck writes    {bytes} wait for a server: see `ebb status`");
     }
     if let Some(cache) = &stats.local_cache {
         let _ = write!(

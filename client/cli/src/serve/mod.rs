@@ -6,8 +6,8 @@
 //! 1. `main` sets up the log and the audit trail (`audit.rs`).
 //! 2. [`serve_command`] makes any panic end the process (`panics.rs`). It then reads FILE, and
 //!    replaces each `${NAME}` by that environment variable.
-//! 3. `permissions.rs` removes other users' permissions from the server's directory and key file.
-//! 4. The server's own crate runs until SIGTERM or SIGINT.
+//! 3. `cluster/permissions.rs` closes the server's directory and key file to other users.
+//! 4. The server's own crate runs until SIGTERM or SIGINT (`cluster/orderly.rs`).
 //! 5. If the server fails, [`write_start_error_file_if_failed`] writes the error to a file in which
 //!    `ebb up` finds it.
 //!
@@ -16,12 +16,12 @@
 pub(crate) mod audit;
 pub(crate) mod metrics;
 mod panics;
-pub(crate) mod permissions;
 
-use crate::cluster::launch::{LocalServerLauncher, S3Config};
+use crate::cluster::launch::{S3Config, write_start_error_file_if_failed};
+use crate::cluster::orderly::{run_controller, wait_for_server_stop_signal};
+use crate::cluster::permissions;
 use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
-use ebb_cli::signals::wait_for_stop_signal;
 use ebb_controller::ClusterDir;
 use ebb_controller::layout::write_atomically;
 use ebb_dataplane::{HeartbeatError, NodeError};
@@ -84,7 +84,7 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
             permissions::make_dir_private(&config.server.dir)?;
             write_start_error_file_if_failed(
                 config.ready_file.clone(),
-                run_embedded_s3_server(config).await,
+                run_embedded_s3_server(config, file).await,
             )
         }
         ServerKind::Meta(file) => {
@@ -99,7 +99,8 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
             {
                 return write_start_error_file_if_failed(ready, Err(meta_server_error(e)));
             }
-            let result = ebb_metaplane::run_metadata_server(config, wait_for_stop_signal()?).await;
+            let stopped = wait_for_server_stop_signal(&file.config)?;
+            let result = ebb_metaplane::run_metadata_server(config, stopped).await;
             write_start_error_file_if_failed(ready, result.map_err(meta_server_error))
         }
         ServerKind::Data(file) => {
@@ -113,7 +114,7 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
             {
                 return write_start_error_file_if_failed(ready, Err(CliError::new(e.to_string())));
             }
-            let result = ebb_dataplane::run(config, wait_for_graceful_stop_signal()?).await;
+            let result = ebb_dataplane::run(config, wait_for_graceful_stop_signal(file)?).await;
             if let Err(NodeError::Heartbeat(why @ HeartbeatError::Superseded)) = result {
                 // Exit with success: this is the normal end of a data node that another process has
                 // replaced, and an error would cause a restart.
@@ -128,14 +129,16 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
         ServerKind::Gateway(file) => {
             let config: ebb_gateway::GatewayConfig = read_config(file)?;
             permissions::hide_secret_file_from_others(&config.key_file)?;
-            write_start_error_file_if_failed(config.ready_file.clone(), run_gateway(config).await)
+            write_start_error_file_if_failed(
+                config.ready_file.clone(),
+                run_gateway(config, file).await,
+            )
         }
         ServerKind::Controller { directory } => {
             permissions::make_dir_private(directory)?;
             let cluster_dir = ClusterDir::new(directory);
             tokio::spawn(metrics::serve_controller_metrics(cluster_dir.clone()));
-            Ok(ebb_controller::run(cluster_dir, LocalServerLauncher, wait_for_stop_signal()?)
-                .await?)
+            run_controller(cluster_dir).await
         }
     }
 }
@@ -152,20 +155,6 @@ fn meta_server_error(e: ebb_metaplane::MetaError) -> CliError {
         MetaError::Owned { .. } => CliError::data_at_risk(text),
         _ => CliError::new(text),
     }
-}
-
-/// If `result` is an error, writes it to a `.failed` file beside the server's ready file (`ready`),
-/// where `ebb up` looks for it. Returns `result` unchanged.
-fn write_start_error_file_if_failed(
-    ready: Option<PathBuf>,
-    result: Result<(), CliError>,
-) -> Result<(), CliError> {
-    if let (Some(ready), Err(e)) = (ready, &result) {
-        // Write the file atomically, because `ebb up` reads the file as soon as it exists.
-        let report = format!("{}\n{e}", e.code());
-        let _ = write_atomically(&ready.with_extension("failed"), report.as_bytes());
-    }
-    result
 }
 
 fn read_config<T: serde::de::DeserializeOwned>(file: &ConfigFile) -> Result<T, CliError> {
@@ -226,11 +215,14 @@ fn substitute_variables(
 
 /// Returns a future that completes at the first SIGTERM or SIGINT. A second signal ends the process
 /// at once, which loses no acknowledged write.
-fn wait_for_graceful_stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
-    let first = wait_for_stop_signal()?;
-    Ok(async {
+fn wait_for_graceful_stop_signal(
+    file: &ConfigFile,
+) -> Result<impl Future<Output = ()> + Send + use<>, CliError> {
+    let config_file = file.config.clone();
+    let first = wait_for_server_stop_signal(&config_file)?;
+    Ok(async move {
         first.await;
-        let Ok(second) = wait_for_stop_signal() else { return };
+        let Ok(second) = wait_for_server_stop_signal(&config_file) else { return };
         tokio::spawn(async {
             second.await;
             std::process::exit(0);
@@ -238,9 +230,9 @@ fn wait_for_graceful_stop_signal() -> Result<impl Future<Output = ()> + Send + '
     })
 }
 
-async fn run_embedded_s3_server(config: S3Config) -> Result<(), CliError> {
+async fn run_embedded_s3_server(config: S3Config, file: &ConfigFile) -> Result<(), CliError> {
     let failed = |e: ebb_local_s3::ServerError| CliError::s3(e.to_string());
-    let stopped = wait_for_stop_signal()?;
+    let stopped = wait_for_server_stop_signal(&file.config)?;
     let metrics_server = MetricsServer::start("s3", config.metrics).await;
     let metrics_server = metrics_server.map_err(|e| CliError::new(e.to_string()))?;
     let server = ebb_local_s3::EmbeddedServer::start(config.server).await.map_err(failed)?;
@@ -254,8 +246,11 @@ async fn run_embedded_s3_server(config: S3Config) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn run_gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
-    let (stopped, ready) = (wait_for_graceful_stop_signal()?, config.ready_file.clone());
+async fn run_gateway(
+    config: ebb_gateway::GatewayConfig,
+    file: &ConfigFile,
+) -> Result<(), CliError> {
+    let (stopped, ready) = (wait_for_graceful_stop_signal(file)?, config.ready_file.clone());
     let hand_over_time = Duration::from_secs(config.hand_over_s);
     let failed = |e: ebb_gateway::StartError| CliError::new(e.to_string());
     let mut server = ebb_gateway::GatewayServer::start(config.clone()).await.map_err(failed)?;

@@ -45,7 +45,7 @@ const FUSE_DIRENT_HEADER_BYTES: usize = 24;
 ///
 /// ASYNC_DIO is left out. With it, the kernel would send all parts of a large O_DIRECT write at
 /// once, and the mount would have to keep them in its memory (R265).
-const WANTED_FEATURE_BITS: [u32; 12] = [
+const WANTED_FEATURE_BITS: [u32; 13] = [
     0,  // ASYNC_READ
     3,  // ATOMIC_O_TRUNC
     4,  // EXPORT_SUPPORT
@@ -58,6 +58,7 @@ const WANTED_FEATURE_BITS: [u32; 12] = [
     28, // HANDLE_KILLPRIV_V2: the kernel needn't read the attributes before each chown
     30, // INIT_EXT
     36, // DIRECT_IO_ALLOW_MMAP: appended files can be mapped
+    43, // HAS_SYNCFS (protocol 7.47): only for a mount by root in the first user namespace
 ];
 /// The feature bits FUSE_POSIX_LOCKS and FUSE_FLOCK_LOCKS, which make the kernel pass file locks to
 /// the mount.

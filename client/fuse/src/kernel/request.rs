@@ -153,6 +153,8 @@ pub(crate) enum Operation<'a> {
     },
     Releasedir(u64),
     Fsyncdir,
+    /// sync(2) or syncfs(2). Only a kernel that offers FUSE_HAS_SYNCFS sends it.
+    Syncfs,
     Statfs,
     /// Only a mount with `noperm` gets this request, for access(2) and chdir(2).
     Access {
@@ -364,6 +366,7 @@ impl<'a> FieldReader<'a> {
                 name: self.skip(4)?.read_name()?,
                 new_name: self.read_name()?,
             },
+            50 => Syncfs,
             _ => Refused(libc::ENOSYS),
         })
     }

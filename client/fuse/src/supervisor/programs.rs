@@ -131,6 +131,12 @@ fn is_part_of_mount(stat: &Stat) -> bool {
     stat.name == "fuse-guard" || variables.any(|entry| entry.starts_with(ROLE_ENV_VAR.as_bytes()))
 }
 
+/// Whether the process is one of Ebbtide's that run until they are stopped.
+fn is_own(stat: &Stat, own_program: &str) -> bool {
+    let command_line = read_text(&format!("/proc/{}/cmdline", stat.pid)).unwrap_or_default();
+    is_part_of_mount(stat) || is_server(&command_line, own_program)
+}
+
 /// Whether the process's standard input is this process's standard output or error.
 fn reads_own_output(pid: u32) -> bool {
     let Ok(input) = std::fs::read_link(format!("/proc/{pid}/fd/0")) else { return false };
@@ -142,10 +148,7 @@ fn activity_of(stat: &Stat, own_program: &str) -> Activity {
     let file = |name| read_text(&format!("/proc/{}/{name}", stat.pid)).unwrap_or_default();
     let place = file("wchan");
     let reads_pipe = stat.thread_count == 1 && place.contains("pipe_read");
-    if is_part_of_mount(stat)
-        || is_server(&file("cmdline"), own_program)
-        || reads_pipe && reads_own_output(stat.pid)
-    {
+    if is_own(stat, own_program) || reads_pipe && reads_own_output(stat.pid) {
         return Activity::Own;
     }
     if KNOWN_WAITERS.contains(&stat.name.as_str()) {
@@ -185,14 +188,16 @@ fn read_processes(scope: Scope) -> Option<BTreeMap<u32, Process>> {
     Some(live.map(describe).collect())
 }
 
-/// The ids of this process's children that are no part of a mount, with those that have ended and
-/// aren't reaped. Reads /proc, which blocks.
+/// The ids of this process's children that are no server and no part of a mount, with those that
+/// have ended and aren't reaped. Reads /proc, which blocks.
 pub fn child_programs() -> Vec<u32> {
     let own = Stat::read("self").map(|own| own.pid);
     // The ids of another PID namespace's /proc are of no use here.
     let own = own.filter(|pid| *pid == std::process::id());
     let children = Stat::read_all().filter(|stat| Some(stat.parent) == own);
-    children.filter(|stat| !is_part_of_mount(stat)).map(|stat| stat.pid).collect()
+    let own_line = read_text("/proc/self/cmdline").unwrap_or_default();
+    let own_program = own_line.split('\0').next().unwrap_or_default();
+    children.filter(|stat| !is_own(stat, own_program)).map(|stat| stat.pid).collect()
 }
 
 /// The result of one look at the processes.

@@ -50,6 +50,7 @@ pub(crate) fn attr(inode: usize, version: u64) -> Attr {
         object_lineage: Lineage(0),
         is_dirty: false,
         has_xattrs: false,
+        has_gaps: false,
         is_in_job_dir: false,
         volume: Default::default(),
     }

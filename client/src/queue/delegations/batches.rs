@@ -16,6 +16,13 @@ const QUEUED_BATCHES_MAX: usize = 3;
 /// bytes in its memory until the batch has its reply.
 const STAGED_BYTES_PER_BATCH_MAX: usize = 8 << 20;
 
+/// Names a batch, and the session in which it was made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BatchId {
+    pub(crate) session: SessionId,
+    pub(crate) number: u64,
+}
+
 /// What some changes count towards the limits of a batch.
 #[derive(Clone, Copy, Debug, Default)]
 struct BatchLoad {

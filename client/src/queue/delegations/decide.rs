@@ -147,6 +147,7 @@ impl NewInodeSpec<'_> {
             object_lineage: Lineage(1),
             is_dirty: true,
             has_xattrs: false,
+            has_gaps: false,
             is_in_job_dir: dir.is_in_job_dir,
             volume: dir.volume,
         }

@@ -24,6 +24,9 @@ pub(crate) struct QueuedAppends {
     pub(crate) kept_open: u64,
     /// Whether they are being sent, or are about to be. No further close joins them then.
     pub(crate) is_due: bool,
+    /// Whether each close has waited for its appends. Then only the open is kept, and no call has
+    /// to wait for its release.
+    pub(crate) is_durable: bool,
 }
 
 impl<O: QueuedChangeObserver> DelegationTable<O> {

@@ -27,6 +27,7 @@ mod rename;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use batches::BatchId;
 pub use batches::ChangeBatchQueue;
 pub(crate) use changed::{ChangedItems, QueueSnapshot};
 pub use decide::{NewInodeSpec, QueueChangeOutcome, QueuedContentKind};
@@ -348,6 +349,11 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// The metadata shard of all delegated directories, if there are any.
     pub fn shard_of_delegated_dirs(&self) -> Option<u8> {
         (!self.delegated_dirs.is_empty()).then_some(self.shard_state.shard)
+    }
+
+    /// The batch that has the change which was queued last.
+    pub(crate) fn newest_batch(&self) -> BatchId {
+        BatchId { session: self.session, number: self.batch_queue.last_created_batch_number() }
     }
 
     fn enqueue_in_active_shard(&mut self, change: DelegatedChange) {

@@ -208,6 +208,8 @@ impl AzureDriver {
             let suffix = field("EndpointSuffix").unwrap_or_else(|| "core.windows.net".into());
             format!("https://{account}.blob.{suffix}")
         });
+        // With another HTTP client, nothing of this machine is read.
+        let named_file = config.credentials_file().filter(|_| http_client.is_none());
         let connectors = Connectors::new(config, http_client);
         let login = Login::azure(&connectors, fixed, named, config.read_only);
         let format = ReplyFormat {
@@ -218,7 +220,7 @@ impl AzureDriver {
         };
         let endpoint = endpoint.trim_end_matches('/').to_owned();
         let (own_config, own_connectors) = (config.clone(), connectors.clone());
-        let login = login.following_named_file(config, move |text: &str| {
+        let login = login.following_named_file(named_file, move |text: &str| {
             let named = Some(parse_variables(text));
             let fixed = key_or_signature(&own_config, named.as_ref());
             Login::azure(&own_connectors, fixed, named, own_config.read_only)

@@ -87,10 +87,10 @@ impl Login {
     /// If `config` names a file of credentials, `log_in` replaces this login after each change.
     pub(super) fn following_named_file(
         self,
-        config: &BucketConfig,
+        path: Option<PathBuf>,
         log_in: impl Fn(&str) -> Self + Send + Sync + 'static,
     ) -> Self {
-        let Some(path) = config.credentials_file() else { return self };
+        let Some(path) = path else { return self };
         let read_at_and_text = tokio::sync::Mutex::new((Instant::now(), String::new()));
         let named_file = Some(NamedFile { path, log_in: Box::new(log_in), read_at_and_text });
         Self { named_file, ..self }
@@ -133,7 +133,7 @@ impl Login {
                 let requests = google::RequestSigner::new("storage");
                 Self::new(CloudSigner::Google(Signer::new(context.clone(), file, requests)), false)
             };
-            return log_in("").following_named_file(config, log_in);
+            return log_in("").following_named_file(config.credentials_file(), log_in);
         }
         let (chain, requests) = (google_sources(), google::RequestSigner::new("storage"));
         Self::new(CloudSigner::Google(Signer::new(context, chain, requests)), config.read_only)

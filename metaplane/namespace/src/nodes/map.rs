@@ -86,6 +86,7 @@ impl ClusterMapEditor<'_> {
             boot,
             program,
             zone,
+            machine_id,
         } = call
         else {
             return invalid_request_error("not a registration");
@@ -143,6 +144,7 @@ impl ClusterMapEditor<'_> {
                     ports: Vec::new(),
                     capacity_bytes: 0,
                     zone: String::new(),
+                    machine_id: 0,
                 });
                 id
             }
@@ -156,6 +158,7 @@ impl ClusterMapEditor<'_> {
                 ports: ports.clone(),
                 capacity_bytes: *capacity_bytes,
                 zone: if zone.is_empty() && !had_zone { n.zone.clone() } else { zone.clone() },
+                machine_id: *machine_id,
                 ..*n
             };
             if *n != registered {

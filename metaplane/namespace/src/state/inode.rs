@@ -50,6 +50,8 @@ const FLAG_IS_STAGED: u32 = 1 << 25;
 const FLAG_WAS_DISCARDED: u32 = 1 << 24;
 /// Flag: the inode has taken the name of a file that was given up with its data node.
 const FLAG_REPLACES_ABANDONED_FILE: u32 = 1 << 23;
+/// Flag: one of the file's extended attributes names gaps (PROTOCOL R291).
+const FLAG_HAS_GAPS: u32 = 1 << 22;
 
 /// The stored record of a file, directory, symbolic link, special file or hard link.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -237,6 +239,9 @@ impl Inode {
     pub(crate) fn set_has_xattrs(&mut self, has: bool) {
         self.set_flag(FLAG_HAS_XATTRS, has);
     }
+    pub(crate) fn set_has_gaps(&mut self, has: bool) {
+        self.set_flag(FLAG_HAS_GAPS, has);
+    }
 
     pub(crate) fn is_moving_shards(&self) -> bool {
         self.mode_and_flags & FLAG_IS_MOVING_SHARDS != 0
@@ -334,6 +339,7 @@ impl Inode {
             object_lineage: self.layout.object_lineage,
             is_dirty: self.dirty_queue_time_and_phase().is_some() || self.is_in_job_dir(),
             has_xattrs: self.has_xattrs(),
+            has_gaps: self.mode_and_flags & FLAG_HAS_GAPS != 0,
             is_in_job_dir: self.is_in_job_dir(),
             volume: self.volume,
         }

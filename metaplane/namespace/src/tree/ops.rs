@@ -14,7 +14,9 @@ use ebb_dataplane_protocol::{AccessGrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Permissions, SetAttr, TimeChange};
 use ebb_metaplane_protocol::command::{AbsentNames, OpOutcome};
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
-use ebb_metaplane_protocol::op::{HANDLES_PER_RELEASE_MAX, Op, OpenMode, WriteCommitRequest};
+use ebb_metaplane_protocol::op::{
+    HANDLES_PER_RELEASE_MAX, Op, OpenMode, RENAME_NOREPLACE, WriteCommitRequest,
+};
 use ebb_metaplane_protocol::shards::ShardMessageBody;
 use ebb_metaplane_protocol::touches::{NameInDir, OpEffects};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, RetryReason, UnixNanos};
@@ -214,14 +216,16 @@ impl CommandContext<'_> {
                 Ok(OpOutcome::Attr(n.attr()))
             }
             Op::Link { inode, parent, name } => self.link(*inode, *parent, name),
-            Op::Unlink { parent, name } => {
+            Op::Unlink { parent, name, caller_uid } => {
+                self.check_sticky_bit(NameInDir { dir: *parent, name }, *caller_uid)?;
                 let n = self.reader().load_inode_of_raw_dir_entry(*parent, name)?;
                 if n.is_dir() {
                     return Err(FsError::IsDirectory);
                 }
                 self.remove_dir_entry_and_unlink(&n)
             }
-            Op::Rmdir { parent, name } => {
+            Op::Rmdir { parent, name, caller_uid } => {
+                self.check_sticky_bit(NameInDir { dir: *parent, name }, *caller_uid)?;
                 if name == b"." {
                     return Err(FsError::Invalid("rmdir of '.'".into()));
                 }
@@ -232,11 +236,33 @@ impl CommandContext<'_> {
                 self.reader().check_rmdir_allowed(&n, session)?;
                 self.remove_dir_entry_and_unlink(&n)
             }
-            Op::Rename { parent, name, new_parent, new_name, flags } => {
+            Op::Rename { parent, name, new_parent, new_name, flags, caller_uid } => {
                 let from = NameInDir { dir: *parent, name };
-                self.rename(session, from, NameInDir { dir: *new_parent, name: new_name }, *flags)
+                let to = NameInDir { dir: *new_parent, name: new_name };
+                self.check_sticky_bit(from, *caller_uid)?;
+                if flags & RENAME_NOREPLACE == 0 {
+                    self.check_sticky_bit(to, *caller_uid)?;
+                }
+                self.rename(session, from, to, *flags)
             }
         }
+    }
+
+    /// Refuses `caller_uid` a change of another user's name in another user's sticky directory
+    /// (R293). Any other fault, such as a missing name, is left to the operation.
+    fn check_sticky_bit(&self, entry: NameInDir<'_>, caller_uid: Option<u32>) -> FsResult<()> {
+        const STICKY_BIT: u32 = 0o1000;
+        let (Some(uid), r) = (caller_uid, self.reader()) else { return Ok(()) };
+        let owner_and_mode = |id| r.attr_and_is_incomplete(id).map(|(a, _)| (a.uid, a.mode));
+        if let Ok((dir_uid, mode)) = owner_and_mode(entry.dir)
+            && mode & STICKY_BIT != 0
+            && dir_uid != uid
+            && let Ok(n) = r.load_inode_of_raw_dir_entry(entry.dir, entry.name)
+            && owner_and_mode(n.client_visible_inode_id())?.0 != uid
+        {
+            return Err(FsError::NotPermitted("another user's name in a sticky directory".into()));
+        }
+        Ok(())
     }
 
     /// Creates and saves a new inode, and adds its directory entry in `parent`. The caller has
@@ -369,6 +395,7 @@ impl CommandContext<'_> {
         n.set_awaits_client_inline_data(false);
         if open.truncate {
             notice = n.resize(0, self.now)?;
+            self.end_gaps_at_size(&mut n)?;
             n.mtime = self.now;
             n.record_attr_change(self.now);
         }
@@ -503,6 +530,7 @@ impl CommandContext<'_> {
                         self.reader().check_quota_for_write(&n, size)?;
                     }
                     notice = n.resize(size, self.now)?;
+                    self.end_gaps_at_size(&mut n)?;
                 }
                 FileKind::Directory => return Err(FsError::IsDirectory),
                 FileKind::Symlink => {

@@ -10,14 +10,23 @@
 //!
 //! A truncate is *pending* until all primaries have written it to their journals.
 
+use crate::StateReader;
 use crate::limits::PAST_TRUNCATES_PER_INODE_MAX;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::inode_parts::round_up_to_stripes;
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
-use ebb_dataplane_protocol::{FILE_BYTES_MAX, Generation, LayoutVersion, PendingTruncate};
+use ebb_dataplane_protocol::{FILE_BYTES_MAX, Generation, InodeId, LayoutVersion, PendingTruncate};
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
 use ebb_metaplane_protocol::{FsError, FsResult, RetryReason, UnixNanos};
+
+impl StateReader<'_> {
+    /// The newest write generation of a file that a truncate has cut. Fails if the file is gone.
+    pub fn last_truncated_generation(&self, inode: InodeId) -> FsResult<Option<Generation>> {
+        let n = self.inode(inode)?;
+        Ok(n.past_truncates.last().map(|truncate| truncate.last_truncated_write_generation))
+    }
+}
 
 impl Inode {
     /// Checks whether the file may be truncated or extended to `size` bytes now. Fails if `size`
@@ -160,7 +169,6 @@ impl Inode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ebb_dataplane_protocol::InodeId;
     use ebb_metaplane_protocol::FileKind;
 
     fn file() -> Inode {

@@ -8,7 +8,7 @@
 use crate::StateReader;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{InodeId, ReplicationPolicy, codec};
+use ebb_dataplane_protocol::{InodeId, ProtocolChange, ReplicationPolicy, codec};
 use ebb_metaplane_protocol::xattr::{self, SetXattrCondition, Xattrs};
 use ebb_metaplane_protocol::{Attr, FsResult, RetryReason};
 
@@ -82,6 +82,22 @@ impl CommandContext<'_> {
         Ok(attr)
     }
 
+    /// Forgets the gaps beyond the end of a file that was truncated, and is about to be saved.
+    pub(crate) fn end_gaps_at_size(&mut self, n: &mut Inode) -> FsResult<()> {
+        if n.attr().has_gaps {
+            let mut xattrs = self.reader().xattrs(n)?;
+            xattrs.retain_mut(|(name, value)| {
+                if name == xattr::GAPS_XATTR {
+                    let gaps = xattr::parse_gaps(value).map(|gap| gap.start..gap.end.min(n.size));
+                    *value = xattr::format_gaps(gaps.filter(|gap| !gap.is_empty()));
+                }
+                name != xattr::GAPS_XATTR || !value.is_empty()
+            });
+            self.put_xattrs(n, &xattrs);
+        }
+        Ok(())
+    }
+
     /// Replaces all extended attributes of an inode that is about to be saved.
     pub(crate) fn put_xattrs(&mut self, n: &mut Inode, xattrs: &[(Vec<u8>, Vec<u8>)]) {
         let place = key(XATTR_TABLE, &[&be_bytes(n.id.0)]);
@@ -91,6 +107,9 @@ impl CommandContext<'_> {
             self.kv.delete(&place);
         }
         n.set_has_xattrs(!xattrs.is_empty());
+        if self.reader().has_change(ProtocolChange::InodeShowsGaps) {
+            n.set_has_gaps(xattrs.iter().any(|(name, _)| name == xattr::GAPS_XATTR));
+        }
     }
 
     /// Repairs an inode's record of extended attributes, for `ebb fsck`. If the record is valid but

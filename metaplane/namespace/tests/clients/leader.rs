@@ -48,11 +48,20 @@ pub(super) fn op_of(call: &Call) -> Option<Op> {
         Call::Chmod(inode, mode) => {
             Op::SetAttr { inode, set: SetAttr { mode: Some(mode), ..SetAttr::default() } }
         }
-        Call::Remove((parent, name), true) => Op::Rmdir { parent, name: name.into() },
-        Call::Remove((parent, name), false) => Op::Unlink { parent, name: name.into() },
-        Call::Rename((parent, name), (new_parent, new)) => {
-            Op::Rename { parent, name: name.into(), new_parent, new_name: new.into(), flags: 0 }
+        Call::Remove((parent, name), true) => {
+            Op::Rmdir { parent, name: name.into(), caller_uid: None }
         }
+        Call::Remove((parent, name), false) => {
+            Op::Unlink { parent, name: name.into(), caller_uid: None }
+        }
+        Call::Rename((parent, name), (new_parent, new)) => Op::Rename {
+            parent,
+            name: name.into(),
+            new_parent,
+            new_name: new.into(),
+            flags: 0,
+            caller_uid: None,
+        },
         Call::Link(inode, (parent, name)) => Op::Link { inode, parent, name: name.into() },
         Call::Lookup(_) | Call::Stat(_) | Call::List(..) | Call::Sync => return None,
     })

@@ -68,11 +68,12 @@ impl World {
             new_parent: to.0,
             new_name: to.1.into(),
             flags: 0,
+            caller_uid: None,
         };
         self.op(s, op).map(|_| ())
     }
     pub fn unlink(&mut self, s: SessionId, parent: InodeId, name: &str) -> FsResult<()> {
-        self.op(s, Op::Unlink { parent, name: name.into() }).map(|_| ())
+        self.op(s, Op::Unlink { parent, name: name.into(), caller_uid: None }).map(|_| ())
     }
     /// Writes under the present grant, without asking for a new one. `Err`: the node refused.
     pub fn write_once(&mut self, f: &mut OpenFile, at: u64, bytes: &[u8]) -> Result<(), ()> {

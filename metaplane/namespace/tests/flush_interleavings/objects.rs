@@ -69,7 +69,8 @@ fn a_put_keeps_its_file_when_its_directory_goes() {
     let mut w = World::new();
     let s = w.session();
     let (dir, mut f) = (w.mkdir(s, InodeId::ROOT, "d").expect("made"), w.reserve(s).expect("room"));
-    w.op(s, Op::Rmdir { parent: InodeId::ROOT, name: b"d".to_vec() }).expect("removed");
+    w.op(s, Op::Rmdir { parent: InodeId::ROOT, name: b"d".to_vec(), caller_uid: None })
+        .expect("removed");
     let object = GatewayPutMetadata { etag: Etag::default(), encoded_headers: None };
     assert_eq!(w.put_object(&mut f, dir, "f", object.clone()), Err(FsError::NotFound));
     w.put_object(&mut f, InodeId::ROOT, "f", object).expect("it still gets a name");

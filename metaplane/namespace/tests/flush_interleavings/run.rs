@@ -60,6 +60,7 @@ pub(crate) fn register(store: u128) -> Command {
         boot: 1,
         program: ebb_dataplane_protocol::Program::own(),
         zone: String::new(),
+        machine_id: 0,
     })
 }
 
@@ -278,6 +279,7 @@ impl Run {
                         new_parent: to,
                         new_name: m.into(),
                         flags,
+                        caller_uid: None,
                     },
                 );
             }
@@ -285,7 +287,7 @@ impl Run {
                 let _ = self.w.mkdir(s, d, n);
             }
             10 => {
-                let _ = self.w.op(s, Op::Rmdir { parent: d, name: n.into() });
+                let _ = self.w.op(s, Op::Rmdir { parent: d, name: n.into(), caller_uid: None });
             }
             _ if !self.foreign && !self.w.expected.is_empty() => {
                 let all: Vec<_> = self.w.expected.keys().copied().collect();

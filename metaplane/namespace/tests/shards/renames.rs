@@ -47,7 +47,14 @@ impl World {
         let may = self.may_rename(&from, &to, flags);
         if source.0 == dest.0 {
             let (parent, name) = (source.1, source.2);
-            let op = Op::Rename { parent, name, new_parent: dest.1, new_name: dest.2, flags };
+            let op = Op::Rename {
+                parent,
+                name,
+                new_parent: dest.1,
+                new_name: dest.2,
+                flags,
+                caller_uid: None,
+            };
             match self.op(dest.0, op) {
                 Err(FsError::Again { .. }) => {}
                 Err(e) => assert!(!may, "{from:?} to {to:?}: {e}"),

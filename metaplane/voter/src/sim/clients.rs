@@ -274,10 +274,14 @@ impl Client {
                         new_parent: dir,
                         new_name: to,
                         flags: 0,
+                        caller_uid: None,
                     };
                     self.change(op).await;
                 }
-                6 => drop(self.change(Op::Rmdir { parent: dir, name: other.clone() }).await),
+                6 => drop(
+                    self.change(Op::Rmdir { parent: dir, name: other.clone(), caller_uid: None })
+                        .await,
+                ),
                 0 | 3 | 5 | 7 => {
                     let whose = all().clone();
                     if let Some((of, dir)) = self.rng().pick(&whose) {

@@ -89,7 +89,11 @@ impl SimCluster {
 
     /// Returns the call that `ebb bucket add` makes.
     pub fn addition_of(directory: &str, config: &ebb_bucket::BucketConfig) -> BucketCall {
-        let config_json = serde_json::to_string(config).expect("JSON");
+        // Google and Azure need that option at another endpoint. No simulated driver reads the
+        // file.
+        let credentials_name = (config.store != ebb_bucket::StoreKind::S3).then(|| "login".into());
+        let config = ebb_bucket::BucketConfig { credentials_name, ..config.clone() };
+        let config_json = serde_json::to_string(&config).expect("JSON");
         BucketCall::Add { directory: directory.to_owned(), config_json, steals: false }
     }
 

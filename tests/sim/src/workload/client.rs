@@ -7,8 +7,8 @@ use crate::oracles::calls::{Circumstances, is_error_allowed};
 use crate::oracles::receipt::{Promise, QueuedChanges};
 use crate::os::{self, Machine, Process, rng};
 use ebb_client::{
-    Attr, ClientError, Cluster, Credential, FileHandle, FileOwner, FileReplaceCondition,
-    FileSystem, OpenFlags, OpenResult, PublishFileOptions, Result,
+    Attr, ChangeMode, ClientError, Cluster, Credential, FileHandle, FileOwner,
+    FileReplaceCondition, FileSystem, OpenFlags, OpenResult, PublishFileOptions, Result,
 };
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::FsError;
@@ -126,8 +126,14 @@ impl Client {
         }
     }
 
-    /// Returns what the calls that have just succeeded promise.
+    /// Returns what the calls that have just succeeded promise. The last of them is a close, a sync
+    /// or a change by path.
     pub(super) fn promise(self: &Rc<Self>) -> Promise {
+        if self.plan.change_mode() == ChangeMode::Wsync {
+            // That holds whatever the client says of its queue, and also if it dies now (R289).
+            self.maybe_strike(false);
+            return Promise::Durable(os::now());
+        }
         match self.queued_changes() {
             None => Promise::Durable(os::now()),
             Some(queued) => {

@@ -3,7 +3,7 @@
 use super::surge::Surge;
 use crate::cluster::ClusterPlan;
 use crate::os::{pick, rng, with_separate_rng};
-use ebb_client::{BufferScaleLimit, ClientConfig};
+use ebb_client::{BufferScaleLimit, ChangeMode, ClientConfig};
 use ebb_dataplane_protocol::{CHUNK_BYTES, STRIPE_BYTES};
 use rand::Rng;
 use std::time::Duration;
@@ -84,8 +84,10 @@ impl Activity {
 /// One client, which has a machine of its own.
 #[derive(Clone, Debug)]
 pub struct ClientPlan {
-    /// Whether it queues its changes and caches as a mount does. Otherwise it is like the library.
+    /// Whether it batches its changes and caches as a mount does. Otherwise it is like the library.
     pub is_mount: bool,
+    /// Whether it has the option `nowsync`, if it is a mount.
+    pub has_nowsync: bool,
     /// The user whose token it has, which expires and is renewed. `None`: it has the cluster's key.
     pub user: Option<&'static str>,
     /// Whether its buffers are so small that the workload fills them.
@@ -100,6 +102,7 @@ impl ClientPlan {
     pub fn library(activities: &[Activity]) -> Self {
         Self {
             is_mount: false,
+            has_nowsync: true,
             user: None,
             has_tiny_buffers: false,
             buffer_scale_limit: BufferScaleLimit::default(),
@@ -111,10 +114,19 @@ impl ClientPlan {
         Self { is_mount: true, ..Self::library(activities) }
     }
 
+    pub(super) fn change_mode(&self) -> ChangeMode {
+        match (self.is_mount, self.has_nowsync) {
+            (false, _) => ChangeMode::Direct,
+            (true, false) => ChangeMode::Wsync,
+            (true, true) => ChangeMode::Nowsync,
+        }
+    }
+
     pub(super) fn config(&self) -> ClientConfig {
         let usual = ClientConfig {
             buffer_scale_limit: self.buffer_scale_limit,
-            queues_metadata_changes: self.is_mount,
+            change_mode: self.change_mode(),
+            keeps_writes_in_outage: self.is_mount,
             caches_closed_small_files: !self.is_mount,
             registers_for_shutdown_cleanup: false,
             ..ClientConfig::default()
@@ -168,6 +180,7 @@ impl WorkloadPlan {
         let has_tokens = rng().random_ratio(1, 3);
         let client = |_| ClientPlan {
             is_mount: rng().random_ratio(3, 5),
+            has_nowsync: with_separate_rng(|| rng().random()),
             user: (has_tokens && rng().random()).then_some("ada"),
             has_tiny_buffers: rng().random_ratio(1, 4),
             buffer_scale_limit: with_separate_rng(|| {

@@ -76,7 +76,7 @@ pub(super) async fn job_round(client: &Rc<Client>) -> Result<()> {
     if ended.is_ok() && fs.resolve(job.dir_path().as_bytes()).await.is_ok() {
         os::fail(format!("{} is still there after the end of its job", job.dir_path()));
     }
-    // A job ends with its session, and its files are given up if their node is away for 10 s.
+    // A job ends with its session, and its files are given up if their node is lost.
     let is_allowed = |error: &ClientError| match error {
         ClientError::Fs(FsError::NoJob(_) | FsError::NotFound) => client.session() != session,
         ClientError::Fs(FsError::Io(_)) => !shared.was_mild_since(began),

@@ -3,7 +3,7 @@
 
 use super::proxy::Rules;
 use ebb_bucket::Bucket;
-use ebb_client::{ClientConfig, Cluster, FileSystem};
+use ebb_client::{ChangeMode, ClientConfig, Cluster, FileSystem};
 use ebb_dataplane::{NodeConfig, NodeError};
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::{CoreId, CoreRef, NodeId, NodeState, PgId, SessionId};
@@ -143,7 +143,7 @@ pub(crate) fn new_file(
 
 /// The settings of a client that queues its changes.
 pub(crate) fn queueing() -> ClientConfig {
-    ClientConfig { queues_metadata_changes: true, ..ClientConfig::default() }
+    ClientConfig { change_mode: ChangeMode::Nowsync, ..ClientConfig::default() }
 }
 
 impl TestCluster {

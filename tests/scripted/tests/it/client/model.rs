@@ -4,8 +4,8 @@
 
 use super::cluster::TestCluster;
 use ebb_client::{
-    Attr, ClientConfig, ClientError, FileHandle, FileKind, FileOwner, FileSystem, InodeId,
-    OpenFlags, SetAttr,
+    Attr, ChangeMode, ClientConfig, ClientError, FileHandle, FileKind, FileOwner, FileSystem,
+    InodeId, OpenFlags, SetAttr,
 };
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::attr::{TimeChange, UnixNanos};
@@ -464,7 +464,7 @@ impl Run {
 
 async fn run(cluster: &TestCluster, seed: u64, steps: usize, config: ClientConfig) {
     println!("seed {seed}");
-    let is_alone = config.queues_metadata_changes;
+    let is_alone = config.change_mode != ChangeMode::Direct;
     let fs = FileSystem::new(&cluster.connect_with(&format!("model {seed}"), config).await);
     let dir = format!("seed{seed}");
     // Each seed starts with an empty tree.
@@ -540,13 +540,9 @@ fn random_calls_answer_as_the_model_does() {
         let wanted = seeds(SEED_COUNT);
         for seed in wanted.start..wanted.end.max(wanted.start + SEED_COUNT) {
             let config = if seed % 2 == 0 { tight() } else { ClientConfig::default() };
-            run(
-                &cluster,
-                seed,
-                250,
-                ClientConfig { queues_metadata_changes: seed % 3 != 0, ..config },
-            )
-            .await;
+            let change_mode =
+                [ChangeMode::Direct, ChangeMode::Nowsync, ChangeMode::Wsync][seed as usize % 3];
+            run(&cluster, seed, 250, ClientConfig { change_mode, ..config }).await;
         }
     });
 }

@@ -78,7 +78,8 @@ fn flushes_and_write_through_changes_wait_for_a_slow_holder() {
         caller.op(set_write_through(through)).await.expect("set");
         let (parent, holder) = (team.inode("shared").await, holder_of(&team, held).await);
         let (name, new_name) = (b"from".to_vec(), b"moved".to_vec());
-        let rename = Op::Rename { parent, name, new_parent: through, new_name, flags: 0 };
+        let rename =
+            Op::Rename { parent, name, new_parent: through, new_name, flags: 0, caller_uid: None };
         let flush = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
         let operator = team.operator.cluster();
         let is_clean =

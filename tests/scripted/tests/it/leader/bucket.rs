@@ -32,7 +32,7 @@ fn names_are_found_without_a_listing_and_the_clusters_own_are_hidden() {
         assert!(matches!(parent, Ok(QueryReply::Attr(x)) if x.kind == FileKind::Directory));
         // A directory that isn't empty in S3 can't be removed.
         let x = c.resolve("/x").await.expect("found").inode;
-        let rmdir = Op::Rmdir { parent: x, name: b"y".to_vec() };
+        let rmdir = Op::Rmdir { parent: x, name: b"y".to_vec(), caller_uid: None };
         assert_eq!(c.op(rmdir).await, Err(FsError::NotEmpty));
         // A whole subtree moves, although it was never listed.
         c.rename(ROOT, "x", ROOT, "new", 0).await.expect("renamed");
@@ -70,10 +70,10 @@ fn a_directory_with_keys_that_no_path_shows_is_neither_removed_nor_renamed() {
                 other => panic!("{key}: {other:?}"),
             };
             refused(c.rename(ROOT, name, ROOT, "new", 0).await);
-            refused(c.op(Op::Rmdir { parent: ROOT, name: name.into() }).await);
+            refused(c.op(Op::Rmdir { parent: ROOT, name: name.into(), caller_uid: None }).await);
             assert!(world.head(key).await.is_some(), "{key} stays");
             world.bucket.delete(key, None).await.expect("deleted");
-            c.op(Op::Rmdir { parent: ROOT, name: name.into() })
+            c.op(Op::Rmdir { parent: ROOT, name: name.into(), caller_uid: None })
                 .await
                 .expect("nothing is in the way");
         }

@@ -231,11 +231,11 @@ impl Client {
         flags: u32,
     ) -> FsResult<OpReply> {
         let (name, new_name) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
-        self.op(Op::Rename { parent, name, new_parent, new_name, flags }).await
+        self.op(Op::Rename { parent, name, new_parent, new_name, flags, caller_uid: None }).await
     }
 
     pub(crate) async fn unlink(&self, parent: InodeId, name: &str) -> FsResult<OpReply> {
-        self.op(Op::Unlink { parent, name: name.as_bytes().to_vec() }).await
+        self.op(Op::Unlink { parent, name: name.as_bytes().to_vec(), caller_uid: None }).await
     }
 
     pub(crate) async fn shutdown(&self) -> FlushReport {

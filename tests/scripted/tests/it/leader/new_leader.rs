@@ -31,6 +31,7 @@ fn a_new_leader_renews_the_leases_of_nodes_before_it_serves_anything_else() {
             boot: 1,
             program: ebb_dataplane_protocol::Program::own(),
             zone: String::new(),
+            machine_id: 0,
         };
         let NodeReply::Registered { node, .. } = call(&meta.address, register).await else {
             panic!()

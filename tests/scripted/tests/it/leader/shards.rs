@@ -78,7 +78,14 @@ fn a_rename_whose_records_take_long_is_not_given_up() {
         let b = c.mkdir(ROOT, top(1)).await.expect("made").inode;
         c.symlink(a, "f", "moved").await.expect("made");
         let (name, new_name) = (b"f".to_vec(), b"f".to_vec());
-        let rename = c.request(Op::Rename { parent: a, name, new_parent: b, new_name, flags: 0 });
+        let rename = c.request(Op::Rename {
+            parent: a,
+            name,
+            new_parent: b,
+            new_name,
+            flags: 0,
+            caller_uid: None,
+        });
         let reply = c.meta.call(&rename, TIMEOUT).await.expect("an answer");
         assert_eq!(reply.error(), None);
         assert_eq!(target(&c, b, "f").await.as_deref(), Some("moved"));
@@ -102,7 +109,14 @@ fn a_rename_between_shards_that_is_asked_for_again_happens_once() {
         let rename = |name: &str| {
             let name = name.as_bytes().to_vec();
             let new_name = name.clone();
-            c.request(Op::Rename { parent: a, name, new_parent: b, new_name, flags: 0 })
+            c.request(Op::Rename {
+                parent: a,
+                name,
+                new_parent: b,
+                new_name,
+                flags: 0,
+                caller_uid: None,
+            })
         };
         for round in 0..4 {
             let name = format!("f{round}");
@@ -139,7 +153,9 @@ fn a_rename_between_shards_that_is_asked_for_again_happens_once() {
             assert_eq!(target(&c, a, "later").await.as_deref(), Some("stays"));
             assert_eq!(target(&c, a, &name).await.as_deref(), Some("new"), "round {round}");
             assert_eq!(target(&c, b, &name).await.as_deref(), Some("moved"), "round {round}");
-            c.op(Op::Unlink { parent: a, name: b"later".to_vec() }).await.expect("removed");
+            c.op(Op::Unlink { parent: a, name: b"later".to_vec(), caller_uid: None })
+                .await
+                .expect("removed");
         }
     });
 }
@@ -175,8 +191,14 @@ mod long {
                         let name = name.clone();
                         tokio::spawn(async move {
                             let (name, new_name) = (name.clone().into_bytes(), name.into_bytes());
-                            let op =
-                                Op::Rename { parent: a, name, new_parent: b, new_name, flags: 0 };
+                            let op = Op::Rename {
+                                parent: a,
+                                name,
+                                new_parent: b,
+                                new_name,
+                                flags: 0,
+                                caller_uid: None,
+                            };
                             let request = other.request(op);
                             loop {
                                 match other.meta.call(&request, TIMEOUT).await.expect("an answer") {

@@ -95,6 +95,7 @@ async fn core(
         boot: 1,
         program: ebb_dataplane_protocol::Program::own(),
         zone: String::new(),
+        machine_id: 0,
     };
     let NodeReply::Registered { node: id, map, .. } = call(register).await else {
         panic!("not registered")

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use ebb_client::{
-    Attr, ClientConfig, Cluster, FileHandle, FileOwner, FileSystem, InodeId, OpenFlags, Result,
-    SetAttr, SetXattrCondition,
+    Attr, ChangeMode, ClientConfig, Cluster, FileHandle, FileOwner, FileSystem, InodeId, OpenFlags,
+    Result, SetAttr, SetXattrCondition,
 };
 use ebb_sim::cluster::SimCluster;
 
@@ -27,7 +27,7 @@ impl Client {
 
     pub(super) async fn try_connect_like_a_mount(cluster: &SimCluster) -> Result<Self> {
         let config = ClientConfig {
-            queues_metadata_changes: true,
+            change_mode: ChangeMode::Nowsync,
             caches_closed_small_files: false,
             readahead_window_bytes: 16 << 20,
             registers_for_shutdown_cleanup: false,

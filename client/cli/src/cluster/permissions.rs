@@ -27,9 +27,9 @@ const SERVER_FILE_NAME_PREFIXES: &[&str] = &[
 ];
 
 /// Sets the process's umask, so that only the owner can open the files that this process creates
-/// from now on.
-pub(crate) fn set_private_umask() {
-    umask(Mode::from_bits_truncate(GROUP_AND_OTHERS_MODE_BITS));
+/// from now on. Returns the earlier umask.
+pub(crate) fn set_private_umask() -> Mode {
+    umask(Mode::from_bits_truncate(GROUP_AND_OTHERS_MODE_BITS))
 }
 
 /// Removes all permissions of the group and of other users from a directory that only Ebbtide uses.
