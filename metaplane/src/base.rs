@@ -41,6 +41,7 @@ pub(crate) struct ShardEventCounters {
     pub(crate) outside_pages: AtomicU64,
     pub(crate) outside_waits: AtomicU64,
     pub(crate) dirty_queue_entries_read: AtomicU64,
+    pub(crate) deletes_checked: AtomicU64,
     pub(crate) flushed_inodes: AtomicU64,
     pub(crate) flushed_bytes: AtomicU64,
     pub(crate) upload_progress_count: AtomicU64,
@@ -82,6 +83,7 @@ impl ShardEventCounters {
             get("outside_pages", &self.outside_pages),
             get("outside_waits", &self.outside_waits),
             get("dirty_queue_reads", &self.dirty_queue_entries_read),
+            get("deletes_checked", &self.deletes_checked),
             get("flushed", &self.flushed_inodes),
             get("flushed_bytes", &self.flushed_bytes),
             get(UPLOAD_PROGRESS_COUNTER_NAME, &self.upload_progress_count),
@@ -334,6 +336,10 @@ impl ShardContext {
     }
 
     pub(crate) fn path_text(&self, inode: InodeId) -> String {
+        let change = self.read_state(|r| r.unstored_change(&ebb_namespace::ChangeId::Store(inode)));
+        if let Some(change) = change.ok().flatten().filter(|change| change.removed_at.is_some()) {
+            return format!("/{} (removed)", self.key_text(&change.s3_key));
+        }
         let path = self.voter.read_local_state(|_, r| r.path_of(inode));
         match path {
             Ok(Ok(parts)) => {

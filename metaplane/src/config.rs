@@ -147,6 +147,13 @@ pub struct MetaConfig {
     /// files go to the data nodes. Fixed when the cluster is formatted. 0: 256 MiB.
     #[serde(default)]
     pub inline_bytes_max: u64,
+    /// With this many deletes that wait for uploads in one volume or top-level directory, removals
+    /// there wait, and get ENOSPC after 60 s.
+    #[serde(
+        default = "waiting_deletes_default",
+        skip_serializing_if = "is_waiting_deletes_default"
+    )]
+    pub waiting_deletes_max: u32,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
     pub metrics: Option<std::net::SocketAddr>,
@@ -245,6 +252,14 @@ impl MetaServerTimings {
     }
 }
 
+const WAITING_DELETES_DEFAULT: u32 = 1_000_000;
+
+fn waiting_deletes_default() -> u32 {
+    WAITING_DELETES_DEFAULT
+}
+fn is_waiting_deletes_default(count: &u32) -> bool {
+    *count == WAITING_DELETES_DEFAULT
+}
 fn node_id_default() -> u64 {
     1
 }
@@ -304,6 +319,7 @@ impl MetaConfig {
             leases_max: 0,
             inodes_max: 0,
             inline_bytes_max: 0,
+            waiting_deletes_max: WAITING_DELETES_DEFAULT,
             metrics: None,
             ready_file: None,
             s3_start_timeout_s: s3_start_timeout_s_default(),

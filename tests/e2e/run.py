@@ -104,6 +104,7 @@ MODULES = [
     "full_lease_table",
     "idle_clients",
     "links",
+    "same_tree",
     "locks",
     "locked_reads",
     "cached_histories",

@@ -12,7 +12,9 @@ use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::FileSystemState;
 use crate::open::unsent::Resize;
 use crate::queue::delegations::{NewInodeSpec, QueuedContentKind};
+use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
+use ebb_metaplane_protocol::admin::HiddenKeys;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, format_device_number};
 use ebb_metaplane_protocol::query::{DirEntry, StatFs};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
@@ -117,6 +119,18 @@ impl FileSystem {
     pub async fn is_open_for_writing(&self, inode: InodeId) -> Result<bool> {
         let reply = self.state.cluster.query(Query::IsOpenForWriting(inode)).await?;
         Ok(reply == QueryReply::IsOpenForWriting(true))
+    }
+
+    /// Returns the keys below a directory that no path shows, such as `a//b`. They are known only
+    /// for the directories that were listed, and only once the cluster has left release 0.2.
+    pub async fn hidden_keys(&self, dir: InodeId) -> Result<HiddenKeys> {
+        if self.state.cluster.meta_client.cluster_version() < ProtocolVersion(3) {
+            return Ok(HiddenKeys::default());
+        }
+        match self.state.cluster.query(Query::HiddenKeys(dir)).await? {
+            QueryReply::HiddenKeys(keys) => Ok(keys),
+            _ => Ok(HiddenKeys::default()),
+        }
     }
 
     /// How long a cache such as the kernel's may keep `attr`. `None` if the client has no lease on

@@ -46,6 +46,16 @@ pub enum ProtocolChange {
     LoadReplacesImportedNames,
     /// A file's attributes say whether a failed write has left a gap in it (R291).
     InodeShowsGaps,
+    /// The state records the order of closes, deletes wait for their whole bucket, and the removal
+    /// of an unstored file is deferred (R280, R281, R294).
+    OrderFollowsCloses,
+    /// A new cluster's root gets extended attributes, and a renamed file joins its other names
+    /// (R58).
+    NewClusterHasSameTree,
+    /// A new file that is given up goes back to the object at its key (R24).
+    AbandonAdoptsObjectAtKey,
+    /// A listed prefix takes the name of another tool's empty object (R77).
+    FolderWinsOverEmptyObject,
 }
 
 impl ProtocolChange {
@@ -68,7 +78,12 @@ impl ProtocolChange {
             | Self::AbandonPairsOldAndNewInode
             | Self::BucketLossIsLogged
             | Self::UserTableIsSigned => ProtocolVersion(2),
-            Self::LoadReplacesImportedNames | Self::InodeShowsGaps => ProtocolVersion(3),
+            Self::LoadReplacesImportedNames
+            | Self::InodeShowsGaps
+            | Self::OrderFollowsCloses
+            | Self::NewClusterHasSameTree
+            | Self::AbandonAdoptsObjectAtKey
+            | Self::FolderWinsOverEmptyObject => ProtocolVersion(3),
         }
     }
 

@@ -15,7 +15,7 @@ use crate::rights::SessionTokenInfo;
 use crate::shards::{ShardIdentity, ShardMessage};
 use crate::user_table::UserTable;
 use crate::zones::ZoneAssignment;
-use ebb_dataplane_protocol::codec::Needs;
+use ebb_dataplane_protocol::codec::{Needs, Since};
 use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::*;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -35,7 +35,7 @@ pub struct FsAccessSettings {
     /// Whether the file system is read-only. Clients can then change only the temporary files of
     /// jobs (PROTOCOL R105).
     pub is_read_only: bool,
-    /// Permission bits, uid and gid of the root directory, which has no object in S3 to store them.
+    /// Permission bits, uid and gid of the root directory.
     pub root_mode_uid_gid: (u32, u32, u32),
     /// Length of the prefix below which the cluster keeps its objects in the bucket. S3 counts it
     /// towards the length of a key, so paths must be shorter by this much.
@@ -72,6 +72,9 @@ pub enum Command {
         lists_root_from_s3: bool,
         /// What clients may do.
         access: FsAccessSettings,
+        /// The extended attributes of the root directory.
+        #[rkyv(with = Since<3>)]
+        root_xattrs: crate::xattr::Xattrs,
     },
     /// A client's mutation.
     Client {
@@ -445,6 +448,8 @@ pub enum Command {
     SetBucketLost(#[rkyv(with = Needs<2>)] bool),
     /// Adds these lines, one for each kept path, to the bill of the present hour (R287).
     BillKeptData(#[rkyv(with = Needs<2>)] Vec<crate::bill::BillLine>),
+    /// Ends the deferred removals of these files, which then are never stored (R294).
+    EndRemovals(#[rkyv(with = Needs<3>)] Vec<InodeId>),
 }
 
 /// Commands that make several metadata shards one namespace ([`crate::shards`]).

@@ -171,6 +171,7 @@ fn requests() -> Vec<Vec<u8>> {
         mutate(Op::BeginJob { label: "sort".into(), hints: JobHints::default(), hold_ms: 1 }),
         query,
         Request::Query { session: SessionId(1), query: Query::IsOpenForWriting(InodeId(2)) },
+        Request::Query { session: SessionId(1), query: Query::HiddenKeys(InodeId(2)) },
         mutate(publish(op::FileReplaceCondition::WithoutWriter(InodeId(4), Some(UnixNanos(5))))),
         Request::Session(open),
         Request::Session(SessionCall::Watch(
@@ -241,6 +242,7 @@ fn requests() -> Vec<Vec<u8>> {
         }),
         Request::Admin(AdminCall::Tokens(())),
         Request::Admin(AdminCall::SuspendFlushDelay(())),
+        Request::Admin(AdminCall::SendDeletes(InodeId(2))),
         Request::Shard(crate::shards::ShardCall::SuspendFlushDelay(())),
         Request::Admin(AdminCall::Change(user_table::UserTableChange::RevokeToken("a".into()))),
         Request::Admin(AdminCall::Change(user_table::UserTableChange::RestoreToken("a".into()))),
@@ -276,6 +278,10 @@ fn responses() -> Vec<Vec<u8>> {
         Response::Query(Ok(link)),
         Response::Query(Ok(xattrs)),
         Response::Query(Ok(QueryReply::IsOpenForWriting(true))),
+        Response::Query(Ok(QueryReply::HiddenKeys(admin::HiddenKeys {
+            count: 1,
+            example: Some("a//".into()),
+        }))),
         Response::Admin(Ok(AdminReply::Flushed(admin::FlushReport {
             dirs_with_suspended_versioning: vec!["data".into()],
             ..Default::default()
@@ -339,9 +345,12 @@ fn log_entries() -> Vec<Vec<u8>> {
     let keep =
         vec![Command::SetUserTable { user_table, after: None }, Command::BillKeptData(vec![line])];
     let keep = LogEntry { leader_time: UnixNanos(1), commands: keep };
+    let removals = vec![Command::EndRemovals(vec![InodeId(2)])];
+    let removals = LogEntry { leader_time: UnixNanos(1), commands: removals };
     vec![
         codec::encode(&LogEntry { leader_time: UnixNanos(1), commands }, ProtocolVersion::NEWEST),
         codec::encode(&keep, ProtocolVersion::NEWEST),
+        codec::encode(&removals, ProtocolVersion::NEWEST),
         codec::encode(&reply, ProtocolVersion::NEWEST),
         codec::encode(&lost, ProtocolVersion::NEWEST),
         codec::encode(&sealed, ProtocolVersion::NEWEST),

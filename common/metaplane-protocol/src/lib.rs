@@ -57,6 +57,7 @@ pub mod retry;
 pub mod rights;
 pub mod shards;
 pub mod staging;
+mod status;
 pub mod touches;
 pub mod upgrade;
 pub mod user_table;

@@ -155,6 +155,8 @@ pub enum Query {
     /// Asks whether any session has the file open for writing. Such a file may be clean. Reply
     /// [`QueryReply::IsOpenForWriting`].
     IsOpenForWriting(#[rkyv(with = Needs<2>)] InodeId),
+    /// Asks for the keys below a directory that no path shows. Reply [`QueryReply::HiddenKeys`].
+    HiddenKeys(#[rkyv(with = Needs<3>)] InodeId),
 }
 
 /// The further files and directories that a client asks for when it opens a file with
@@ -263,6 +265,8 @@ pub enum QueryReply {
     Handles(Vec<OpenHandleInfo>),
     /// Whether any session has the file open for writing.
     IsOpenForWriting(#[rkyv(with = Needs<2>)] bool),
+    /// The keys that no path shows.
+    HiddenKeys(#[rkyv(with = Needs<3>)] crate::admin::HiddenKeys),
 }
 
 /// A page of a directory that a client may cache.

@@ -333,6 +333,7 @@ impl Query {
             | Self::AnnounceClose(inode)
             | Self::Xattrs(inode)
             | Self::IsWriteThrough(inode)
+            | Self::HiddenKeys(inode)
             | Self::IsOpenForWriting(inode)
             | Self::BytesOnNodes(inode)
             | Self::Fetch(inode, _) => Some(RequiredRight::Inode(*inode, AccessRight::Read)),
@@ -351,9 +352,10 @@ impl AdminCall {
             Self::Store { inode } | Self::Warm { inode } | Self::WarmProgress { inode } => {
                 Some(RequiredRight::Inode(*inode, AccessRight::Read))
             }
-            Self::Flush { inode, .. } | Self::Evict { inode } | Self::Clear { inode } => {
-                Some(RequiredRight::Inode(*inode, AccessRight::Write))
-            }
+            Self::Flush { inode, .. }
+            | Self::Evict { inode }
+            | Self::Clear { inode }
+            | Self::SendDeletes(inode) => Some(RequiredRight::Inode(*inode, AccessRight::Write)),
             // These calls need no right: the leader limits the reply to what the token may see.
             Self::Volumes | Self::Usage { .. } => None,
             Self::Change(_)

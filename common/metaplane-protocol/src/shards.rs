@@ -207,6 +207,7 @@ pub fn shard_of_request(request: &Request, shard_count: u8) -> u8 {
             | Query::AnnounceClose(inode)
             | Query::Xattrs(inode)
             | Query::IsWriteThrough(inode)
+            | Query::HiddenKeys(inode)
             | Query::IsOpenForWriting(inode)
             | Query::BytesOnNodes(inode)
             | Query::Fetch(inode, _) => shard_of_inode(*inode, shard_count),

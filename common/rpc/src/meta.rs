@@ -495,6 +495,7 @@ impl LeaderClient {
                 | AdminCall::Store { .. }
                 | AdminCall::Clear { .. }
                 | AdminCall::Revert
+                | AdminCall::SendDeletes(_)
                 | AdminCall::DropStuckData { .. }
                 | AdminCall::Abandon { .. },
             )

@@ -76,15 +76,21 @@ pub(crate) const SESSION_NUMBER_BITS: u32 = 32;
 impl CommandContext<'_> {
     fn apply_command(&mut self, command: &Command) -> CommandReply {
         match command {
-            Command::Format { cluster, pg_count, incarnation, lists_root_from_s3, access } => {
-                command_reply_from_result(self.initialize_state_machine(
-                    *cluster,
-                    *pg_count,
-                    *incarnation,
-                    *lists_root_from_s3,
-                    *access,
-                ))
-            }
+            Command::Format {
+                cluster,
+                pg_count,
+                incarnation,
+                lists_root_from_s3,
+                access,
+                root_xattrs,
+            } => command_reply_from_result(self.initialize_state_machine(
+                *cluster,
+                *pg_count,
+                *incarnation,
+                *lists_root_from_s3,
+                *access,
+                root_xattrs,
+            )),
             Command::Client { session, sequence, lowest_unanswered_sequence, op, absent_names } => {
                 CommandReply::Op(self.apply_client_op_exactly_once(
                     *session,
@@ -247,6 +253,7 @@ impl CommandContext<'_> {
             Command::DeleteUnlinked(inodes) => {
                 command_reply_from_result(self.delete_unlinked_files(inodes))
             }
+            Command::EndRemovals(files) => command_reply_from_result(self.end_removals(files)),
             Command::EndGrants(files) => command_reply_from_result(self.revoke_write_grants(files)),
             Command::UsageScan(usage_scan) => {
                 command_reply_from_result(self.apply_volume_usage_scan(usage_scan))
@@ -322,6 +329,7 @@ impl CommandContext<'_> {
         incarnation: Incarnation,
         lists_root_from_s3: bool,
         access: FsAccessSettings,
+        root_xattrs: &[(Vec<u8>, Vec<u8>)],
     ) -> FsResult<()> {
         if self.reader().is_formatted()? {
             return Err(FsError::Invalid("the state machine is formatted already".into()));
@@ -365,6 +373,9 @@ impl CommandContext<'_> {
         );
         if lists_root_from_s3 {
             root.dir = Some(DirInodeState::new_needing_s3_listing());
+        }
+        if self.reader().has_change(ebb_dataplane_protocol::ProtocolChange::NewClusterHasSameTree) {
+            self.put_xattrs(&mut root, root_xattrs);
         }
         self.save_inode(LoadedInode::from_new_inode(root))?;
         self.cluster_map_editor().put_map(&ClusterMap {

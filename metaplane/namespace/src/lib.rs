@@ -64,7 +64,10 @@ pub use bucket::forget::{RECORDS_FORGOTTEN_PER_COMMAND_MAX, RemovalBlocker};
 pub use bucket::old_keys::S3KeyScan;
 pub use check::NamespaceChecker;
 pub use clients::session::SessionRecordCounts;
-pub use flush::order::{ChangeId, QUEUE_DELAY_NS, Rank, UnstoredChange};
+pub use flush::order::{
+    ChangeId, CloseOrder, QUEUE_DELAY_NS, Rank, SMALL_FILE_BYTES_MAX, UnstoredChange,
+};
+pub use flush::order_queries::UnstoredFile;
 pub use flush::revert::UnflushedInodeChange;
 pub use flush::walks::SubtreeWalkCursor;
 pub use nodes::abandon::{FileDataLossPreview, SmallFileBytes};

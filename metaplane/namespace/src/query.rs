@@ -44,6 +44,7 @@ impl NamespaceStateMachine {
             | Query::AnnounceClose(_)
             | Query::Rights(_)
             | Query::BytesOnNodes(_)
+            | Query::HiddenKeys(_)
             | Query::Handles { .. } => Err(FsError::Invalid("this query needs a session".into())),
             Query::IsWriteThrough(inode) => r
                 .inode(*inode)
@@ -53,7 +54,7 @@ impl NamespaceStateMachine {
                 r.inode(*inode)?;
                 r.is_open_for_writing(*inode).map(QueryReply::IsOpenForWriting)
             }
-            Query::Xattrs(inode) => Ok(QueryReply::Xattrs(r.xattrs(&*r.inode(*inode)?)?)),
+            Query::Xattrs(inode) => Ok(QueryReply::Xattrs(r.xattrs_of_inode(*inode)?)),
             Query::ReadLink(inode) => {
                 let n = r.inode(*inode)?;
                 match n.kind {

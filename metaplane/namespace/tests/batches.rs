@@ -96,6 +96,7 @@ fn commands_do_the_same_together_and_one_by_one() {
             incarnation: Incarnation(0),
             lists_root_from_s3: false,
             access: Default::default(),
+            root_xattrs: Vec::new(),
         }];
         first.extend((0..SESSIONS).map(|n| Command::OpenSession {
             client: u128::from(n),

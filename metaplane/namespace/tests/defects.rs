@@ -61,6 +61,7 @@ fn rename_over_a_file_then_flush_never_writes_the_replaced_content() {
     w.take_plan(old, p);
     w.put_file(s, ROOT, "source", b"kept");
     w.rename(s, (ROOT, "source"), (ROOT, "target")).expect("rename");
+    w.end_removals();
     assert_eq!(
         w.read().namespace_status().expect("readable").dirty_inode_count,
         1,
@@ -175,6 +176,7 @@ fn inode_ids_are_never_reused() {
         incarnation: Incarnation(2),
         lists_root_from_s3: true,
         access: Default::default(),
+        root_xattrs: Vec::new(),
     });
     // A mount that missed the restart must not take another client's session for its own.
     let before = s;

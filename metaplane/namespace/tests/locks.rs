@@ -67,6 +67,7 @@ fn an_unlinked_files_locks_go_with_it() {
     take(&mut w, s, f, lock(1, 7, 8, LockMode::Exclusive), false).expect("it is open");
     w.close(open).expect("closed");
     assert_eq!(locks(&w), 0);
+    w.end_removals();
     assert!(w.query(ebb_metaplane_protocol::Query::GetAttr(f)).is_err(), "gone");
 }
 

@@ -75,6 +75,7 @@ fn without_open_leases_nothing_waits() {
     w.done(Command::EndSessions(vec![s]));
     assert!(w.read().open_lease_sessions().expect("readable").is_empty());
     w.unlink(t, ROOT, "a").expect("unlinked");
+    w.end_removals();
     assert!(w.read().attr_and_is_incomplete(id).is_err());
     // The leader decides about files that already wait.
     w.done(Command::AllowOpenLeases(t));

@@ -101,6 +101,7 @@ fn world_with_groups(pg_count: u16) -> World {
         incarnation: Incarnation(1),
         lists_root_from_s3: false,
         access: Default::default(),
+        root_xattrs: Vec::new(),
     });
     w
 }

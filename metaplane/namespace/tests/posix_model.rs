@@ -485,6 +485,7 @@ fn the_tree_is_posix() {
             incarnation: Incarnation(0),
             lists_root_from_s3: false,
             access: Default::default(),
+            root_xattrs: Vec::new(),
         });
         let mut sessions = Vec::new();
         for client in 0..3 {

@@ -105,6 +105,7 @@ fn the_leader_gets_the_layout_of_a_moving_file_and_knows_when_a_moved_one_is_gon
     assert_eq!(w.apply(2, Command::Shard(commit)), done);
     w.done(1, Command::Shard(ShardCommand::Finish(7, true)));
     w.op(2, Op::Unlink { parent, name: to, caller_uid: None }).expect("removed");
+    w.done(2, Command::EndRemovals(vec![attr.inode]));
     w.done(2, Command::DeleteUnlinked(vec![attr.inode]));
     let gone = w.reader(2).make_read_grant_for_leader(attr.inode).map(|grant| grant.inode);
     assert_eq!((moving, gone), (Ok(attr.inode), Err(FsError::Stale)));

@@ -138,6 +138,7 @@ impl World {
                 incarnation: Incarnation(0),
                 lists_root_from_s3: false,
                 access: Default::default(),
+                root_xattrs: Vec::new(),
             };
             w.done(own, Command::RaiseClusterVersion(ProtocolVersion::NEWEST));
             w.done(

@@ -478,9 +478,12 @@ impl BucketAdmin {
                 && !gives_up_changes
                 && waits_for.is_empty()
                 && now.phase == BucketPhase::Draining
-                && let Err(why) = manager.check_owner_object_is_readable(bucket).await
             {
-                return Ok(Some(vec![(path, why)]));
+                if let Err(why) = manager.check_owner_object_is_readable(bucket).await {
+                    return Ok(Some(vec![(path, why)]));
+                } else if let Err(error) = manager.update_link_lists(|other| other == id).await {
+                    return Ok(Some(vec![(path, error.to_string())]));
+                }
             }
             if gives_up_changes || waits_for.is_empty() {
                 let inodes_before = self.context.read_state(|r| r.inode_count())?;

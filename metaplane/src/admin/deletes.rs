@@ -10,11 +10,11 @@ use crate::bucket::keys::start_after_to_include_key;
 use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::flush::failures::S3WriteFailure;
 use crate::flush::order::Blocker;
-use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::FsResult;
+use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::shards::ShardCall;
+use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{S3KeyScan, StateReader};
 use ebb_rpc::awake::Instant;
 use std::collections::BTreeSet;
@@ -217,6 +217,31 @@ impl RequestedFlushes {
                 tracing::debug!(error = %e, "the deletes of a flush have failed");
             }
         })
+    }
+
+    /// Sends each pending delete below `root` once, without waiting for its turn (R282).
+    pub(crate) async fn send_deletes_out_of_order(&self, root: InodeId) -> FsResult<()> {
+        let (scope, term) = (self.key_scope_of(root)?, self.context.voter.leading_term());
+        let mut after = None;
+        loop {
+            self.context.check_still_leader(term)?;
+            let page = self.context.voter.read_local_state_then_yield(|_, r| {
+                r.s3_keys_awaiting_delete(after.as_deref(), KEYS_PER_SCAN_STEP)
+            });
+            let mut keys = page.await.map_err(fs_error)??;
+            let Some(last) = keys.last().cloned() else { return Ok(()) };
+            after = Some(last);
+            keys.retain(|key| scope.contains(key));
+            for keys in keys.chunk_by(|a, b| BucketId::of_key(a) == BucketId::of_key(b)) {
+                let (flusher, keys) = (Arc::clone(&self.flusher), keys.to_vec());
+                // A delete that is in the log must get its outcome, also if the caller goes away.
+                let sent = tokio::spawn(async move {
+                    let is_chosen = |key: &str| keys.iter().any(|chosen| chosen == key);
+                    flusher.send_matching_s3_deletes_now(&keys[0], is_chosen).await
+                });
+                sent.await.map_err(|error| FsError::Io(error.to_string()))??;
+            }
+        }
     }
 
     /// Answers [`ShardCall::OldKeys`].

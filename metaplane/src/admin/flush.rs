@@ -18,10 +18,10 @@ use crate::peers::FORWARDED_ADMIN_CALL_TIMEOUT;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::{AdminCall, FsError, FsResult, Request};
-use ebb_namespace::{ChangeId, S3KeyScan, StateReader, SubtreeWalkCursor};
+use ebb_namespace::{ChangeId, S3KeyScan, StateReader, SubtreeWalkCursor, UnstoredChange};
 use ebb_rpc::awake::Instant;
 use futures::future::join_all;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,6 +87,11 @@ impl FileFlushFailure {
     }
 }
 
+/// A damaged record counts as none, because the flush itself reports it.
+fn change_of(r: StateReader<'_>, inode: InodeId) -> Option<UnstoredChange> {
+    r.unstored_change(&ChangeId::Store(inode)).ok().flatten()
+}
+
 /// Flushes subtrees for callers that wait: operators, write-through directories, and other shards.
 pub(crate) struct RequestedFlushes {
     pub(super) context: Arc<ShardContext>,
@@ -121,6 +126,7 @@ impl RequestedFlushes {
         let term = self.context.voter.leading_term();
         self.delegations.wait_for_queued_changes(root).await?;
         let scope = self.key_scope_of(root)?;
+        self.flusher.end_deferred_removals(|key| scope.contains(key)).await?;
         self.flush_subtree(term, root, Order::PullUnlessBusy, &mut report).await?;
         match &scope {
             KeyScope::Nothing => return Ok(report),
@@ -145,9 +151,27 @@ impl RequestedFlushes {
         if report.dirty_inode_count == 0 {
             Box::pin(self.wait_for_slow_deletes_in_other_shards(term, root, &mut report)).await?;
         }
+        if report.dirty_inode_count == 0 {
+            Box::pin(self.store_links_and_root(root, &mut report)).await;
+        }
         report.dirs_with_suspended_versioning =
             Box::pin(self.bucket_manager.dirs_with_suspended_versioning(root)).await;
         Ok(report)
+    }
+
+    /// Stores what a new cluster needs beside the objects of a subtree.
+    async fn store_links_and_root(&self, root: InodeId, report: &mut FlushReport) {
+        let manager = &self.bucket_manager;
+        let bucket = manager.bucket_of_entries(root).id();
+        let mut stored =
+            manager.update_link_lists(|id| id == bucket || root == InodeId::ROOT).await;
+        if root == InodeId::ROOT {
+            stored = stored.and(manager.store_root_attrs().await);
+        }
+        if let Err(error) = stored {
+            report.dirty_inode_count += 1;
+            report.failed_paths_and_reasons.push((".ebb/".into(), error.to_string()));
+        }
     }
 
     /// Like [`Self::sync_subtree`], for a caller that reads the report. Its failures also include
@@ -164,7 +188,7 @@ impl RequestedFlushes {
         Ok(report)
     }
 
-    fn key_scope_of(&self, root: InodeId) -> FsResult<KeyScope> {
+    pub(super) fn key_scope_of(&self, root: InodeId) -> FsResult<KeyScope> {
         if root == InodeId::ROOT {
             return Ok(KeyScope::All);
         }
@@ -177,6 +201,18 @@ impl RequestedFlushes {
         Ok(path.map_or(KeyScope::Nothing, KeyScope::Path))
     }
 
+    /// Waits until the background walks have marked the files below all directories that were
+    /// renamed so far as dirty.
+    pub(crate) async fn wait_for_walks_of_renamed_dirs(&self, term: Option<u64>) -> FsResult<()> {
+        let last = self.context.read_state(|r| r.last_dir_rename_id())?;
+        while !self.context.read_state(|r| r.are_dir_renames_done_up_to(last))? {
+            self.context.check_still_leader(term)?;
+            self.context.loop_wakeups.background_tree_walk_due.notify_one();
+            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
+        }
+        Ok(())
+    }
+
     /// Flushes everything in a subtree that is dirty now.
     pub(crate) async fn flush_subtree(
         &self,
@@ -185,30 +221,25 @@ impl RequestedFlushes {
         order: Order,
         report: &mut FlushReport,
     ) -> FsResult<()> {
-        // A directory rename changes the S3 keys of all files below the directory, and a background
-        // tree walk marks those files dirty. Waits for pending walks first, so that the flush
-        // misses none of these files. If a later rename takes some away from such a walk, the flush
-        // finds them by their keys, and waits for their new walk.
-        let last = self.context.read_state(|r| r.last_dir_rename_id())?;
-        while !self.context.read_state(|r| r.are_dir_renames_done_up_to(last))? {
-            self.context.check_still_leader(term)?;
-            self.context.loop_wakeups.background_tree_walk_due.notify_one();
-            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
-        }
-        let own = self.context.read_state(|r| r.needs_flush(root))?.then_some(root);
+        // If a later rename takes files away from such a walk, the flush finds them by their keys,
+        // and waits for their new walk.
+        self.wait_for_walks_of_renamed_dirs(term).await?;
+        let own = self
+            .context
+            .read_state(|r| Ok(r.needs_flush(root)?.then(|| (root, change_of(r, root)))))?;
         let below = self.collect_in_subtree(root, |r, walk| {
             let found = r.next_dirty_inodes_in_subtree(walk, INODES_PER_TREE_WALK_STEP)?;
-            let rank_of = |id| r.unstored_change(&ChangeId::Store(id)).ok()?.map(|c| c.rank);
-            Ok(Vec::from_iter(found.into_iter().map(|id| (rank_of(id), id))))
+            Ok(Vec::from_iter(found.into_iter().map(|id| (id, change_of(r, id)))))
         });
         // The files that others wait for come first (R280).
-        let mut ranked = below.await?;
-        ranked.sort_by_key(|(rank, _)| *rank);
-        let mut dirty = Vec::from_iter(own.into_iter().chain(ranked.into_iter().map(|(_, id)| id)));
-        let mut no_node_since = None;
-        for these in dirty.chunks(INODES_PER_TREE_WALK_STEP) {
-            self.flush_with_retries(term, these.to_vec(), order, &mut no_node_since, report)
-                .await?;
+        let mut files = below.await?;
+        files.sort_by_key(|(_, change)| change.as_ref().map(|c| (c.closed, c.rank)));
+        let (mut dirty, mut no_node_since) = (Vec::new(), None);
+        let mut files = own.into_iter().chain(files).peekable();
+        while files.peek().is_some() {
+            let these = BTreeMap::from_iter(files.by_ref().take(INODES_PER_TREE_WALK_STEP));
+            dirty.extend(these.keys());
+            self.flush_with_retries(term, these, order, &mut no_node_since, report).await?;
         }
         // Each name of a hard-linked file has its own S3 object. So a new hard link must be
         // flushed, even if the file itself is clean.
@@ -218,7 +249,7 @@ impl RequestedFlushes {
                 .context
                 .voter
                 .read_local_state_then_yield(|_, r| r.hard_links_needing_flush(these));
-            let links = links.await.map_err(fs_error)??;
+            let links = links.await.map_err(fs_error)??.into_iter().map(|id| (id, None)).collect();
             self.flush_with_retries(term, links, order, &mut no_node_since, report).await?;
         }
         // The walk finds nothing if its root has just gone to another metadata shard.
@@ -228,7 +259,7 @@ impl RequestedFlushes {
 
     /// Walks the tree below `root` as it is at one moment, and returns all that the steps find. In
     /// a tree that changes, a rename could take an inode behind the walk (R264).
-    pub(super) async fn collect_in_subtree<T>(
+    pub(crate) async fn collect_in_subtree<T>(
         &self,
         root: InodeId,
         step: impl Fn(StateReader<'_>, &mut SubtreeWalkCursor) -> FsResult<Vec<T>>,
@@ -271,7 +302,7 @@ impl RequestedFlushes {
                 });
                 found.extend(page.await.map_err(fs_error)??);
                 if found.len() >= INODES_PER_TREE_WALK_STEP || scan.is_done {
-                    let inodes = found.iter().map(|(_, inode)| *inode).collect();
+                    let inodes = found.iter().map(|(_, inode)| (*inode, None)).collect();
                     let order = Order::PullUnlessBusy;
                     self.flush_with_retries(term, inodes, order, &mut no_node_since, report)
                         .await?;
@@ -286,22 +317,25 @@ impl RequestedFlushes {
     /// Flushes these inodes to S3, and retries until each inode was uploaded once, has failed too
     /// often, or has been blocked for too long. `no_node_since` is when the whole flush first
     /// lacked a data node: it waits for one only once, however many inodes it has.
+    ///
+    /// Each inode comes with its change, if that is known. A file that replaces an unstored one is
+    /// flushed in its place (R281).
     async fn flush_with_retries(
         &self,
         term: Option<u64>,
-        inodes: Vec<InodeId>,
+        mut changes: BTreeMap<InodeId, Option<UnstoredChange>>,
         order: Order,
         no_node_since: &mut Option<Instant>,
         report: &mut FlushReport,
     ) -> FsResult<()> {
-        let mut waiting: BTreeSet<InodeId> = inodes.into_iter().collect();
+        let mut waiting: BTreeSet<InodeId> = changes.keys().copied().collect();
         let mut failures: HashMap<InodeId, FileFlushFailure> = HashMap::new();
         let (mut pause, mut refused) = (FLUSH_RETRY_DELAY_MIN, HashSet::new());
         let (begun, asked_at) = (Instant::now(), std::time::Instant::now());
         let mut uploaded = self.flusher.upload_progress();
         // For each waiting file, the last failure of a blocker that has counted as its attempt.
         let mut counted = HashMap::new();
-        while !waiting.is_empty() {
+        while self.follow_replaced_files(&mut changes, &mut waiting)? {
             self.context.check_still_leader(term)?;
             let ids: Vec<InodeId> = waiting.iter().copied().collect();
             let can_upload = || {
@@ -368,6 +402,8 @@ impl RequestedFlushes {
                     self.flusher.flush_inodes_and_key_occupants(batch.to_vec(), order).await,
                 );
             }
+            let has_stored =
+                results.iter().any(|(_, result)| matches!(result, FlushResult::Done(_)));
             let uploaded_before = std::mem::replace(&mut uploaded, self.flusher.upload_progress());
             for (id, result) in results {
                 refused.extend(matches!(result, FlushResult::Refused(_)).then_some(id));
@@ -422,6 +458,7 @@ impl RequestedFlushes {
                 .collect();
             for id in given_up {
                 waiting.remove(&id);
+                changes.remove(&id);
                 report.dirty_inode_count += 1;
                 report.is_refused_by_s3 |= refused.contains(&id);
                 if report.failed_paths_and_reasons.len() < REPORTED_FLUSH_FAILURES_MAX {
@@ -433,7 +470,7 @@ impl RequestedFlushes {
                     report.failed_paths_and_reasons.push((self.context.path_text(id), why));
                 }
             }
-            if (paused || failed) && !waiting.is_empty() {
+            if (paused && !has_stored || failed) && !waiting.is_empty() {
                 // After each flush attempt, the data nodes keep the file's blocks pinned until they
                 // learn the outcome. Wakes the loop that notifies them, so that failed attempts
                 // don't hold space.
@@ -447,6 +484,27 @@ impl RequestedFlushes {
             }
         }
         Ok(())
+    }
+
+    /// Adds to `waiting` the heirs of the files that have left it, and brings the `changes` up to
+    /// date. Returns whether any file waits.
+    fn follow_replaced_files(
+        &self,
+        changes: &mut BTreeMap<InodeId, Option<UnstoredChange>>,
+        waiting: &mut BTreeSet<InodeId>,
+    ) -> FsResult<bool> {
+        self.context.read_state(|r| {
+            for (id, known) in std::mem::take(changes) {
+                let id = match &known {
+                    _ if waiting.contains(&id) => Some(id),
+                    Some(known) => r.heir_of(id, known)?,
+                    None => None,
+                };
+                waiting.extend(id);
+                changes.extend(id.map(|id| (id, change_of(r, id).or(known))));
+            }
+            Ok(!waiting.is_empty())
+        })
     }
 
     /// Flushes inodes that renames have taken to other shards. `moved` has each with its shard.

@@ -356,7 +356,8 @@ impl BucketManager {
         });
         let added_to = Some(self.first_bucket_url_and_endpoint_crc());
         let first_version = self.new_owner_object(incarnation, ebb_voter::random_u128());
-        let next = BucketOwnerObject { n, asleep, added_as, added_to, ..first_version };
+        let root = found.as_ref().and_then(|(owner, _)| owner.root.clone());
+        let next = BucketOwnerObject { n, asleep, added_as, added_to, root, ..first_version };
         let expected = found.as_ref().map(|(_, etag)| etag);
         let swapped = bucket.compare_and_swap_owner_object(expected, next).await;
         match swapped.map_err(|e| super::fs_error(&e))? {
@@ -421,12 +422,16 @@ impl BucketManager {
         Ok(())
     }
 
-    /// Gives back this shard's added buckets at the end of a shutdown. A bucket that doesn't answer
-    /// has no unflushed change by now, and stays this cluster's.
+    /// Stores this shard's link lists at the end of a shutdown, and gives back its added buckets. A
+    /// bucket that doesn't answer has no unflushed change by now, and stays this cluster's.
     pub(crate) async fn release_added_buckets(&self) -> FsResult<()> {
+        self.update_link_lists(|id| id == BucketId::FIRST).await?;
         let records = self.read_state(|r| r.bucket_records())?;
         let release = |id: BucketId| async move {
             let bucket = self.bucket_by_id(id);
+            if let Err(error) = self.update_link_lists(|other| other == id).await {
+                tracing::warn!(%error, "the bucket's list of hard links may be outdated");
+            }
             bucket.is_released.store(true, Ordering::Release);
             if let Err(error) = self.release_added_bucket(&bucket).await {
                 tracing::warn!(%error, "another cluster will need --steal-bucket for this bucket");

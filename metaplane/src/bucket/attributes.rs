@@ -6,7 +6,7 @@ use ebb_bucket::attributes::{
 };
 use ebb_bucket::{
     Bucket, BucketConfig, CONTENT_MD5_HEADER, ListedObject, Metadata, ObjectInfo, ObjectWriterTag,
-    PosixAttributes, TimestampNanos, content_type, foreign_attributes, metadata_bytes,
+    PosixAttributes, TimestampNanos, content_type, foreign_attributes,
 };
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, InodeId};
@@ -46,8 +46,12 @@ pub(crate) fn attrs_from_listed_object(
     )
 }
 
+pub(super) fn time_of_listed_object(object: &ListedObject) -> UnixNanos {
+    UnixNanos(TimestampNanos::from(object.last_modified).0)
+}
+
 /// Returns the attributes of a directory that exists only as a prefix of S3 keys. S3 has no
-/// modification time for a prefix, so the present time is used.
+/// modification time for a prefix. The present time stands in for that of its first key.
 pub(crate) fn default_attrs_for_prefix_dir(
     config: &BucketConfig,
     is_from_head: bool,
@@ -163,7 +167,9 @@ fn to_bucket_attributes(attr: &Attr) -> PosixAttributes {
 }
 
 /// Returns the entries of an object's metadata that other programs wrote: all except Ebbtide's own.
-fn foreign_s3_metadata_entries(metadata: &Metadata) -> impl Iterator<Item = (&String, &String)> {
+pub(super) fn foreign_s3_metadata_entries(
+    metadata: &Metadata,
+) -> impl Iterator<Item = (&String, &String)> {
     let is_ours = |name: &str| EBBTIDE_METADATA_KEYS.contains(&name) || name.starts_with("ebb-");
     metadata.iter().filter(move |(name, _)| !is_ours(name))
 }
@@ -202,15 +208,10 @@ pub(crate) fn has_new_content(plan: &ObjectUploadPlan) -> bool {
 /// the entries in `before` that other programs have set (R76). If the file's data has changed,
 /// leaves out the old headers that depend on the content. Other tools' entries for the mode, the
 /// owner and the mtime get the new values (R269).
-///
-/// If the result exceeds `bytes_max`, Ebbtide's own entries are dropped until it fits. The
-/// state machine still has the file's attributes, so only a new cluster that starts from the bucket
-/// would miss them.
 pub(crate) fn merge_with_foreign_s3_metadata(
     before: &Metadata,
     ours: Metadata,
     plan: &ObjectUploadPlan,
-    bytes_max: usize,
 ) -> Metadata {
     let kept = foreign_s3_metadata_entries(before).filter(|(name, _)| {
         let depends_on_content =
@@ -222,16 +223,6 @@ pub(crate) fn merge_with_foreign_s3_metadata(
     merged.extend(foreign_attributes::updated_entries(&plan.key, before, &attributes));
     for (name, value) in ours {
         merged.entry(name).or_insert(value);
-    }
-    let mut dropped = Vec::new();
-    for name in EBBTIDE_METADATA_KEYS {
-        if metadata_bytes(&merged) <= bytes_max {
-            break;
-        }
-        dropped.extend(merged.remove(name).map(|_| name));
-    }
-    if !dropped.is_empty() {
-        tracing::warn!(key = plan.key, ?dropped, "no room for some attributes");
     }
     merged
 }
@@ -357,7 +348,7 @@ mod tests {
         };
         let metadata =
             s3_metadata_for_upload(ClusterId(u128::MAX), &ClusterKey::new([1; 32]), &plan);
-        let bytes = metadata_bytes(&metadata);
+        let bytes = ebb_bucket::metadata_bytes(&metadata);
         assert!(bytes + 64 <= ebb_bucket::METADATA_BYTES_MAX, "{bytes}");
         assert!(metadata.values().all(|v| v.bytes().all(|b| b.is_ascii_graphic())));
         assert_eq!(xattrs_of(&metadata), xattrs);

@@ -6,12 +6,14 @@ use super::BucketManager;
 use super::attributes;
 use super::open::OpenBucket;
 use crate::base::fs_error;
-use ebb_bucket::{Operation, UNKNOWN_DIRECTORY_MODE};
+use ebb_bucket::{ListPage, Operation, UNKNOWN_DIRECTORY_MODE};
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::flush::{AttrsFromS3Object, OutsideChangeToS3Object};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::StateReader;
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Maximum number of further inodes in the same directory whose attributes are prefetched when a
@@ -80,8 +82,8 @@ impl BucketManager {
         self.attr_fetches.run(inodes.clone(), Box::pin(self.fetch_and_commit_attrs(inodes))).await
     }
 
-    async fn fetch_and_commit_attrs(&self, inodes: Vec<InodeId>) -> FsResult<Refusals> {
-        let found: Vec<HeadOutcome> = futures::stream::iter(inodes)
+    async fn send_heads(&self, inodes: Vec<InodeId>) -> FsResult<Vec<HeadOutcome>> {
+        futures::stream::iter(inodes)
             .map(|inode| async move {
                 match self.fetch_attrs_with_s3_head(inode).await {
                     Err(e @ (FsError::S3Refused(_) | FsError::Io(_))) => {
@@ -92,7 +94,46 @@ impl BucketManager {
             })
             .buffer_unordered(self.first_bucket.request_queue.permits_max())
             .try_collect()
-            .await?;
+            .await
+    }
+
+    /// Sends the HEADs of the other names of the hard-linked files in `found`. Their attributes are
+    /// committed together, so that no program sees only some of a file's names (R58).
+    fn send_heads_of_other_names<'a>(
+        &'a self,
+        found: &'a [HeadOutcome],
+    ) -> BoxFuture<'a, FsResult<Vec<HeadOutcome>>> {
+        Box::pin(async move {
+            let (mut keys, mut linked) = (BTreeSet::new(), BTreeSet::new());
+            for outcome in found {
+                if let HeadOutcome::Attrs(inode, _, attrs) = outcome
+                    && attrs.optional_attrs.hard_link_tag().is_some()
+                    && let Ok(Some((key, _))) =
+                        self.read_state(|r| r.key_and_etag_for_s3_head_request(*inode))
+                {
+                    keys.extend(self.listed_other_names(&key).await?);
+                    linked.insert(*inode);
+                }
+            }
+            let imports = futures::stream::iter(keys)
+                .map(|key| async move {
+                    match self.import_path_of_key(&key).await {
+                        Err(FsError::S3Refused(_) | FsError::QuotaExceeded) => Ok(None),
+                        imported => imported,
+                    }
+                })
+                .buffer_unordered(self.first_bucket.request_queue.permits_max());
+            let others: Vec<Option<InodeId>> = imports.try_collect().await?;
+            let others = others.into_iter().flatten().filter(|other| !linked.contains(other));
+            let mut outcomes = self.send_heads(others.collect()).await?;
+            outcomes.retain(|outcome| !matches!(outcome, HeadOutcome::Refused(..)));
+            Ok(outcomes)
+        })
+    }
+
+    async fn fetch_and_commit_attrs(&self, inodes: Vec<InodeId>) -> FsResult<Refusals> {
+        let mut found = self.send_heads(inodes).await?;
+        found.extend(self.send_heads_of_other_names(&found).await?);
         let mut attrs = Vec::new();
         let (mut outside_changes, mut refused) = (Vec::new(), Vec::new());
         for f in found {
@@ -113,15 +154,27 @@ impl BucketManager {
     }
 
     /// Gives default attributes to a directory whose listing shows no marker object (the empty
-    /// object `dir/` that would carry the attributes). This needs no HEAD.
-    pub(super) async fn set_default_dir_attrs(&self, dir: InodeId) -> FsResult<()> {
+    /// object `dir/` that would carry the attributes). This needs no HEAD. `page` is the first one
+    /// below `prefix`.
+    pub(super) async fn set_default_dir_attrs(
+        &self,
+        dir: InodeId,
+        prefix: &str,
+        page: &ListPage,
+    ) -> FsResult<()> {
         let Ok((attr, true)) =
             self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(dir)).map_err(fs_error)?
         else {
             return Ok(());
         };
+        let time = match (page.objects.first(), page.prefixes.first()) {
+            (object, Some(below)) if object.is_none_or(|object| *below < object.key) => {
+                self.time_of_first_key(prefix).await.map_err(|e| super::fs_error(&e))?
+            }
+            (object, _) => object.map(attributes::time_of_listed_object),
+        };
         let attrs = AttrsFromS3Object {
-            mtime: attr.mtime,
+            mtime: time.unwrap_or(attr.mtime),
             ..attributes::default_attrs_for_prefix_dir(self.bucket_of_object(dir).config(), true)
         };
         let command = Command::SetIngestAttrs(vec![(dir, String::new(), attrs)]);
@@ -189,7 +242,15 @@ impl BucketManager {
             // attributes, so it gets the defaults. An added bucket's directory gets that bucket's.
             None if etag.is_empty() => {
                 let bucket = self.bucket_of_entries(inode);
-                let attrs = self.attrs_of_dir_without_marker(&key, &bucket).await?;
+                let mut attrs = self.attrs_of_dir_without_marker(&key, &bucket).await?;
+                // Programs sort checkpoints by this time, so it must not be that of the lookup.
+                if bucket.id() == BucketId::of_key(&key) {
+                    let time = match self.time_of_first_key(&key).await {
+                        Err(e) if !e.is_permanent() => return Err(super::fs_error(&e)),
+                        time => time.unwrap_or(None),
+                    };
+                    attrs.mtime = time.unwrap_or(attrs.mtime);
+                }
                 Ok(HeadOutcome::Attrs(inode, String::new(), attrs))
             }
             changed => {

@@ -218,7 +218,7 @@ impl BucketManager {
             let may_have_lost_marker = self.bucket_of(&prefix).lacks_past_of_directories();
             match is_bucket_dir || has_marker || may_have_lost_marker {
                 true => self.load_directory_attrs(dir).await?,
-                false => self.set_default_dir_attrs(dir).await?,
+                false => self.set_default_dir_attrs(dir, &prefix, &page).await?,
             }
         } else if let Some(next) = &next {
             let mut early = self.prefetched_listing_pages.lock_unexpired_requests();

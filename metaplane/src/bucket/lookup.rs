@@ -12,8 +12,10 @@ use crate::base::increment_counter;
 use ebb_bucket::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::bucket_key::object_key;
-use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
-use ebb_metaplane_protocol::{Command, FsError, FsResult};
+use ebb_metaplane_protocol::flush::{
+    AttrsFromS3Object, DirEntryFromS3, ListedS3Object, OptionalObjectAttrs,
+};
+use ebb_metaplane_protocol::{Command, FsError, FsResult, UnixNanos};
 use ebb_namespace::LookupWithoutS3Result;
 use ebb_rpc::awake;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -60,6 +62,7 @@ impl BucketManager {
         let found = awake::timeout_excluding_stalls(HEAD_TIMEOUT, bucket.head(key)).await;
         match found.unwrap_or_else(silent) {
             Ok(mut info) => {
+                Box::pin(self.load_overflow(key, &mut info)).await?;
                 if drop_unsigned_policies(Some(&self.cluster_key), key, &mut info.metadata)
                     && let Some(others) = self.unsigned_policy_log.try_log_and_take_omitted_count()
                 {
@@ -137,11 +140,23 @@ impl BucketManager {
 
     /// Whether any key in the bucket begins with `prefix`. A key that equals `prefix` counts.
     async fn has_key_with_prefix(&self, prefix: &str) -> Result<bool, S3Error> {
+        Ok(self.time_of_first_key(prefix).await?.is_some())
+    }
+
+    /// Returns the time of the first object whose key begins with `prefix`, if there is one.
+    pub(super) async fn time_of_first_key(
+        &self,
+        prefix: &str,
+    ) -> Result<Option<UnixNanos>, S3Error> {
         self.send_prefix_probe(self.acquire_request_permit(Operation::List, prefix).await?, prefix)
             .await
     }
 
-    async fn send_prefix_probe(&self, permit: S3Permit, prefix: &str) -> Result<bool, S3Error> {
+    async fn send_prefix_probe(
+        &self,
+        permit: S3Permit,
+        prefix: &str,
+    ) -> Result<Option<UnixNanos>, S3Error> {
         increment_counter(&self.event_counters.s3_list_requests);
         let request =
             ListRequest { prefix: prefix.to_owned(), max_keys: Some(1), ..ListRequest::default() };
@@ -151,7 +166,7 @@ impl BucketManager {
             page = client.list(&request) => page?,
             error = self.wait_until_s3_ping_fails(&bucket) => return Err(error),
         };
-        Ok(!page.objects.is_empty())
+        Ok(page.objects.first().map(attributes::time_of_listed_object))
     }
 
     /// Looks up a name in S3, and imports the file or directory into the state machine if it
@@ -209,18 +224,20 @@ impl BucketManager {
             let permit = self.acquire_request_permit(Operation::Head, file_key).await?;
             let file =
                 if is_unknown() { self.send_head_request(permit, file_key).await? } else { None };
-            is_file.store(file.is_some(), Relaxed);
+            // A folder wins over an empty object of its name (R77).
+            is_file.store(file.as_ref().is_some_and(|info| info.size > 0), Relaxed);
             Ok(file)
         };
         let below = async {
             // These keys belong to a directory that was removed or renamed here.
             if self.read_state(|r| Ok(r.is_s3_prefix_in_use(dir_key))) == Ok(true) {
-                return Ok(false);
+                return Ok(None);
             }
             let permit = self.acquire_request_permit(Operation::List, dir_key).await?;
-            Ok(is_unknown()
-                && !is_file.load(Relaxed)
-                && self.send_prefix_probe(permit, dir_key).await?)
+            match is_unknown() && !is_file.load(Relaxed) {
+                true => self.send_prefix_probe(permit, dir_key).await,
+                false => Ok(None),
+            }
         };
         let (file, below) = tokio::join!(file, below);
         if !is_file.load(Relaxed) && !is_unknown() {
@@ -231,26 +248,13 @@ impl BucketManager {
             // The LIST found keys below the name, so it exists as a directory. Ignore a refused
             // HEAD for a file of the same name: a bucket policy may refuse the HEAD of a key that
             // has no object.
-            Err(FsError::S3Refused(_)) if below => None,
+            Err(FsError::S3Refused(_)) if below.is_some() => None,
             file => file?,
         };
-        let entry = match (file, below) {
-            (Some(info), _) => DirEntryFromS3 {
-                name: name.to_vec(),
-                s3_object: Some(ListedS3Object {
-                    key: file_key.to_owned(),
-                    etag: info.etag.as_str().to_owned(),
-                    size: info.size,
-                }),
-                attrs: attributes::attrs_from_head_reply(
-                    &self.bucket_of(file_key),
-                    file_key,
-                    &info,
-                )
-                .await?,
-            },
-            (None, true) => self.fetch_directory_entry(name, dir_key).await?,
-            (None, false) => return Ok(false),
+        let entry = match (file.filter(|info| info.size > 0 || below.is_none()), below) {
+            (Some(info), _) => self.file_entry_from_head_reply(name, file_key, &info).await?,
+            (None, Some(time)) => self.fetch_directory_entry(name, dir_key, time).await?,
+            (None, None) => return Ok(false),
         };
         self.import_entry_from_s3(dir, sequence_before_list, entry).await.map(|_| true)
     }
@@ -327,7 +331,30 @@ impl BucketManager {
         self.submit_server_command(Command::UnmappableGone(vec![key.to_owned()])).await.map(drop)
     }
 
-    async fn fetch_directory_entry(&self, name: &[u8], dir_key: &str) -> FsResult<DirEntryFromS3> {
+    async fn file_entry_from_head_reply(
+        &self,
+        name: &[u8],
+        key: &str,
+        info: &ObjectInfo,
+    ) -> FsResult<DirEntryFromS3> {
+        let mut attrs = attributes::attrs_from_head_reply(&self.bucket_of(key), key, info).await?;
+        if attrs.optional_attrs.hard_link_tag().is_some()
+            && !self.listed_other_names(key).await?.is_empty()
+        {
+            // `hydrate.rs` completes the attributes of all names at once.
+            (attrs.is_from_head_request, attrs.optional_attrs) = (false, OptionalObjectAttrs::None);
+        }
+        let (key, etag) = (key.to_owned(), info.etag.as_str().to_owned());
+        let s3_object = Some(ListedS3Object { key, etag, size: info.size });
+        Ok(DirEntryFromS3 { name: name.to_vec(), s3_object, attrs })
+    }
+
+    async fn fetch_directory_entry(
+        &self,
+        name: &[u8],
+        dir_key: &str,
+        time_of_first_key: UnixNanos,
+    ) -> FsResult<DirEntryFromS3> {
         let marker = match self.head_object(dir_key).await.map_err(|e| super::fs_error(&e)) {
             // S3 refuses the HEAD of the object `dir/`, which carries the directory's attributes.
             // Import the directory with default attributes, so that the names in it stay visible.
@@ -354,7 +381,10 @@ impl BucketManager {
             None => DirEntryFromS3 {
                 name: name.to_vec(),
                 s3_object: Some(ListedS3Object::for_dir_without_s3_marker(dir_key.to_owned())),
-                attrs: self.attrs_of_dir_without_marker(dir_key, &self.bucket_of(dir_key)).await?,
+                attrs: AttrsFromS3Object {
+                    mtime: time_of_first_key,
+                    ..self.attrs_of_dir_without_marker(dir_key, &self.bucket_of(dir_key)).await?
+                },
             },
         })
     }

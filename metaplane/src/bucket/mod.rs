@@ -20,8 +20,8 @@
 //! `evict.rs` drops the inodes of unused files again, except those in `opened.rs` and
 //! `looked_up.rs`.
 //!
-//! `owner.rs`, `user_table.rs` and `sweep.rs` maintain the cluster's own objects below `.ebb/`,
-//! with `own_objects.rs`.
+//! `owner.rs`, `user_table.rs`, `link_list.rs`, `overflow.rs` and `sweep.rs` maintain the cluster's
+//! own objects below `.ebb/`, with `own_objects.rs`.
 //!
 //! Each key names its bucket, which `open.rs` finds. `added.rs` tests and takes an added bucket.
 //! `status.rs` reports a bucket's state. `path_prefix.rs` has the keys of one path.
@@ -32,8 +32,10 @@ pub(crate) mod attributes;
 pub(crate) mod evict;
 pub(crate) mod fair_queue;
 pub(crate) mod headers;
+mod hidden;
 mod hydrate;
 pub(crate) mod keys;
+mod link_list;
 pub(crate) mod link_mark;
 mod list;
 mod looked_up;
@@ -41,12 +43,14 @@ pub(crate) mod lookup;
 pub(crate) mod open;
 mod opened;
 pub(crate) mod outside;
+mod overflow;
 pub(crate) mod own_objects;
 pub(crate) mod owner;
 pub(crate) mod path_prefix;
 pub(crate) mod policy_signature;
 mod ranges;
 pub(crate) mod revalidate;
+mod root;
 mod scan;
 mod shared;
 mod status;

@@ -85,6 +85,7 @@ pub(crate) struct OpenBucket {
     /// One permit for each stripe of the old objects from which running multipart uploads copy.
     pub(crate) copied_stripe_permits: Semaphore,
     pub(crate) write_through_permits: Arc<Semaphore>,
+    pub(crate) link_lists: super::link_list::LinkLists,
 }
 
 impl std::ops::Deref for OpenBucket {
@@ -125,6 +126,7 @@ impl OpenBucket {
             hidden_key: Mutex::default(),
             copied_stripe_permits: Semaphore::new(COPIED_STRIPES_MAX),
             write_through_permits: Arc::new(Semaphore::new(WRITE_THROUGH_FLUSHES_MAX)),
+            link_lists: Default::default(),
         }
     }
 

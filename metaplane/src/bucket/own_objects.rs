@@ -49,6 +49,20 @@ pub(crate) struct BucketOwnerObject {
     /// may have a secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) added_to: Option<(String, u32)>,
+    /// The root directory's attributes, unless they have always been the bucket's defaults.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) root: Option<RootAttrs>,
+}
+
+/// The attributes of the root directory, which has no object of its own.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct RootAttrs {
+    pub(super) mode: u32,
+    pub(super) uid: u32,
+    pub(super) gid: u32,
+    /// The extended attributes, as an object's metadata has them.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) xattrs: String,
 }
 
 pub(super) const fn first_version() -> ProtocolVersion {

@@ -7,7 +7,7 @@
 //! - A cluster refuses to start on a bucket whose owner hasn't shut down, unless `steal_bucket` is
 //!   set.
 //! - If another program deletes the object, the owning cluster writes it again.
-//! - A read-only cluster owns nothing, and never reads the object (R105).
+//! - A read-only cluster owns nothing, and reads only the root's attributes there (R105).
 
 use super::BucketManager;
 use super::open::OpenBucket;
@@ -179,6 +179,7 @@ impl BucketManager {
             place: format!("{}:{}", ebb_rpc::host::current().name(), self.config.dir.display()),
             added_as: None,
             added_to: None,
+            root: None,
         }
     }
 
@@ -229,6 +230,7 @@ impl BucketManager {
         let cluster = self.cluster_id.to_string();
         let found = self.first_bucket.read_owner_object().await?;
         let mut next = self.new_owner_object(ours.map_or(1, |i| i.0), writer);
+        next.root = self.root_attrs_to_store(found.as_ref().and_then(|(o, _)| o.root.as_ref()));
         if ours.is_none() {
             next.is_upgrade_held = found.as_ref().is_some_and(|(owner, _)| owner.is_upgrade_held);
             let last_version = found.as_ref().map(|(owner, _)| owner.cluster_version);
@@ -473,11 +475,12 @@ impl BucketManager {
             cluster_version: owner.cluster_version.max(self.voter.cluster_version()),
             is_upgrade_held: self.is_upgrade_held(),
             renewed_ms: now_ms(),
+            root: self.root_attrs_to_store(owner.root.as_ref()),
             ..owner.clone()
         };
         let age_ms = u128::from(now_ms().abs_diff(held.content.renewed_ms));
         if update == BucketOwnershipUpdate::Renew
-            && next.cluster_version == held.content.cluster_version
+            && (next.cluster_version, &next.root) == (owner.cluster_version, &owner.root)
             && age_ms < OWNER_OBJECT_REWRITE_INTERVAL.as_millis()
         {
             match self.first_bucket.head(BUCKET_OWNER_OBJECT_KEY).await {
@@ -568,6 +571,20 @@ impl BucketManager {
             Ok(OwnershipRenewalOutcome::Lost) => Err(FsError::Io(BUCKET_LOST_MESSAGE.into())),
             Err(e) => Err(super::fs_error(&e)),
         }
+    }
+
+    /// Writes `.ebb/owner` if it lacks a change of the root directory's attributes.
+    pub(crate) async fn store_root_attrs(&self) -> FsResult<()> {
+        let held = self.ownership.cached_owner_object.lock().await;
+        let stored = held.as_ref().and_then(|held| held.content.root.clone());
+        drop(held);
+        if self.config.bucket.read_only
+            || !self.shard.is_first_shard()
+            || stored == self.root_attrs_to_store(stored.as_ref())
+        {
+            return Ok(());
+        }
+        self.renew_bucket_ownership_or_fail(BucketOwnershipUpdate::Renew).await
     }
 
     /// Records in the S3 object `.ebb/owner` that this cluster has shut down cleanly. The bucket
@@ -692,7 +709,9 @@ impl BucketManager {
                 let owner = self.ownership.cached_owner_object.lock().await;
                 let owner_version = owner.as_ref().map(|held| held.content.cluster_version);
                 let is_held = owner.as_ref().is_some_and(|held| held.content.is_upgrade_held);
+                let root = owner.as_ref().and_then(|held| held.content.root.clone());
                 drop(owner);
+                let (access, root_xattrs) = self.settings_with_root(root).await?;
                 if is_held || self.config.initial_upgrade_hold {
                     let hold = Command::HoldUpgrade(true);
                     self.submit_server_command(hold).await.map_err(|e| raft(e.to_string()))?;
@@ -714,7 +733,8 @@ impl BucketManager {
                         .unwrap_or(ebb_dataplane_protocol::PgCount::DEFAULT_POOL_SIZE),
                     incarnation,
                     lists_root_from_s3: true,
-                    access: self.initial_access_settings(),
+                    access,
+                    root_xattrs,
                 };
                 self.submit_server_command(format).await.map_err(|e| raft(e.to_string()))?;
             }

@@ -191,6 +191,7 @@ impl Flusher {
         small_file_bytes: SmallFileBytes,
         restored: &mut RestoredFiles,
     ) -> FsResult<()> {
+        self.end_deferred_removals(|_| true).await?;
         if std::mem::replace(&mut restored.has_read_all_deletes, true)
             && !self.read_state(|r| r.has_delete_after(files, small_file_bytes))?
         {

@@ -10,13 +10,14 @@
 //! request has a short-lived signature, if the server supports that (R32).
 //!
 //! A delete is due some seconds after the removal, so that it doesn't compete with the program that
-//! removes files. It also waits for the earlier stores of its scope (R280).
+//! removes files. It also waits for earlier uploads (R280, `waiting_deletes.rs`).
 
 use super::Flusher;
 use super::failures::FailureCause;
 use super::keys::S3RequestOutcome;
 use super::order::{Blocker, Order, OrderCheck, Turn, is_reached};
 use super::store::is_precondition_enforced_by_s3;
+use super::waiting_deletes::DeletePass;
 use crate::base::increment_counter;
 use crate::bucket::attributes;
 use crate::bucket::open::OpenBucket;
@@ -31,8 +32,8 @@ use ebb_namespace::ChangeId;
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
 use futures::StreamExt;
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::time::Duration;
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::Ordering;
 
 /// Maximum number of deletes in one Raft command, and in one DeleteObjects request.
 const DELETES_PER_BATCH_MAX: usize = 200;
@@ -43,38 +44,6 @@ const DELETE_BATCHES_IN_FLIGHT_MAX: usize = 5;
 const DELETES_PER_BATCH_MIN: usize = 16;
 /// A delete is due after `flush_after_ms`, or after this many ms if that is sooner.
 const DELETE_DELAY_MS_MAX: u64 = 5_000;
-/// If more deletes of one scope wait for their turn, the further ones go.
-const WAITING_DELETES_MAX: u32 = 1_000_000;
-/// The loop's pause after a pass, for each delete that has stayed.
-const PAUSE_PER_WAITING_DELETE: Duration = Duration::from_micros(30);
-/// The longest such pause. The loop also serves the other scopes of its bucket.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-
-/// One pass over a bucket's pending deletes.
-#[derive(Debug, Default)]
-pub(super) struct DeletePass {
-    /// Whether a caller waits, so that all deletes are due.
-    is_awaited: bool,
-    /// The number of deletes that have stayed, also those that aren't due.
-    left_count_by_scope: BTreeMap<String, u32>,
-}
-
-impl DeletePass {
-    pub(super) fn new(is_awaited: bool) -> Self {
-        Self { is_awaited, ..Self::default() }
-    }
-
-    pub(super) fn pause(&self) -> Duration {
-        PAUSE_MAX.min(PAUSE_PER_WAITING_DELETE * self.left_count_by_scope.values().sum::<u32>())
-    }
-
-    /// Counts a delete that would stay. Returns `false` if its scope has too many.
-    fn try_leave(&mut self, scope: &str) -> bool {
-        let count = self.left_count_by_scope.entry(scope.to_owned()).or_default();
-        *count += 1;
-        *count <= WAITING_DELETES_MAX
-    }
-}
 
 /// What S3 has answered about the delete of one key.
 type DeleteReply = Result<(), S3Error>;
@@ -132,9 +101,11 @@ impl Flusher {
     }
 
     /// Removes from `work` the deletes that aren't due, or must wait for their turn.
+    /// `is_whole_page` says whether `work` has all pending keys between its first and its last.
     pub(super) fn retain_due_deletes(
         &self,
         work: &mut Vec<PendingS3KeyOp>,
+        is_whole_page: bool,
         pass: &mut DeletePass,
         order: Order,
     ) -> FsResult<()> {
@@ -145,6 +116,7 @@ impl Flusher {
         let now = UnixNanos(now().0 / step_ns * step_ns);
         self.read_state(|r| {
             let mut check = OrderCheck::new(self, r, true);
+            let (mut young_count, mut waiting) = (0, Vec::new());
             work.retain(|w| {
                 let id = ChangeId::Delete(w.key.clone());
                 let is_delete = w.kind == PendingS3KeyOpKind::Delete;
@@ -159,12 +131,19 @@ impl Flusher {
                 {
                     return true;
                 }
-                let must_go = !pass.try_leave(&change.scope) && is_due;
-                if must_go {
-                    check.count_exception(&change, "too many deletes wait");
+                match is_due {
+                    true => {
+                        let volume = Some(change.scope.clone()).filter(|at| r.is_volume_path(at));
+                        waiting.push((change, volume));
+                    }
+                    false => young_count += 1,
                 }
-                must_go
+                false
             });
+            let checked = u64::from(young_count) + (waiting.len() + work.len()) as u64;
+            self.event_counters.deletes_checked.fetch_add(checked, Ordering::Relaxed);
+            let is_all = is_whole_page && waiting.len() >= DELETES_PER_BATCH_MAX;
+            pass.leave(young_count, waiting, is_all && young_count == 0 && work.is_empty());
             Ok(())
         })
     }
@@ -386,18 +365,5 @@ impl Flusher {
         Ok(S3MutationResult::Foreign(
             attributes::foreign_object_from_head_reply(&self.bucket_of(key), key, &info).await?,
         ))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn beyond_a_million_waiting_deletes_only_the_excess_of_that_scope_goes() {
-        let mut pass = DeletePass::new(false);
-        let counts = [("large/", WAITING_DELETES_MAX + 5), ("small/", 20)];
-        let forced = counts.map(|(scope, n)| (0..n).filter(|_| !pass.try_leave(scope)).count());
-        assert_eq!(forced, [5, 0]);
     }
 }

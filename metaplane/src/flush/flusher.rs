@@ -209,14 +209,16 @@ impl Flusher {
                 continue;
             }
             let ready = Vec::from_iter(ready.iter().map(|d| d.inode));
-            let has_left_inodes = Arc::clone(&scan.has_left_inodes);
+            let [has_left_inodes, has_chain] =
+                [&scan.has_left_inodes, &scan.has_chain].map(Arc::clone);
             tokio::spawn(async move {
                 let ended = |inode, result: &FlushResult| {
                     // Without a backlog, a pass before the next tick would only find the few
                     // files that have waited for this batch, and give them a batch of their own.
                     let has_backlog =
                         has_left_inodes.load(Ordering::Relaxed) || urgency == FlushUrgency::All;
-                    if is_full && has_backlog && matches!(result, FlushResult::Done(_)) {
+                    let has_more = is_full && has_backlog || has_chain.load(Ordering::Relaxed);
+                    if has_more && matches!(result, FlushResult::Done(_)) {
                         flusher.loop_wakeups.flush_due.notify_one();
                     }
                     if matches!(result, FlushResult::Done(1..)) && again.contains(&inode) {
@@ -632,6 +634,9 @@ impl Flusher {
                     });
                 }
                 FlushPlan::Store(plan) => {
+                    if plan.hard_link_version.is_some() {
+                        self.bucket_of(&plan.key).link_lists.mark_outdated();
+                    }
                     uploads.push(PlannedUpload {
                         plan: *plan,
                         sealed_ranges,

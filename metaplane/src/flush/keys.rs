@@ -15,11 +15,11 @@
 
 use super::Flusher;
 use super::checksums::are_checksums_obsolete;
-use super::deletes::DeletePass;
 use super::failures::FailureCause;
 use super::order::Order;
 use super::result::FlushResult;
 use super::store::{UploadWithUnknownOutcome, is_precondition_enforced_by_s3};
+use super::waiting_deletes::DeletePass;
 use crate::base::{StopSignal, fs_error};
 use crate::bucket::open::OpenBucket;
 use ebb_bucket::{Etag, SHORT_LIVED_SIGNATURE_TTL};
@@ -206,18 +206,20 @@ impl Flusher {
         stop: StopSignal,
         mut unanswered: UnansweredRequestsByNonce,
     ) {
-        let tick = self.config.timings.idle_loop_interval();
+        let (tick, mut pass) = (self.config.timings.idle_loop_interval(), DeletePass::default());
         while !stop.is_stopped_after_wakeup(&bucket.key_ops_due, tick).await {
             let is_awaited = bucket.are_deletes_urgent.swap(false, Ordering::AcqRel);
             if !self.bucket_manager.owns(bucket) {
                 continue;
             }
-            let mut pass = DeletePass::new(is_awaited);
-            let work = self.process_pending_s3_key_ops(bucket, &stop, &mut unanswered, &mut pass);
+            let work = async {
+                self.begin_delete_pass(&mut pass, is_awaited)?;
+                self.process_pending_s3_key_ops(bucket, &stop, &mut unanswered, &mut pass).await
+            };
             if let Err(e) = work.await {
                 tracing::debug!(error = %e, "working on S3 keys failed; retrying");
             }
-            // Each command wakes this loop, and waiting deletes are read again in each pass.
+            // Each command wakes this loop.
             if stop.is_stopped_after_sleep(pass.pause()).await {
                 return;
             }
@@ -253,9 +255,11 @@ impl Flusher {
                 failures
                     .retain(|key| failing.contains(key) || BucketId::of_key(key) != bucket.id());
                 unanswered.retain(|nonce, _| unanswered_nonces.contains(nonce));
+                self.end_delete_pass(bucket.id(), pass);
                 break;
             };
             after = Some(last.key.clone());
+            let is_at_run = pass.cut_at_run(&mut work);
             let keys: Vec<String> = work.iter().map(|w| w.key.clone()).collect();
             for w in &work {
                 if let PendingS3KeyOpKind::Resolve { nonces, .. } = &w.kind {
@@ -264,7 +268,11 @@ impl Flusher {
             }
             self.persist_remaining_signature_ttls(&work, unanswered).await?;
             work.retain(|w| !failures.is_in_backoff(&w.key, Instant::now()));
-            self.retain_due_deletes(&mut work, pass, Order::Keep)?;
+            let is_whole_page = work.len() == keys.len();
+            self.retain_due_deletes(&mut work, is_whole_page, pass, Order::Keep)?;
+            if is_at_run {
+                after = pass.skip_run();
+            }
             self.send_due_s3_deletes(&work).await?;
             self.check_dangling_request_outcomes(&work).await?;
             self.resolve_unanswered_s3_requests(work, unanswered).await?;
@@ -302,7 +310,7 @@ impl Flusher {
             let Some(last) = page.last() else { break };
             rest = &rest[rest.partition_point(|key| *key <= last.key).max(1)..];
             page.retain(|w| w.key >= *first && keys.binary_search(&w.key).is_ok());
-            self.retain_due_deletes(&mut page, &mut DeletePass::new(true), Order::Pull)?;
+            self.retain_due_deletes(&mut page, false, &mut DeletePass::awaited(), Order::Pull)?;
             work.append(&mut page);
         }
         self.send_due_s3_deletes(&work).await

@@ -4,28 +4,30 @@
 //! The flush of one dirty file:
 //!
 //! 1. `round.rs` takes the file from the dirty queue, unless `pace.rs` says that it is still being
-//!    written, or `order.rs` that other files must come first. If the file is known only from a
-//!    listing, `attr_fetches.rs` asks S3 first.
+//!    written, or `order.rs` that other files must come first (`blockers.rs`). If the file is known
+//!    only from a listing, `attr_fetches.rs` asks S3 first.
 //! 2. `flusher.rs` tells the data nodes to keep the file's present content unchanged for this
 //!    flush, and gets an upload plan from the state machine.
 //! 3. `lanes.rs` classifies the upload by size, and `group.rs` runs the uploads of one class.
 //! 4. `store.rs` writes the object. A large object goes through `uploads.rs` and `parts.rs`, and
 //!    `checksums.rs` stores its checksums.
-//! 5. `group.rs` commits the outcome. `keys.rs` has old objects deleted (`deletes.rs`), and looks
-//!    up the outcome of requests that got no reply.
+//! 5. `group.rs` commits the outcome. `keys.rs` has old objects deleted (`deletes.rs`,
+//!    `waiting_deletes.rs`), and looks up the outcome of requests that got no reply.
 //! 6. `result.rs` says how the flush has ended. After a failure, `failures.rs` decides by its cause
 //!    when to retry, and `overdue.rs` tells the user. `stuck.rs` counts the data whose upload keeps
 //!    failing. `tracker.rs` has the running and the failed flushes.
 //!
-//! `rescue.rs` saves the dirty ranges of a file whose object is lost. `spill.rs` uploads files that
-//! are normally not stored in the bucket, such as temporary files. `anywhere.rs` reaches inodes in
-//! other metadata shards, and `departures.rs` lets inodes go there. `landed.rs` looks up an
-//! upload's outcome early, for a reader. `protected.rs` handles changes of objects that must stay
-//! as they are. `abandon.rs` gives up the flushes that wait for a lost data node.
+//! `removals.rs` decides whether the upload of a removed file is finished. `rescue.rs` saves the
+//! dirty ranges of a file whose object is lost. `spill.rs` uploads files that are normally not
+//! stored in the bucket, such as temporary files. `anywhere.rs` reaches inodes in other metadata
+//! shards, and `departures.rs` lets inodes go there. `landed.rs` looks up an upload's outcome
+//! early, for a reader. `protected.rs` handles changes of objects that must stay as they are.
+//! `abandon.rs` gives up the flushes that wait for a lost data node.
 
 mod abandon;
 mod anywhere;
 mod attr_fetches;
+mod blockers;
 mod checksums;
 mod deletes;
 mod departures;
@@ -40,6 +42,7 @@ pub(crate) mod overdue;
 mod pace;
 mod parts;
 mod protected;
+mod removals;
 mod rescue;
 pub(crate) mod result;
 pub(crate) mod round;
@@ -48,6 +51,7 @@ mod store;
 pub(crate) mod stuck;
 mod tracker;
 mod uploads;
+mod waiting_deletes;
 
 use crate::base::ShardContext;
 use crate::bucket::BucketManager;

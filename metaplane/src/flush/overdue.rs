@@ -348,6 +348,9 @@ impl Flusher {
             is_refused_by_s3,
             key_conflicts,
             order: Box::new(self.order_status()),
+            hidden_keys: Box::new(
+                self.bucket_manager.recorded_hidden_keys(InodeId::ROOT).unwrap_or_default(),
+            ),
         }
     }
 

@@ -109,6 +109,8 @@ pub(super) struct DirtyQueueScan {
     due_inode_counts: HashMap<(VolumeOrTopLevelDir, UploadSizeClass), u64>,
     /// Whether due inodes were left for the next pass. The pass's batches read this when they end.
     pub(super) has_left_inodes: Arc<AtomicBool>,
+    /// Whether a file waits in a chain, whose next step should follow a batch at once.
+    pub(super) has_chain: Arc<AtomicBool>,
     /// Caches the last parent directory that was looked up, with the volume or top-level directory
     /// that it belongs to.
     cached_parent_dir_lookup: Option<(InodeId, VolumeOrTopLevelDir)>,
@@ -152,32 +154,35 @@ impl DirtyQueueScan {
     /// Decides whether an inode that is due may be flushed in this pass over the dirty queue. Each
     /// volume or top-level directory gets a limited number of flushes per pass, and this call
     /// counts the inode toward that limit. Returns `false` if the inode must wait for a later pass.
+    ///
+    /// An inode that `must_wait` takes nothing of the share. That check costs more than the rest.
     fn try_admit_within_fair_share(
         &mut self,
         subtree: VolumeOrTopLevelDir,
         size_class: UploadSizeClass,
+        must_wait: impl FnOnce() -> bool,
     ) -> bool {
         let due_count = self.due_inode_counts.entry((subtree, size_class)).or_default();
+        if *due_count < SUBTREE_INODES_PER_QUEUE_SCAN_MAX {
+            let is_admitted = !must_wait();
+            *due_count += u64::from(is_admitted);
+            return is_admitted;
+        }
         *due_count += 1;
-        let is_admitted = *due_count <= SUBTREE_INODES_PER_QUEUE_SCAN_MAX
-            || due_count.is_multiple_of(OVER_SHARE_INODE_SAMPLING_DIVISOR);
-        self.has_left_inodes.fetch_or(!is_admitted, Ordering::Relaxed);
-        is_admitted
+        self.has_left_inodes.store(true, Ordering::Relaxed);
+        due_count.is_multiple_of(OVER_SHARE_INODE_SAMPLING_DIVISOR) && !must_wait()
     }
 }
 
 impl Flusher {
-    /// Whether other changes must reach the bucket before this inode. It then takes no share of the
-    /// pass. A pulled file pulls its own blockers, because its waiter needs them, too.
+    /// Whether other changes must reach the bucket before this inode.
     fn waits_for_its_turn(
         &self,
         check: &mut OrderCheck<'_>,
-        scan: &DirtyQueueScan,
         urgency: FlushUrgency,
         dirty: &DirtyInode,
     ) -> bool {
-        let is_needed = urgency == FlushUrgency::All || scan.pulled_files.contains(&dirty.inode);
-        let order = if is_needed { Order::Pull } else { Order::Keep };
+        let order = if urgency == FlushUrgency::All { Order::Pull } else { Order::Keep };
         let Turn::After(blocker) = check.turn_of(&ChangeId::Store(dirty.inode), order) else {
             return false;
         };
@@ -223,9 +228,9 @@ impl Flusher {
                         break;
                     }
                     scan.queue_cursor = Some((dirty.dirtied_at, dirty.inode));
-                    if !self.waits_for_its_turn(&mut order, scan, urgency, &dirty) {
-                        self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, &mut due);
-                    }
+                    self.add_inode_to_batch_if_due(
+                        &mut order, bucket, scan, urgency, dirty, &mut due,
+                    );
                 }
                 scan.time_spent_reading_queue += begun.elapsed();
                 Ok(is_at_end)
@@ -273,10 +278,10 @@ impl Flusher {
                 let mut order = OrderCheck::new(self, r, false);
                 for inode in std::iter::from_fn(|| inodes.pop_first()).take(room) {
                     let young = r.dirty_inode(inode)?.filter(|d| d.dirtied_at > older_than);
-                    if let Some(dirty) = young
-                        && !self.waits_for_its_turn(&mut order, scan, urgency, &dirty)
-                    {
-                        self.add_inode_to_batch_if_due(&r, bucket, scan, urgency, dirty, due);
+                    if let Some(dirty) = young {
+                        self.add_inode_to_batch_if_due(
+                            &mut order, bucket, scan, urgency, dirty, due,
+                        );
                     }
                 }
                 scan.time_spent_reading_queue += begun.elapsed();
@@ -295,17 +300,18 @@ impl Flusher {
     ///   A failed flush is retried even then, because the status shows it until it succeeds.
     ///   A pulled file doesn't wait, either;
     /// - its volume or top-level directory has used up its fair share of this pass (not with
-    ///   [`FlushUrgency::All`]).
+    ///   [`FlushUrgency::All`]);
+    /// - it waits for its turn.
     fn add_inode_to_batch_if_due(
         &self,
-        r: &StateReader<'_>,
+        check: &mut OrderCheck<'_>,
         bucket: &OpenBucket,
         scan: &mut DirtyQueueScan,
         urgency: FlushUrgency,
         dirty: DirtyInode,
         due: &mut InodesDueForFlush,
     ) {
-        let DirtyInode { inode, dirtied_at, .. } = dirty;
+        let (inode, dirtied_at, r) = (dirty.inode, dirty.dirtied_at, check.r);
         let has_work = match dirty.needs_attrs_from_s3 {
             true => bucket.attr_fetches.accepts(inode),
             false => is_ready_to_flush(&dirty),
@@ -339,15 +345,24 @@ impl Flusher {
                 return;
             }
         }
-        if urgency != FlushUrgency::All {
-            let tree = scan.volume_or_top_level_dir_of(r, &dirty);
-            if !scan.try_admit_within_fair_share(
-                tree,
-                UploadSizeClass::estimate_from_inode_attrs(*r, inode)
-                    .unwrap_or(UploadSizeClass::Small),
-            ) {
-                return;
+        let mut must_wait = || self.waits_for_its_turn(check, urgency, &dirty);
+        let is_admitted = match urgency {
+            FlushUrgency::All => !must_wait(),
+            _ => {
+                let tree = scan.volume_or_top_level_dir_of(&r, &dirty);
+                let size_class = UploadSizeClass::estimate_from_inode_attrs(r, inode);
+                let size_class = size_class.unwrap_or(UploadSizeClass::Small);
+                scan.try_admit_within_fair_share(tree, size_class, must_wait)
             }
+        };
+        scan.has_chain.fetch_or(check.has_found_chain(), Ordering::Relaxed);
+        if !is_admitted {
+            return;
+        }
+        if scan.pulled_files.contains(&inode)
+            && let Ok(Some(change)) = r.unstored_change(&ChangeId::Store(inode))
+        {
+            self.order_tracker().record_upload_of_pulled_file(change.s3_key);
         }
         due.inodes_to_reupload.extend(is_reupload.then_some(inode));
         due.dirty_inodes.push(dirty);
@@ -364,16 +379,18 @@ mod tests {
         let (large, small) =
             (VolumeOrTopLevelDir::Volume(VolumeId(1)), VolumeOrTopLevelDir::Directory(InodeId(1)));
         let taken = (0..100_000)
-            .filter(|_| scan.try_admit_within_fair_share(large, UploadSizeClass::Small))
+            .filter(|_| scan.try_admit_within_fair_share(large, UploadSizeClass::Small, || false))
             .count();
         assert!((1_500..2_000).contains(&taken), "{taken}");
-        assert!(
-            (0..SUBTREE_INODES_PER_QUEUE_SCAN_MAX)
-                .all(|_| scan.try_admit_within_fair_share(small, UploadSizeClass::Small))
-        );
-        assert!(
-            (0..SUBTREE_INODES_PER_QUEUE_SCAN_MAX)
-                .all(|_| scan.try_admit_within_fair_share(large, UploadSizeClass::LargePut))
-        );
+        assert!((0..SUBTREE_INODES_PER_QUEUE_SCAN_MAX).all(|_| scan.try_admit_within_fair_share(
+            small,
+            UploadSizeClass::Small,
+            || false
+        )));
+        assert!((0..SUBTREE_INODES_PER_QUEUE_SCAN_MAX).all(|_| scan.try_admit_within_fair_share(
+            large,
+            UploadSizeClass::LargePut,
+            || false
+        )));
     }
 }

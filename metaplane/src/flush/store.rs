@@ -208,16 +208,24 @@ impl Flusher {
         else {
             return Ok(ours);
         };
-        let bytes_max = self.bucket_of(&plan.key).config().store.metadata_bytes_max();
         Ok(match self.read_backing_object_info(plan, base).await? {
-            Some(info) => {
-                attributes::merge_with_foreign_s3_metadata(&info.metadata, ours, plan, bytes_max)
-            }
+            Some(info) => self.add_foreign_metadata(plan, ours, &info).await?,
             // The file's previous S3 object is gone, so other programs' metadata can't be carried
             // over. No error is needed here, because the upload itself detects and reports the
             // missing object.
             None => ours,
         })
+    }
+
+    async fn add_foreign_metadata(
+        &self,
+        plan: &ObjectUploadPlan,
+        ours: Metadata,
+        base: &ObjectInfo,
+    ) -> Result<Metadata, S3UploadOutcome> {
+        let all = attributes::merge_with_foreign_s3_metadata(&base.metadata, ours, plan);
+        let fitted = self.bucket_manager.store_overflow(&plan.key, object_length_of(plan), all);
+        Box::pin(fitted).await.map_err(|e| e.to_outcome_before_upload_sent())
     }
 
     /// Uploads an object directly from the leader, without a data node. Used when the metadata
@@ -314,13 +322,10 @@ impl Flusher {
         let mut metadata =
             attributes::s3_metadata_for_upload(self.cluster_id, &self.cluster_key, plan);
         if plan.has_foreign_metadata {
-            let bytes_max = self.bucket_of(&plan.key).config().store.metadata_bytes_max();
-            metadata = attributes::merge_with_foreign_s3_metadata(
-                &base.metadata,
-                metadata,
-                plan,
-                bytes_max,
-            );
+            metadata = match self.add_foreign_metadata(plan, metadata, &base).await {
+                Ok(metadata) => metadata,
+                Err(outcome) => return outcome,
+            };
         }
         // The copy has the same bytes as the source object, so it inherits the source's checksums.
         if let Some(known) = Checksums::from_metadata(&base.metadata, base.size) {

@@ -4,6 +4,7 @@ use super::failures::{FailureCause, FailureTable};
 use super::lanes::UploadSizeClass;
 use super::order::OrderTracker;
 use super::pace::UploadThrottle;
+use super::removals::RemovalTracker;
 use super::round::VolumeOrTopLevelDir;
 use super::uploads::RunningMultipartUploads;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
@@ -49,6 +50,7 @@ pub(crate) struct FlushTracker {
     pub(super) last_progress_count_and_time: Mutex<(u64, Instant)>,
     upload_throttle: Mutex<UploadThrottle>,
     pub(super) order: Mutex<OrderTracker>,
+    removals: Mutex<RemovalTracker>,
     pub(crate) flush_failures: FailureTable<InodeId>,
     /// For each inode whose flush has failed, the unflushed change that the flush was trying to
     /// write to S3.
@@ -82,6 +84,7 @@ impl FlushTracker {
             last_progress_count_and_time: Mutex::new((0, Instant::now())),
             upload_throttle: Mutex::default(),
             order: Mutex::default(),
+            removals: Mutex::default(),
             flush_failures: FailureTable::default(),
             failed_change_by_inode: Mutex::default(),
             share_states: Mutex::default(),
@@ -117,6 +120,10 @@ impl FlushTracker {
 
     pub(super) fn lock_active_flushes(&self) -> MutexGuard<'_, HashMap<InodeId, ActiveInodeFlush>> {
         self.active_by_inode.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn removals(&self) -> MutexGuard<'_, RemovalTracker> {
+        self.removals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn upload_throttle(&self) -> MutexGuard<'_, UploadThrottle> {

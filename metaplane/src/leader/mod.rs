@@ -196,12 +196,15 @@ fn spawn_leader_background_loops(
     task!(users.table.run_volume_import_loop);
     tokio::spawn(UserTableFollower::new(context, bucket_manager, &users.tokens).run(stop.clone()));
     task!(bucket_manager.run_inode_eviction);
+    task!(bucket_manager.run_link_list_updates);
+    task!(bucket_manager.run_hidden_key_checks);
     task!(run_user_limit_enforcement);
     tokio::spawn(ShareEnforcer::new(context, bucket_manager, nodes, flusher).run(stop.clone()));
     tokio::spawn(
         UsageScanner::new(context, nodes, &users.limiter, &users.billing).run(stop.clone()),
     );
     task!(admin.keeper.run_keep_loop);
+    task!(flusher.run_deferred_removals);
     task!(run_cross_shard_work_loop);
     if service.shard.is_first_shard() {
         // These loops run once in the whole cluster, so only the first metadata shard starts them.

@@ -144,6 +144,10 @@ impl MetadataShardService {
             AdminCall::Store { inode } => {
                 self.flush_write_through_file(inode).await.map(|()| AdminReply::Done)
             }
+            AdminCall::SendDeletes(inode) => {
+                let sent = Box::pin(self.admin.flushes.send_deletes_out_of_order(inode));
+                sent.await.map(|()| AdminReply::Done)
+            }
             AdminCall::Revert => {
                 Ok(AdminReply::Flushed(self.flusher.revert_changes_refused_by_s3().await?))
             }

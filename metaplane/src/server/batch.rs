@@ -145,8 +145,9 @@ impl MetadataShardService {
             self.voter.read_local_state(|_, r| r.list_delegated_dir(session, *dir)).ok()?.ok()?
         };
         // The client has one such flag. With it, the leader decides each removal by its bucket.
-        let is_s3_delete_denied = (self.bucket_manager.open_buckets().iter())
-            .any(|bucket| bucket.probed_capabilities().delete_denied);
+        let is_s3_delete_denied = self.flusher.do_removals_wait()
+            || (self.bucket_manager.open_buckets().iter())
+                .any(|bucket| bucket.probed_capabilities().delete_denied);
         BatchReply {
             listings: outcome.delegated_dirs.iter().filter_map(listing).collect(),
             outcome,

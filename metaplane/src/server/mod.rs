@@ -34,6 +34,7 @@ mod held;
 mod mutate;
 mod nodes;
 mod query;
+mod renames;
 pub(crate) mod status;
 mod token_check;
 mod uploadable;

@@ -118,6 +118,9 @@ impl MetadataShardService {
                     }
                     self.wait_for_truncate_acks(session, &op, &outcome).await?;
                     self.flush_op_if_write_through(session, &op, is_write_through_removal).await?;
+                    if op.effects().is_rename() || matches!(op, Op::Batch(_)) {
+                        Box::pin(self.copy_renamed_foreign_objects(&op)).await;
+                    }
                     return Ok((
                         self.build_signed_reply(session, &op, outcome),
                         self.cache_update_after_op(session, &op),
@@ -516,6 +519,9 @@ impl MetadataShardService {
             self.check_store_takes_name(op, touches.removed_name, existing_inode)?;
         }
         self.check_buckets_take_new_changes(session, op)?;
+        if self.flusher.do_removals_wait() {
+            Box::pin(self.flusher.check_room_for_delete(&touches)).await?;
+        }
         if touches.needs_metadata_space && existing_inode.is_none() || op.inline_data().is_some() {
             self.check_disk_has_space()?;
         }

@@ -1,9 +1,11 @@
 //! Answers clients' metadata reads. [`crate::clients::lookups`] does those of names and attributes.
 
 use crate::base::{UPLOAD_PROGRESS_COUNTER_NAME, fs_error};
+use crate::peers::FORWARDED_ADMIN_CALL_TIMEOUT;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
+use ebb_metaplane_protocol::Request;
 use ebb_metaplane_protocol::{FsError, FsResult, Query, QueryReply};
 use ebb_namespace::NamespaceStateMachine;
 use std::sync::Arc;
@@ -126,6 +128,7 @@ impl MetadataShardService {
                     .readdir_in_this_shard(session, *inode, after, *limit, with_attrs)
                     .await
             }
+            Query::HiddenKeys(dir) => Box::pin(self.query_hidden_keys(session, *dir)).await,
             Query::IsWriteThrough(inode) => {
                 self.clients.lookups.getattr(*inode).await?;
                 let is_set =
@@ -174,6 +177,24 @@ impl MetadataShardService {
                 other => Ok(other),
             },
         }
+    }
+
+    async fn query_hidden_keys(&self, session: SessionId, dir: InodeId) -> FsResult<QueryReply> {
+        let mut hidden = self.bucket_manager.checked_hidden_keys(dir).await?;
+        if dir == InodeId::ROOT && self.shard.is_first_shard() {
+            let request = Request::Query { session, query: Query::HiddenKeys(dir) };
+            for shard in self.shard.other_shard_indexes() {
+                let asked = self.send_request_to_shard_leader(
+                    shard,
+                    &request,
+                    FORWARDED_ADMIN_CALL_TIMEOUT,
+                );
+                if let QueryReply::HiddenKeys(theirs) = asked.await?.into_query()?? {
+                    hidden.merge(theirs);
+                }
+            }
+        }
+        Ok(QueryReply::HiddenKeys(hidden))
     }
 
     /// Answers a query from the state machine alone.

@@ -43,7 +43,7 @@ fn flush_failure_text(report: FlushReport) -> String {
 }
 
 /// Runs a flush so that it goes on if its caller stops waiting. It begins at the first poll.
-async fn in_own_task(
+pub(super) async fn in_own_task(
     permits: &Arc<Semaphore>,
     flush: impl Future<Output = FsResult<()>> + Send + 'static,
 ) -> FsResult<()> {

@@ -121,6 +121,7 @@ impl MetadataShardService {
             incarnation: cluster_incarnation,
             lists_root_from_s3: true,
             access: self.bucket_manager.initial_access_settings(),
+            root_xattrs: Vec::new(),
         };
         self.submit_server_command(format).await?;
         let follow = ShardCommand::CopyClusterState {

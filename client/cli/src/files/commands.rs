@@ -7,6 +7,7 @@ use ebb_cli::exit::CliError;
 use ebb_cli::output;
 use ebb_cli::target::GlobalOptions;
 use ebb_client::{Advice, Attr, ClientError, FileKind, FileOwner, FileSystem, UnixNanos};
+use ebb_metaplane_protocol::admin::HiddenKeys;
 use std::io::Write;
 
 /// The command-line arguments of `ebb cp`.
@@ -89,6 +90,7 @@ pub(crate) async fn cp_command(cli: &GlobalOptions, args: &CpArgs) -> Result<(),
     let target = CopyLocation::parse(target);
     let started = std::time::Instant::now();
     let (mut files, mut directories, mut bytes) = (0, 0, 0);
+    let mut hidden = HiddenKeys::default();
     with_session(cli, async |fs| {
         if let CopyLocation::Local(path) = &target
             && path.is_symlink()
@@ -120,10 +122,22 @@ pub(crate) async fn cp_command(cli: &GlobalOptions, args: &CpArgs) -> Result<(),
             files += copied.file_count;
             directories += copied.directory_count;
             bytes += copied.total_bytes;
+            if let CopyLocation::Ebb(path) = &source {
+                let top = fs.resolve(path).await?;
+                if top.kind == FileKind::Directory {
+                    hidden.merge(fs.hidden_keys(top.inode).await?);
+                }
+            }
         }
         Ok(())
     })
     .await?;
+    if let Some(keys) = hidden.describe() {
+        return Err(CliError::new(format!(
+            "copied {}, but left out {keys}: copy the rest with an S3 tool",
+            output::format_count(files, "file")
+        )));
+    }
     let ms = started.elapsed().as_millis() as u64;
     if cli.json {
         return output::print_json(&serde_json::json!({

@@ -42,6 +42,10 @@ pub(crate) struct FlushArgs {
     /// With --wait: give up after this many seconds without progress
     #[arg(long, default_value_t = 75, value_name = "SECONDS")]
     pub timeout: u64,
+    /// Make room in a full bucket: first DELETE the objects of removed files, although the bucket
+    /// lacks the files that came before. An old checkpoint may go before the new one is there
+    #[arg(long)]
+    pub deletes_first: bool,
 }
 
 /// The argument of `ebb evict`.
@@ -56,6 +60,10 @@ pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Resu
     let subtrees = resolve_subtree_roots(cli, &args.path).await?;
     let meta = find::admin_meta_client(cli)?;
     let timeout = Duration::from_secs(args.timeout);
+    for &inode in subtrees.iter().filter(|_| args.deletes_first) {
+        let call = Request::Admin(AdminCall::SendDeletes(inode));
+        meta.call_long(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?.into_admin()??;
+    }
     let old_conflicts = s3_key_conflicts(fetch_status(&meta).await);
     let report = flush_unless_stalled(&meta, &subtrees, args.wait, timeout, cli.json).await?;
     let status = fetch_status(&meta).await;

@@ -11,7 +11,7 @@ use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::InodeId;
 use ebb_fuse::MountStats;
 use ebb_metaplane_protocol::warm::WarmProgress;
-use ebb_metaplane_protocol::{AdminCall, FsError, Request};
+use ebb_metaplane_protocol::{AdminCall, FileKind, FsError, Request};
 use ebb_rpc::MetaClient;
 use futures::{StreamExt, stream};
 use std::collections::BTreeSet;
@@ -67,7 +67,21 @@ pub(crate) async fn warm_cache_command(
         }
         return Ok(());
     }
-    show_progress(cli.json, CliError::s3, async || fetch_progress(&meta, &subtrees).await).await
+    show_progress(cli.json, CliError::s3, async || fetch_progress(&meta, &subtrees).await).await?;
+    note_hidden_keys(cli, &args.path).await
+}
+
+async fn note_hidden_keys(cli: &GlobalOptions, path: &str) -> Result<(), CliError> {
+    with_session(cli, async |fs| {
+        let top = fs.resolve(strip_ebb_prefix(path)).await.map_err(error_with_path(path))?;
+        if top.kind == FileKind::Directory
+            && let Some(keys) = fs.hidden_keys(top.inode).await?.describe()
+        {
+            output::print_note(&format!("ebb: left out {keys}"));
+        }
+        Ok(())
+    })
+    .await
 }
 
 /// Runs `ebb warm --keep` or `--no-keep`.
@@ -89,7 +103,8 @@ async fn change_kept_paths(cli: &GlobalOptions, args: &WarmArgs) -> Result<(), C
         let kept = status.kept.into_iter().find(|kept| kept.path == path);
         Ok(kept.ok_or_else(|| CliError::new(format!("/{path} is no longer kept")))?.progress)
     };
-    show_progress(cli.json, CliError::new, next).await
+    show_progress(cli.json, CliError::new, next).await?;
+    note_hidden_keys(cli, &args.path).await
 }
 
 /// Shows the progress until it is done. `failure` makes the error if not all was fetched.

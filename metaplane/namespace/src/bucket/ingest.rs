@@ -3,8 +3,9 @@
 //!
 //! The namespace may have changed between a LIST request and the command that applies its results.
 //! So a listing doesn't replace an existing name, except that a file may replace an empty directory
-//! that nothing depends on. A listing also adds no name for an S3 key that this cluster has deleted
-//! since the listing began, is about to delete, or still uses for a renamed file.
+//! that nothing depends on, and a directory another tool's empty file. A listing also adds no name
+//! for an S3 key that this cluster has deleted since the listing began, is about to delete, or
+//! still uses for a renamed file.
 
 use crate::bucket::key_state::{ExpectedObject, S3KeyState};
 use crate::limits::SYMLINK_BYTES_MAX;
@@ -113,7 +114,7 @@ impl CommandContext<'_> {
     ) -> FsResult<()> {
         if self.reader().check_name(dir, &e.name).is_err() {
             if let Some(o) = &e.s3_object {
-                self.record_unmappable_s3_key(dir, &e.name, &o.key);
+                self.record_unmappable_s3_key(dir, &e.name, &o.key, false);
             }
             return Ok(());
         }
@@ -132,6 +133,10 @@ impl CommandContext<'_> {
             return Ok(());
         }
         let object = e.s3_object.as_ref().filter(|o| !o.etag.is_empty());
+        let folder_wins = self.reader().has_change(ProtocolChange::FolderWinsOverEmptyObject);
+        if is_dir && folder_wins {
+            self.hide_empty_object(dir, &e.name, &s3_key, listing_command_sequence)?;
+        }
         if let Some(existing) = self.reader().lookup_raw_dir_entry(dir, &e.name)? {
             if is_dir || !self.reader().is_replaceable_empty_dir(existing)? {
                 let existing_is_dir = self.reader().find_inode(existing)?.map(|n| n.is_dir());
@@ -142,7 +147,8 @@ impl CommandContext<'_> {
                         listing_command_sequence,
                     )?
                 {
-                    self.record_unmappable_s3_key(dir, &e.name, &s3_key);
+                    let is_empty = !is_dir && object.is_some_and(|o| o.size == 0);
+                    self.record_unmappable_s3_key(dir, &e.name, &s3_key, is_empty && folder_wins);
                 }
                 return self.fill_in_attrs_from_listing(existing, object, &e.attrs);
             }
@@ -169,6 +175,31 @@ impl CommandContext<'_> {
             Some(tag) => self.restore_imported_hard_link(id, tag),
             None => Ok(()),
         }
+    }
+
+    /// Takes `name` away from another tool's empty object, because S3 has listed keys below it.
+    fn hide_empty_object(
+        &mut self,
+        dir: InodeId,
+        name: &[u8],
+        prefix: &str,
+        listing_command_sequence: u64,
+    ) -> FsResult<()> {
+        let r = self.reader();
+        let Some(inode) = r.lookup_raw_dir_entry(dir, name)? else { return Ok(()) };
+        if !r.gives_way_to_folder(inode)?
+            || self.is_s3_key_managed_by_cluster(prefix, true, listing_command_sequence)?
+        {
+            return Ok(());
+        }
+        let layout = r.inode(inode)?.layout.clone();
+        let (object_lineage, old_etag) =
+            (layout.object_lineage, layout.backing_object.map(|b| b.etag));
+        let gone = OutsideChangeToS3Object { inode, object_lineage, old_etag, new_object: None };
+        if self.try_apply_outside_s3_change(&gone)? {
+            self.record_unmappable_s3_key(dir, name, prefix.trim_end_matches('/'), true);
+        }
+        Ok(())
     }
 
     /// Handles an entry of an S3 listing whose name already exists in the namespace: only fills in

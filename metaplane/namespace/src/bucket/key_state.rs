@@ -22,7 +22,7 @@ use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::codec::Since;
 use ebb_dataplane_protocol::control::PutPrecondition;
-use ebb_dataplane_protocol::{BucketId, Generation, InodeId, codec};
+use ebb_dataplane_protocol::{BucketId, Generation, InodeId, ProtocolChange, codec};
 use ebb_metaplane_protocol::flush::{
     LATE_PUT_EFFECT_DELAY_MAX_MS, NotificationToPrimary, PendingS3KeyOp, PendingS3KeyOpKind,
     S3MutationResult, UploadMethod,
@@ -117,6 +117,9 @@ pub(crate) struct S3KeyState {
     /// The renamed inode whose flush has left the object behind at this key.
     #[rkyv(with = Since<2>)]
     pub(crate) left_by: Option<InodeId>,
+    /// The etag and the size in bytes of the last object that an inode has left at this key.
+    #[rkyv(with = Since<3>)]
+    pub(crate) left_object: Option<(String, u64)>,
 }
 
 impl S3KeyState {
@@ -196,6 +199,7 @@ impl StateReader<'_> {
             needs_delete: false,
             dangling_s3_requests: Vec::new(),
             left_by: None,
+            left_object: None,
         })
     }
 
@@ -423,10 +427,16 @@ impl CommandContext<'_> {
         if self.reader().inode_backed_by_s3_key(s3_key)? != Some(owner) {
             return self.request_delete_in_other_shard(s3_key, owner);
         }
-        let state = self.reader().stored_or_derived_s3_key_state(s3_key)?;
+        let mut state = self.reader().stored_or_derived_s3_key_state(s3_key)?;
+        if self.reader().has_change(ProtocolChange::AbandonAdoptsObjectAtKey) {
+            let object =
+                self.reader().find_inode(owner)?.and_then(|n| n.layout.backing_object.clone());
+            state.left_object = object.filter(|b| b.key == s3_key).map(|b| (b.etag, b.length));
+        }
         self.kv.delete(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()]));
         self.save_s3_key_state(s3_key, &state)?;
-        self.reevaluate_s3_object_delete(s3_key)
+        self.reevaluate_s3_object_delete(s3_key)?;
+        self.record_age_of_deleted_file(s3_key, owner)
     }
 
     /// Records that the object at an S3 key no longer backs the inode `owner`. Unlike

@@ -4,6 +4,8 @@
 //! - It has an empty component (`a//b`).
 //! - A component is no valid file name (`.`, `..`, or too long).
 //! - It is below the key of a file (`k/in` beside `k`).
+//! - It is an empty object with the name of a directory. Users aren't told of such a key, because
+//!   some tools mark directories in that way.
 //!
 //! Such objects are data of other programs, in a directory that may look empty. So a directory with
 //! such keys below it can be neither removed nor renamed. The keys are recorded when a directory is
@@ -15,7 +17,8 @@ use crate::state::tables::{
     CommandContext, INODE_BY_S3_KEY_TABLE, S3_KEY_STATE_TABLE, UNMAPPABLE_S3_KEY_TABLE,
     corrupt_record_error, key,
 };
-use ebb_dataplane_protocol::{BucketId, InodeId};
+use ebb_dataplane_protocol::{BucketId, InodeId, ProtocolChange};
+use ebb_metaplane_protocol::admin::HiddenKeys;
 use ebb_metaplane_protocol::flush::DirEntryFromS3;
 use ebb_metaplane_protocol::{FsResult, RetryReason};
 
@@ -24,6 +27,8 @@ use ebb_metaplane_protocol::{FsResult, RetryReason};
 const UNMAPPABLE_KEYS_SCANNED_PER_DIR_MAX: usize = 1_000;
 /// An added bucket with this many recorded keys imports no further invalid names.
 const UNMAPPABLE_KEYS_PER_ADDED_BUCKET_MAX: usize = 10_000;
+/// The value of the record of an empty object with the name of a directory.
+const EMPTY_OBJECT: &[u8] = b"e";
 
 impl StateReader<'_> {
     /// Whether `entries` has a new invalid name, for which an added bucket has no room (R259). Such
@@ -45,6 +50,53 @@ impl StateReader<'_> {
             && self.scan_prefix(&record(&bucket.key_root()), None, limit).len() == limit
     }
 
+    /// Whether the listing of an S3 key or prefix has been recorded as unmappable.
+    pub(crate) fn is_recorded_as_unmappable(&self, s3_key: &str) -> bool {
+        self.0.get(&key(UNMAPPABLE_S3_KEY_TABLE, &[s3_key.as_bytes()])).is_some()
+    }
+
+    /// Whether an inode is an unchanged, empty file that another tool may have written.
+    pub(crate) fn gives_way_to_folder(&self, inode: InodeId) -> FsResult<bool> {
+        let Some(n) = self.find_inode(inode)? else { return Ok(false) };
+        Ok(self.has_change(ProtocolChange::FolderWinsOverEmptyObject)
+            && n.is_file()
+            && (n.size, n.nlink) == (0, 1)
+            && n.is_s3_object_up_to_date()
+            && (n.has_foreign_s3_metadata() || !n.has_loaded_s3_attrs)
+            && !self.is_open(inode))
+    }
+
+    /// Returns the recorded keys below `prefix` that are still unmappable, each with whether it is
+    /// an empty object. It reads at most `limit` records.
+    fn unmappable_keys_below(
+        &self,
+        prefix: &str,
+        limit: usize,
+    ) -> impl Iterator<Item = FsResult<(String, bool)>> + '_ {
+        let below = key(UNMAPPABLE_S3_KEY_TABLE, &[prefix.as_bytes()]);
+        let check = |(k, v): (Vec<u8>, Vec<u8>)| {
+            let s3_key = str::from_utf8(&k[1..]).map_err(|_| corrupt_record_error("key"))?;
+            // The key may have a path by now. Or this cluster uses it for an inode's data, or
+            // tracks an upload or a delete for it.
+            let tables = [S3_KEY_STATE_TABLE, INODE_BY_S3_KEY_TABLE];
+            let is_used = match v == EMPTY_OBJECT {
+                true => self.is_s3_key_in_use(s3_key)?,
+                false => tables.iter().any(|&t| self.has_key_with_prefix(&key(t, &[&k[1..]]))),
+            };
+            let is_known = self.inode_at_key(s3_key)?.is_some() || is_used;
+            Ok((!is_known).then(|| (s3_key.to_owned(), v == EMPTY_OBJECT)))
+        };
+        self.scan_prefix(&below, None, limit).into_iter().filter_map(move |r| check(r).transpose())
+    }
+
+    /// Returns the keys and prefixes with data below a directory that no path shows, as far as the
+    /// directories there were listed. Below the root, that includes the added buckets.
+    pub fn hidden_keys_below(&self, dir: InodeId) -> FsResult<Vec<String>> {
+        let keys = self.unmappable_keys_below(&self.s3_prefix_of_dir(dir)?, HiddenKeys::COUNT_MAX);
+        keys.filter_map(|found| found.map(|(key, is_empty)| (!is_empty).then_some(key)).transpose())
+            .collect()
+    }
+
     /// Checks whether a rename or rmdir of `dir` would leave hidden objects behind in S3. An object
     /// is hidden if its key is no valid path, such as `dir//x`. If such a key is recorded below
     /// `dir`, returns `Again` with that key. The leader then checks whether the key still exists in
@@ -53,21 +105,11 @@ impl StateReader<'_> {
         if !self.has_key_with_prefix(&[UNMAPPABLE_S3_KEY_TABLE]) {
             return Ok(());
         }
-        let below = key(UNMAPPABLE_S3_KEY_TABLE, &[self.s3_prefix_of_dir(dir)?.as_bytes()]);
-        for (k, _) in self.scan_prefix(&below, None, UNMAPPABLE_KEYS_SCANNED_PER_DIR_MAX) {
-            let s3_key = str::from_utf8(&k[1..]).map_err(|_| corrupt_record_error("key"))?;
-            // This S3 key had no valid path when it was listed, but that may have changed. It no
-            // longer blocks the rename or rmdir if it maps to an inode by now. Nor does it if this
-            // cluster uses the key for an inode's data, or tracks an upload or a delete for it.
-            let known = self.inode_at_key(s3_key)?.is_some()
-                || [S3_KEY_STATE_TABLE, INODE_BY_S3_KEY_TABLE]
-                    .iter()
-                    .any(|&t| self.has_key_with_prefix(&key(t, &[&k[1..]])));
-            if !known {
-                return Err(crate::deferred(RetryReason::UnmappableS3Key(s3_key.to_owned())));
-            }
+        let prefix = self.s3_prefix_of_dir(dir)?;
+        match self.unmappable_keys_below(&prefix, UNMAPPABLE_KEYS_SCANNED_PER_DIR_MAX).next() {
+            Some(found) => Err(crate::deferred(RetryReason::UnmappableS3Key(found?.0))),
+            None => Ok(()),
         }
-        Ok(())
     }
 }
 
@@ -75,9 +117,16 @@ impl CommandContext<'_> {
     /// Records an S3 key or prefix that the listing of `dir` returned, but that can't become an
     /// entry of `dir`. Either `name` is no valid file name, or a file and a directory would both
     /// need that name. The name `.ebb` at the top of a bucket is not recorded.
-    pub(crate) fn record_unmappable_s3_key(&mut self, dir: InodeId, name: &[u8], s3_key: &str) {
+    pub(crate) fn record_unmappable_s3_key(
+        &mut self,
+        dir: InodeId,
+        name: &[u8],
+        s3_key: &str,
+        is_empty_object: bool,
+    ) {
         if !self.reader().is_reserved_name(dir, name) {
-            self.kv.put(&key(UNMAPPABLE_S3_KEY_TABLE, &[s3_key.as_bytes()]), &[]);
+            let value = if is_empty_object { EMPTY_OBJECT } else { &[] };
+            self.kv.put(&key(UNMAPPABLE_S3_KEY_TABLE, &[s3_key.as_bytes()]), value);
         }
     }
 

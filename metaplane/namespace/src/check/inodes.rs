@@ -102,9 +102,12 @@ impl StateReader<'_> {
 
     /// Whether an inode must not be deleted yet. That is so if it has a name or an open handle. An
     /// unlinked file also stays while a client might have it open for reading under an open lease,
-    /// which only the leader's memory records.
+    /// which only the leader's memory records, and while its removal is deferred.
     pub(crate) fn has_name_or_may_be_open(&self, n: &Inode) -> bool {
-        n.nlink > 0 || self.is_open(n.id) || self.is_retained_for_open_leases(n.id)
+        n.nlink > 0
+            || n.is_removal_deferred()
+            || self.is_open(n.id)
+            || self.is_retained_for_open_leases(n.id)
     }
 
     /// Checks that an inode that is marked as clean is really in S3 (I3). Its object must be at the
@@ -198,10 +201,7 @@ impl NamespaceChecker {
         self.checked_counts.dirty += u64::from(dirty);
         self.add_to_expected_counter_value(StateCounter::DirtyInodes, i64::from(dirty));
         self.add_to_expected_counter_value(StateCounter::Directories, i64::from(n.is_dir()));
-        self.add_to_expected_counter_value(
-            StateCounter::UsedBytes,
-            if n.is_file() { n.size as i64 } else { 0 },
-        );
+        self.add_to_expected_counter_value(StateCounter::UsedBytes, n.used_bytes() as i64);
         self.add_to_expected_counter_value(StateCounter::LostFiles, i64::from(n.is_data_lost));
         n.inline_data_footprint()
             .amounts_by_counter()

@@ -390,7 +390,7 @@ impl CommandContext<'_> {
                 (pending.last_entry_change_at, pending.subdir_count_delta) =
                     (Some(*at), pending.subdir_count_delta - i32::from(n.is_dir()));
                 self.delete_entry(dir, name);
-                self.unlink_inode(id, key.as_deref())?;
+                self.unlink_for_client(id, key.as_deref())?;
             }
             // The inode is no longer as the client saw it, because another S3 writer has changed
             // the bucket. That writer's change must not be overwritten (I13), so skip the client's

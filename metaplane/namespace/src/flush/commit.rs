@@ -192,11 +192,11 @@ impl CommandContext<'_> {
         n.attr_version_in_s3 = f.attr_version;
         n.revalidated_at = self.now;
         let is_clean = n.write_generation == f.sealed_generation
-            && self.reader().s3_key_of_inode(&n)?.is_none_or(|k| n.matches_s3_object_at(&k));
+            && self.reader().s3_key_to_store_at(&n)?.is_none_or(|k| n.matches_s3_object_at(&k));
         n.flush_phase = if is_clean { FlushPhase::Clean } else { FlushPhase::Dirty };
         debug_assert!(!(is_clean && n.may_hold_dirty_data()), "R8: clean with unflushed writes");
         n.dirtied_at = self.now;
-        let (id, is_file) = (n.id, n.is_file());
+        let (id, is_file, is_removed) = (n.id, n.is_file(), n.is_removal_deferred());
         let notice = NotificationToPrimary::FlushDone {
             inode: id,
             generation: f.sealed_generation,
@@ -223,6 +223,7 @@ impl CommandContext<'_> {
         if is_file {
             self.queue_notification_to_primaries(notice)?;
         }
-        unpin_fence.map_or(Ok(()), |notice| self.queue_notification_to_primaries(notice))
+        unpin_fence.map_or(Ok(()), |notice| self.queue_notification_to_primaries(notice))?;
+        if is_removed && is_clean { self.end_removals(&[id]) } else { Ok(()) }
     }
 }

@@ -8,11 +8,13 @@
 //!   the flush began (I3). Otherwise it stays dirty, and the leader flushes it again.
 //! - `walks` finds the inodes below a renamed directory, whose objects must move to new keys.
 //! - `order` and `order_queries` record which changes must reach the bucket before which.
+//! - `removals` keeps a removed file until the leader has decided whether its upload is finished.
 //! - `revert` takes back a rename, delete or attribute change that S3 keeps refusing.
 
 pub(crate) mod commit;
 pub(crate) mod order;
-mod order_queries;
+pub(crate) mod order_queries;
 pub(crate) mod plan;
+mod removals;
 pub(crate) mod revert;
 pub(crate) mod walks;

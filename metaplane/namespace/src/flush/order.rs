@@ -4,25 +4,33 @@
 //!
 //! Each unstored change of a file's bytes or name, each pending delete, and each walk of a renamed
 //! directory has an [`UnstoredChange`]. Attributes and directories have none. The records begin
-//! with cluster version 2. [`ORDER_TABLE`] has three kinds, told apart by the key's second byte:
+//! with cluster version 2. [`ORDER_TABLE`] has five kinds, told apart by the key's second byte:
 //!
 //! | kind | rest of the key | value |
 //! |---|---|---|
 //! | `c` | change | [`UnstoredChange`] |
 //! | `q` | scope, 0, rank, `first`, change | – : the scope's queue |
 //! | `r` | scope | the [`RemovalSpans`] of its removed files |
+//! | `k` | S3 key, 0, [`CloseOrder`], change | – : the files by key |
+//! | `x` | inode | – : its removal is deferred (`removals.rs`) |
+//!
+//! A delete outside of volumes also waits for the other scopes of its bucket. So it is in the queue
+//! of a second scope, the [`bucket_scope`], which also gets the spans of those scopes.
 
 use crate::StateReader;
 use crate::state::dirtiness::is_reserved_key;
 use crate::state::inode::{Inode, InodeUpdate};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::bucket_key::object_key;
-use ebb_dataplane_protocol::{InodeId, ProtocolChange};
+use ebb_dataplane_protocol::codec::Since;
+use ebb_dataplane_protocol::{BucketId, InodeId, ProtocolChange};
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// A file of at most this many bytes counts as a marker, such as `_SUCCESS` or `latest`.
 const MARKER_BYTES_MAX: u64 = 64;
+/// A file of at most this many bytes may end the output of its directory.
+pub const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 /// How much later than its close a file may arrive from a client's queue, and still keep its order.
 pub const QUEUE_DELAY_NS: i64 = 1_000_000_000;
 /// A file that has changed for this long, without a pause of [`QUEUE_DELAY_NS`], is *busy*.
@@ -55,6 +63,18 @@ impl Rank {
     pub fn lower(self) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().filter(move |rank| *rank < self)
     }
+}
+
+/// A file's place among the closes of its metadata shard: that of its last write or rename. A
+/// rename of its directory doesn't change it. The default stands for a record of version 2.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize,
+)]
+pub struct CloseOrder {
+    pub(super) command_sequence: u64,
+    /// The client's time, which orders the files of one batch.
+    pub(super) ctime: UnixNanos,
+    pub(super) inode: InodeId,
 }
 
 /// Names an [`UnstoredChange`].
@@ -122,6 +142,18 @@ pub struct UnstoredChange {
     busy_since: UnixNanos,
     /// The first change since the running flush began. It is `first` after that flush.
     first_after_flush: Option<UnixNanos>,
+    /// A file's place among the closes.
+    #[rkyv(with = Since<3>)]
+    pub closed: CloseOrder,
+    /// When the file was removed, if that is deferred.
+    #[rkyv(with = Since<3>)]
+    pub removed_at: Option<UnixNanos>,
+    /// For a delete, when its file was written. 0 if that is unknown.
+    #[rkyv(with = Since<3>)]
+    pub(super) deleted_file_time: UnixNanos,
+    /// Whether the scope is no volume, so that the [`bucket_scope`] applies, too.
+    #[rkyv(with = Since<3>)]
+    pub(super) is_in_bucket_scope: bool,
 }
 
 impl UnstoredChange {
@@ -130,9 +162,26 @@ impl UnstoredChange {
         self.last.0 - self.busy_since.0 >= BUSY_AFTER_NS && now.0 - self.last.0 < QUEUE_DELAY_NS
     }
 
-    pub(super) fn queue_key(&self, id: &ChangeId) -> Vec<u8> {
-        let first = time_to_sortable_bytes(self.first);
-        [&queue_prefix(&self.scope, self.rank)[..], &first, &id.to_bytes()].concat()
+    pub(super) fn bucket_scope(&self) -> Option<String> {
+        self.is_in_bucket_scope.then(|| bucket_scope(BucketId::of_key(&self.s3_key)))
+    }
+
+    /// Returns the scopes in whose queues the change is.
+    pub(super) fn scopes(&self) -> impl Iterator<Item = String> {
+        let of_bucket = self.bucket_scope().filter(|_| self.rank == Rank::Delete);
+        [self.scope.clone()].into_iter().chain(of_bucket)
+    }
+
+    /// Returns the keys of the change's entries in the queues, and among the files by key.
+    pub(super) fn index_keys(&self, id: &ChangeId) -> Vec<Vec<u8>> {
+        let (first, id) = (time_to_sortable_bytes(self.first), id.to_bytes());
+        let in_queue = |scope: String| [&queue_prefix(&scope, self.rank)[..], &first, &id].concat();
+        let by_key = (self.closed != CloseOrder::default()).then(|| {
+            let CloseOrder { command_sequence, ctime, .. } = self.closed;
+            let closed = [be_bytes(command_sequence), time_to_sortable_bytes(ctime)].concat();
+            key(ORDER_TABLE, &[b"k", self.s3_key.as_bytes(), &[0], &closed, &id])
+        });
+        self.scopes().map(in_queue).chain(by_key).collect()
     }
 
     fn is_at_name_of(&self, n: &Inode) -> bool {
@@ -141,12 +190,17 @@ impl UnstoredChange {
     }
 }
 
-/// The times from the close of unstored files until their removal, sorted and without overlaps. A
+/// The times from the close of unstored files until their removal, sorted by their ends. A
 /// change that was made in such a span waits as if it were made at the span's end (R281).
 pub(super) type RemovalSpans = Vec<(UnixNanos, UnixNanos)>;
 
 pub(super) fn queue_prefix(scope: &str, rank: Rank) -> Vec<u8> {
     key(ORDER_TABLE, &[b"q", scope.as_bytes(), &[0, rank as u8]])
+}
+
+/// Names the scope of a bucket's deletes outside of volumes. No path begins with a slash.
+fn bucket_scope(bucket: BucketId) -> String {
+    format!("/{}", bucket.0)
 }
 
 pub(super) fn removal_spans_key(scope: &str) -> Vec<u8> {
@@ -162,13 +216,21 @@ fn needs_new_object(n: &Inode, s3_key: &str) -> bool {
 }
 
 impl StateReader<'_> {
-    /// A further name of a file has that file's size.
-    fn is_marker(&self, n: &Inode) -> FsResult<bool> {
-        let is_tiny = |file: &Inode| !file.is_file() || file.size <= MARKER_BYTES_MAX;
+    /// Returns the size of the object of `n`. A further name of a file has that file's size.
+    pub(super) fn bytes_to_store(&self, n: &Inode) -> FsResult<u64> {
+        let size = |file: &Inode| if file.is_file() { file.size } else { 0 };
         Ok(match n.hard_link_target() {
-            Some(file) => self.find_inode(file)?.is_some_and(|file| is_tiny(&file)),
-            None => is_tiny(n),
+            Some(file) => self.find_inode(file)?.map_or(u64::MAX, |file| size(&file)),
+            None => size(n),
         })
+    }
+
+    /// Returns `change` with the scopes of its key.
+    fn rescoped(&self, change: UnstoredChange) -> FsResult<UnstoredChange> {
+        let scope = self.scope_of_key(&change.s3_key)?;
+        let is_in_bucket_scope =
+            self.has_change(ProtocolChange::OrderFollowsCloses) && !self.is_volume_path(&scope);
+        Ok(UnstoredChange { scope, is_in_bucket_scope, ..change })
     }
 
     /// The rank of a file that had no unstored change, unless it is a marker.
@@ -187,8 +249,8 @@ impl StateReader<'_> {
 
 impl CommandContext<'_> {
     fn new_change(&self, s3_key: String, rank: Rank) -> FsResult<UnstoredChange> {
-        Ok(UnstoredChange {
-            scope: self.reader().scope_of_key(&s3_key)?,
+        self.reader().rescoped(UnstoredChange {
+            scope: String::new(),
             s3_key,
             rank,
             first: self.now,
@@ -202,11 +264,15 @@ impl CommandContext<'_> {
             rank_if_large: rank,
             busy_since: self.now,
             first_after_flush: None,
+            closed: CloseOrder::default(),
+            removed_at: None,
+            deleted_file_time: UnixNanos(0),
+            is_in_bucket_scope: false,
         })
     }
 
     /// Replaces the records of a change. `None` stands for no change.
-    fn replace_change(
+    pub(super) fn replace_change(
         &mut self,
         id: &ChangeId,
         old: Option<&UnstoredChange>,
@@ -218,29 +284,36 @@ impl CommandContext<'_> {
             (_, Some(new)) => self.kv.put_record(&id.record_key(), new),
             (_, None) => self.kv.delete(&id.record_key()),
         }
-        let places = [old, new].map(|change| change.map(|change| change.queue_key(id)));
-        if places[0] == places[1] {
+        let [old_keys, new_keys] =
+            [old, new].map(|change| change.map_or(Vec::new(), |change| change.index_keys(id)));
+        if old_keys == new_keys {
             return Ok(());
         }
-        places[0].iter().for_each(|place| self.kv.delete(place));
-        places[1].iter().for_each(|place| self.kv.put_new(place, &[]));
-        if let Some(UnstoredChange { scope, .. }) = old.filter(|old| old.rank > Rank::New)
-            && self.kv.get(&removal_spans_key(scope)).is_some()
-            && self.reader().oldest_above(scope, Rank::New)?.is_none()
-        {
-            self.kv.delete(&removal_spans_key(scope));
+        old_keys.iter().filter(|k| !new_keys.contains(k)).for_each(|k| self.kv.delete(k));
+        new_keys.iter().filter(|k| !old_keys.contains(k)).for_each(|k| self.kv.put_new(k, &[]));
+        for scope in old.iter().filter(|old| old.rank > Rank::New).flat_map(|old| old.scopes()) {
+            if self.kv.get(&removal_spans_key(&scope)).is_some()
+                && self.reader().oldest_above(&scope, Rank::New)?.is_none()
+            {
+                self.kv.delete(&removal_spans_key(&scope));
+            }
         }
         Ok(())
     }
 
     /// Brings the change of a file up to date with `n`, which is about to be saved.
     pub(crate) fn update_order_of_inode(&mut self, n: &Inode, update: InodeUpdate) -> FsResult<()> {
+        let id = ChangeId::Store(n.id);
+        if n.is_removal_deferred() {
+            let old = self.reader().unstored_change(&id)?;
+            let new = old.as_ref().filter(|_| n.dirty_queue_time_and_phase().is_some());
+            return self.replace_change(&id, old.as_ref(), new);
+        }
         let is_dirty = n.has_s3_key() && n.dirty_queue_time_and_phase().is_some();
         let is_same = is_dirty == update.was_dirty && !update.is_changed && !update.ends_flush;
         if is_same || n.is_dir() || !self.reader().has_change(ProtocolChange::OrderIsRecorded) {
             return Ok(());
         }
-        let id = ChangeId::Store(n.id);
         if !n.has_s3_key() {
             return self.remove_unstored_file(n);
         }
@@ -275,7 +348,7 @@ impl CommandContext<'_> {
         }
         let mut change = match old {
             Some(old) if old.s3_key == s3_key => old.clone(),
-            Some(old) => UnstoredChange { scope: r.scope_of_key(&s3_key)?, s3_key, ..old.clone() },
+            Some(old) => r.rescoped(UnstoredChange { s3_key, ..old.clone() })?,
             None => {
                 let rank = r.rank_of_first_change(n, &s3_key)?;
                 UnstoredChange {
@@ -295,7 +368,14 @@ impl CommandContext<'_> {
         } else if is_renamed || is_rewritten || is_occupied || update.is_linked {
             change.rank_if_large = Rank::Placed;
         }
-        change.rank = if r.is_marker(n)? { Rank::Marker } else { change.rank_if_large };
+        let is_marker = r.bytes_to_store(n)? <= MARKER_BYTES_MAX;
+        change.rank = if is_marker { Rank::Marker } else { change.rank_if_large };
+        if (change.closed == CloseOrder::default() || update.is_written || is_renamed)
+            && r.has_change(ProtocolChange::OrderFollowsCloses)
+        {
+            let command_sequence = n.command_sequences.last_write_or_lock_sequence;
+            change.closed = CloseOrder { command_sequence, ctime: n.ctime, inode: n.id };
+        }
         change.parent = n.parent;
         change.renamed_at = is_renamed.then_some(self.now).or(change.renamed_at);
         if old.is_some() && update.is_changed && !change.was_closed {
@@ -347,7 +427,12 @@ impl CommandContext<'_> {
     }
 
     fn record_removal_span(&mut self, removed: &UnstoredChange) -> FsResult<()> {
-        let (r, scope) = (self.reader(), &removed.scope);
+        let mut scopes = [removed.scope.clone()].into_iter().chain(removed.bucket_scope());
+        scopes.try_for_each(|scope| self.record_removal_span_in(&scope, removed))
+    }
+
+    fn record_removal_span_in(&mut self, scope: &str, removed: &UnstoredChange) -> FsResult<()> {
+        let r = self.reader();
         if r.oldest_above(scope, removed.rank)?.is_none() {
             return Ok(());
         }
@@ -356,15 +441,18 @@ impl CommandContext<'_> {
         spans.retain(|(_, end)| Some(*end) >= oldest_waiter);
         // The file's close may have been in a queue. A short-lived file gets less room for that, or
         // a lock file that comes twice a second would make one endless span.
-        let life = self.now.0 - removed.written_at.0;
+        let mut end = removed.removed_at.unwrap_or(self.now);
+        let life = end.0 - removed.written_at.0;
         let mut start = UnixNanos(removed.written_at.0 - life.clamp(0, QUEUE_DELAY_NS));
-        while let Some(&(earlier, end)) = spans.last()
-            && (end >= start || spans.len() >= REMOVAL_SPANS_MAX)
+        // That room must not join the spans of two skipped checkpoints across a stored one.
+        let joins_from = |start| removed.removed_at.map_or(start, |_| removed.written_at);
+        while let Some(&(other_start, other_end)) = spans.last()
+            && (other_end >= joins_from(start) || spans.len() >= REMOVAL_SPANS_MAX)
         {
-            start = start.min(earlier);
+            (start, end) = (start.min(other_start), end.max(other_end));
             spans.pop();
         }
-        spans.push((start, self.now));
+        spans.push((start, end));
         self.kv.put_record(&removal_spans_key(scope), &spans);
         Ok(())
     }
@@ -375,6 +463,21 @@ impl CommandContext<'_> {
         let is_ordered = is_due && !is_reserved_key(s3_key);
         let new = is_ordered.then_some((s3_key.to_owned(), Rank::Delete));
         self.set_change(&ChangeId::Delete(s3_key.to_owned()), new)
+    }
+
+    /// Records in the pending delete of `s3_key`, if there is one, when its `file` was written.
+    pub(crate) fn record_age_of_deleted_file(
+        &mut self,
+        s3_key: &str,
+        file: InodeId,
+    ) -> FsResult<()> {
+        let r = self.reader();
+        let old = r.unstored_delete(s3_key)?.filter(|old| old.is_in_bucket_scope);
+        let (Some(old), Some(n)) = (old, r.find_inode(file)?) else { return Ok(()) };
+        // The removal of its entries has given a directory a new mtime.
+        let deleted_file_time = if n.is_dir() { n.atime } else { n.mtime };
+        let new = UnstoredChange { deleted_file_time, ..old.clone() };
+        self.replace_change(&ChangeId::Delete(s3_key.to_owned()), Some(&old), Some(&new))
     }
 
     /// Gives a delete that is pending again after its request the times that it had before.
@@ -418,12 +521,11 @@ impl CommandContext<'_> {
         for entry in queued {
             let (_, id) = entry?;
             let Some(old) = self.reader().unstored_change(&id)? else { continue };
-            let scope = self.reader().scope_of_key(&old.s3_key)?;
-            if scope != old.scope {
+            let new = self.reader().rescoped(old.clone())?;
+            if new != old {
                 // The removal spans stay behind, so the change takes its horizon along.
                 let last = UnixNanos(self.reader().horizon_of(&old)?.0 - QUEUE_DELAY_NS);
-                let new = UnstoredChange { scope, last, ..old.clone() };
-                self.replace_change(&id, Some(&old), Some(&new))?;
+                self.replace_change(&id, Some(&old), Some(&UnstoredChange { last, ..new }))?;
             }
         }
         Ok(())

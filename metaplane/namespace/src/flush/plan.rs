@@ -253,8 +253,16 @@ impl CommandContext<'_> {
         f.must_fence_writers_if_aborted = false;
         let target = match f.uses_temporary_s3_key {
             true => Some(self.reader().temporary_s3_key(&n)?),
-            false => self.reader().s3_key_of_inode(&n)?,
+            false => self.reader().s3_key_to_store_at(&n)?,
         };
+        // The bytes of a removed file must not follow those of a newer one.
+        if n.is_removal_deferred()
+            && let Some(target) = &target
+            && self.reader().is_path_of_key_taken(target)?
+        {
+            self.abort_flush(n, f)?;
+            return Ok(FlushPlan::OutOfTurn(s.inode));
+        }
         let Some(target) = target else {
             self.abort_flush(n, f)?;
             return Ok(FlushPlan::Gone);
@@ -269,7 +277,7 @@ impl CommandContext<'_> {
             return Ok(FlushPlan::Clean);
         }
         if let Some(checked_at) = s.order_checked_at
-            && self.reader().has_lost_its_turn(n.id, checked_at, self.now)?
+            && self.reader().has_lost_its_turn(&n, checked_at, self.now)?
         {
             self.abort_flush(n, f)?;
             return Ok(FlushPlan::OutOfTurn(s.inode));

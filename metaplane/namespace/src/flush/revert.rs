@@ -5,13 +5,13 @@
 //! listing shows each object under its old key again.
 
 use crate::StateReader;
-use crate::bucket::key_state::ExpectedObject;
+use crate::bucket::key_state::{ExpectedObject, S3ObjectMutation};
 use crate::nodes::abandon::SmallFileBytes;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::tables::CommandContext;
 use ebb_dataplane_protocol::{BucketId, InodeId, ProtocolChange, VolumeId};
-use ebb_metaplane_protocol::flush::OutsideChangeToS3Object;
+use ebb_metaplane_protocol::flush::{ListedS3Object, OutsideChangeToS3Object};
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 
 /// Describes the unflushed change of a dirty inode, for reporting or reverting a flush that keeps
@@ -95,6 +95,35 @@ impl StateReader<'_> {
             || top == InodeId::ROOT
             || self.is_dir_in_subtree(n.parent, top) == Ok(true);
         Ok(is_below && has_data_to_drop(&n, dirtied_at))
+    }
+
+    /// Returns the object that another inode has left at the key of the new file `heir`, unless a
+    /// request other than that file's upload may still change it.
+    pub(crate) fn object_left_at_key(
+        &self,
+        s3_key: String,
+        heir: InodeId,
+    ) -> FsResult<Option<ListedS3Object>> {
+        let Some(state) = self.stored_s3_key_state(&s3_key)? else { return Ok(None) };
+        let Some((etag, size)) = state.left_object else { return Ok(None) };
+        let is_free = state.in_flight_request.is_none_or(|request| {
+            matches!(request.mutation, S3ObjectMutation::Store { inode, .. } if inode == heir)
+        });
+        Ok((is_free
+            && state.expected_s3_object == ExpectedObject::Etag(etag.clone())
+            && self.inode_backed_by_s3_key(&s3_key)?.is_none())
+        .then_some(ListedS3Object { key: s3_key, etag, size }))
+    }
+
+    /// Whether the bytes of a renamed file are still at its old key, and another tool may have
+    /// written them. A damaged record counts as no, because its flush reports it.
+    pub fn has_foreign_object_at_old_key(&self, inode: InodeId) -> bool {
+        let Ok(Some(n)) = self.find_inode(inode) else { return false };
+        let Some(object) = n.layout.backing_object.as_ref() else { return false };
+        (n.has_foreign_s3_metadata() || !n.has_loaded_s3_attrs)
+            && object.valid_bytes() > 0
+            && !(n.is_spilled() || n.is_backing_object_lost)
+            && matches!(self.s3_key_of_inode(&n), Ok(Some(key)) if key != object.key)
     }
 
     /// Whether the object at `s3_key` backs no inode, and no request for that key is in flight.

@@ -6,7 +6,8 @@
 //! dropped, also on other nodes, and a new inode takes the file's name:
 //!
 //! - The new inode has the file's last object that S3 confirmed. For a small file that was never
-//!   flushed, it has the initial bytes that the metadata plane still keeps (inline data).
+//!   flushed, it has the initial bytes that the metadata plane still keeps (inline data). Another
+//!   new file gets the object of the file whose name it has taken.
 //! - A new file that was closed empty stays empty, and isn't reported as a loss.
 //! - If there is neither, or the file is a job's temporary file, the file is *lost*. Every open
 //!   fails, except one that truncates the file to zero. The file can still be removed.
@@ -85,12 +86,6 @@ pub(crate) fn file_data_lost_error() -> FsError {
     FsError::Io("its data is lost: remove or overwrite it".into())
 }
 
-/// Returns the S3 object that a file reverts to if its dirty data is lost. Returns `None` for a
-/// job's temporary file, because the job's workers must never silently read an older version (R91).
-fn object_to_revert_to(n: &Inode) -> Option<&ebb_dataplane_protocol::BackingObject> {
-    n.layout.backing_object.as_ref().filter(|_| !n.is_backing_object_lost && !n.is_in_job_dir())
-}
-
 fn pair_key(id: InodeId) -> Vec<u8> {
     key(ABANDONED_FILE_PAIR_TABLE, &[&be_bytes(id.0)])
 }
@@ -115,13 +110,36 @@ impl StateReader<'_> {
         };
         let file = self.find_inode(inode)?;
         let loses_nothing = |n: &Inode| has_only_staged_bytes(n) || self.is_empty_and_closed(n);
-        let file = file.filter(|n| !(keeps_small_file && loses_nothing(n)));
-        Ok(file.map(|n| FileDataLossPreview {
+        let Some(n) = file.filter(|n| !(keeps_small_file && loses_nothing(n))) else {
+            return Ok(None);
+        };
+        let object = self.object_to_revert_to(&n, small_file_bytes)?;
+        Ok(Some(FileDataLossPreview {
             inode,
             has_dir_entry: n.nlink > 0,
             current_size_bytes: n.size,
-            recoverable_size_bytes: object_to_revert_to(&n).map(|b| b.length).or(inline_bytes(&n)),
+            recoverable_size_bytes: object.map(|object| object.size).or(inline_bytes(&n)),
         }))
+    }
+
+    /// Returns the S3 object that a file reverts to if its dirty data is lost: its own, or else
+    /// that of the file whose name it has taken. A job's temporary file has none, because the job's
+    /// workers must never silently read an older version (R91).
+    fn object_to_revert_to(
+        &self,
+        n: &Inode,
+        small_file_bytes: SmallFileBytes,
+    ) -> FsResult<Option<ListedS3Object>> {
+        if let Some(b) = n.layout.backing_object.clone() {
+            let own = ListedS3Object { key: b.key, etag: b.etag, size: b.length };
+            return Ok((!n.is_backing_object_lost && !n.is_in_job_dir()).then_some(own));
+        }
+        let keeps_bytes = small_file_bytes == SmallFileBytes::Keep
+            && (n.has_inline_data() || self.is_empty_and_closed(n));
+        match self.s3_key_of_inode(n).ok().flatten().filter(|_| n.nlink == 1 && !keeps_bytes) {
+            Some(s3_key) => self.object_left_at_key(s3_key, n.id),
+            None => Ok(None),
+        }
     }
 
     /// Whether the new file `n` is known to have no byte on a node: its writers have closed it, and
@@ -237,7 +255,7 @@ impl CommandContext<'_> {
         let is_paired = self.reader().has_change(ProtocolChange::AbandonPairsOldAndNewInode);
         let new_mtime = if is_paired && !is_empty { self.now } else { mtime };
         let (attrs, xattrs) = (provisional_attrs(&n, new_mtime), self.reader().xattrs(&n)?);
-        let object_to_restore = object_to_revert_to(&n).cloned();
+        let object_to_restore = self.reader().object_to_revert_to(&n, small_file_bytes)?;
         let keeps_inline_data = keeps_small_file && can_revert_to_inline_data(&n);
         let inline_layout = keeps_inline_data.then(|| self.reader().layout_of(&n).ok()).flatten();
         let inline_data = match is_empty {
@@ -261,11 +279,10 @@ impl CommandContext<'_> {
             write_offset_limit,
         })?;
         let new = match object_to_restore {
-            Some(b) => {
-                let object = ListedS3Object { key: b.key.clone(), etag: b.etag, size: b.length };
+            Some(object) => {
                 let new = self.create_inode_from_s3(parent, &name, Some(&object), &attrs)?;
                 let n = self.reader().inode(new)?;
-                if self.reader().s3_key_of_inode(&n)?.as_deref() != Some(&b.key) {
+                if self.reader().s3_key_of_inode(&n)?.as_deref() != Some(&object.key) {
                     let now = self.now;
                     self.update_inode(new, |n| n.mark_dirty(now))?;
                 }

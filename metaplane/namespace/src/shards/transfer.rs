@@ -421,7 +421,7 @@ impl CommandContext<'_> {
         self.update_longest_s3_key_suffix(dir, name.len() + below)?;
         self.update_dir_times_and_nlink(dir, i32::from(is_dir))?;
         if let Some(t) = target {
-            self.unlink_inode(t.id, Some(&new_key))?;
+            self.unlink_for_client(t.id, Some(&new_key))?;
             if t.is_dir() {
                 self.update_inode(dir, |d| d.nlink = d.nlink.saturating_sub(1))?;
             }

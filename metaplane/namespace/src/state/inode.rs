@@ -52,6 +52,8 @@ const FLAG_WAS_DISCARDED: u32 = 1 << 24;
 const FLAG_REPLACES_ABANDONED_FILE: u32 = 1 << 23;
 /// Flag: one of the file's extended attributes names gaps (PROTOCOL R291).
 const FLAG_HAS_GAPS: u32 = 1 << 22;
+/// Flag: the file has lost its name, but may still be stored ([`crate::flush::removals`]).
+const FLAG_IS_REMOVAL_DEFERRED: u32 = 1 << 21;
 
 /// The stored record of a file, directory, symbolic link, special file or hard link.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -243,6 +245,13 @@ impl Inode {
         self.set_flag(FLAG_HAS_GAPS, has);
     }
 
+    pub(crate) fn is_removal_deferred(&self) -> bool {
+        self.mode_and_flags & FLAG_IS_REMOVAL_DEFERRED != 0
+    }
+    pub(crate) fn set_is_removal_deferred(&mut self, is_deferred: bool) {
+        self.set_flag(FLAG_IS_REMOVAL_DEFERRED, is_deferred);
+    }
+
     pub(crate) fn is_moving_shards(&self) -> bool {
         self.mode_and_flags & FLAG_IS_MOVING_SHARDS != 0
     }
@@ -361,7 +370,8 @@ impl Inode {
         // flush would notice this (R89).
         let is_flushed = !self.is_in_job_dir()
             || self.layout.backing_object.is_some() && self.may_hold_dirty_data();
-        let waiting = self.nlink > 0 && self.flush_phase == FlushPhase::Dirty && is_flushed;
+        let has_key = self.nlink > 0 || self.is_removal_deferred();
+        let waiting = has_key && self.flush_phase == FlushPhase::Dirty && is_flushed;
         (flushing || waiting).then(|| (self.dirtied_at, self.flush_phase.encode_for_dirty_queue()))
     }
 
@@ -380,7 +390,7 @@ impl Inode {
     /// Returns the bytes that the inode adds to the used space: the size of a regular file,
     /// otherwise 0.
     pub(crate) fn used_bytes(&self) -> u64 {
-        if self.is_file() { self.size } else { 0 }
+        if self.is_file() && !self.is_removal_deferred() { self.size } else { 0 }
     }
 }
 
@@ -762,6 +772,9 @@ impl CommandContext<'_> {
         }
         if n.nlink == 0 {
             self.kv.delete(&key(UNLINKED_OPEN_INODE_TABLE, &[&id]));
+        }
+        if n.is_removal_deferred() {
+            self.forget_deferred_removal(n.id);
         }
         if n.mode_and_flags & FLAG_REPLACES_ABANDONED_FILE != 0 {
             self.forget_abandoned_file_replaced_by(n.id)?;

@@ -256,20 +256,28 @@ impl StateReader<'_> {
             let Some(listing) = n.dir.as_ref().map(|d| &d.s3_listing_state) else {
                 return Ok(None);
             };
-            if self.check_name(dir, name).is_err()
-                || self.check_name_in_this_shard(dir, name).is_err()
+            if self.check_name_in_this_shard(dir, name).is_err() || self.is_reserved_name(dir, name)
             {
                 return Ok(None);
             }
+            // The import of an unmappable key only records it.
+            let listed_key = &s3_key[..s3_key.len().min(end + 1)];
+            let if_unrecorded =
+                || (!self.is_recorded_as_unmappable(listed_key)).then_some((dir, end));
+            if self.check_name(dir, name).is_err() {
+                return Ok(if_unrecorded());
+            }
             // A subdirectory's key is covered only together with that of a file of its name, which
             // takes precedence.
-            let is_covered = listing.covers(&s3_key[..end])
-                && listing.covers(&s3_key[..s3_key.len().min(end + 1)]);
+            let is_covered = listing.covers(&s3_key[..end]) && listing.covers(listed_key);
             match self.lookup_raw_dir_entry(dir, name)? {
                 Some(file) if end == s3_key.len() => {
                     return Ok(self.is_replaceable_empty_dir(file)?.then_some((dir, end)));
                 }
-                Some(next) => dir = next,
+                Some(next) if self.find_inode(next)?.is_none_or(|n| n.is_dir()) => dir = next,
+                Some(_) if self.is_s3_prefix_in_use(listed_key) => return Ok(None),
+                Some(file) if self.gives_way_to_folder(file)? => return Ok(Some((dir, end))),
+                Some(_) => return Ok(if_unrecorded()),
                 None => return Ok(is_covered.then_some((dir, end))),
             }
             begin = end + 1;

@@ -11,10 +11,10 @@
 //!
 //! When the primary name is removed, the file takes over the name of one of its hard links.
 
-use crate::StateReader;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, InodeUpdate, LoadedInode};
 use crate::state::tables::*;
+use crate::{LookupWithoutS3Result, StateReader};
 use ebb_dataplane_protocol::{
     BackingObject, ContentId, InodeId, LayoutVersion, NAME_BYTES_MAX, ProtocolChange,
 };
@@ -124,6 +124,54 @@ impl StateReader<'_> {
         .iter()
         .map(|(k, _)| Ok(InodeId(u64_at(k, 9)?)))
         .collect()
+    }
+
+    /// Returns the keys of all names of the next regular files with hard links, after the file
+    /// `after`. It stops at `limit` names, but always returns all names of a file.
+    pub fn keys_of_linked_files(
+        &self,
+        after: InodeId,
+        limit: usize,
+    ) -> FsResult<Vec<(InodeId, Vec<String>)>> {
+        let (from, mut files) = (key(HARD_LINK_TABLE, &[&be_bytes(after.0 + 1)]), Vec::new());
+        for (k, _) in self.scan_prefix(&[HARD_LINK_TABLE], Some(&from), limit) {
+            let file = InodeId(u64_at(&k, 1)?);
+            if files.last().is_none_or(|(last, _)| *last != file) {
+                let is_regular = matches!(self.find_inode(file), Ok(Some(n)) if n.is_file());
+                let names = [file].into_iter().chain(self.hard_links_of_file(file)?);
+                let names = names.filter(|_| is_regular);
+                let mut keys =
+                    Vec::from_iter(names.filter_map(|id| self.s3_key_of_inode_id(id).ok()?));
+                keys.sort_unstable();
+                files.push((file, keys));
+            }
+        }
+        Ok(files)
+    }
+
+    /// Whether `s3_key` may have an object whose metadata this shard has not read.
+    pub fn is_object_unseen(&self, s3_key: &str) -> bool {
+        let read = || -> FsResult<bool> {
+            if let Some(owner) = self.inode_backed_by_s3_key(s3_key)? {
+                return Ok(!self.inode(owner)?.has_loaded_s3_attrs);
+            }
+            let Some((mut dir, path)) = self.top_dir_and_path_of_key(s3_key)? else {
+                return Ok(true);
+            };
+            for name in path.split('/') {
+                match self.lookup_without_s3(dir, name.as_bytes())? {
+                    LookupWithoutS3Result::AskS3 { .. } => return Ok(true),
+                    LookupWithoutS3Result::Found { attr, .. }
+                        if attr.kind == FileKind::Directory =>
+                    {
+                        dir = attr.inode
+                    }
+                    _ => break,
+                }
+            }
+            Ok(false)
+        };
+        read().unwrap_or(true)
     }
 
     /// Finds a hard link to `file` whose S3 object is up to date. S3 has no hard links, so each
@@ -324,15 +372,19 @@ impl CommandContext<'_> {
     /// file, and a later inode becomes a hard link to that file. If the file has changed since its
     /// import, the new link gets the new content.
     ///
-    /// The inode `id` stays a separate file if it is dirty, is open, or already has several names.
+    /// The inode `id` stays a separate file if it has changed, is open, or already has several names.
     pub(crate) fn restore_imported_hard_link(
         &mut self,
         id: InodeId,
         tag: HardLinkTag,
     ) -> FsResult<()> {
         let mut n = self.reader().inode(id)?;
+        let is_only_renamed = self.reader().has_change(ProtocolChange::NewClusterHasSameTree)
+            && n.flush_phase == FlushPhase::Dirty
+            && n.attr_version == n.attr_version_in_s3
+            && !n.may_hold_dirty_data();
         if !n.is_file()
-            || n.flush_phase != FlushPhase::Clean
+            || n.flush_phase != FlushPhase::Clean && !is_only_renamed
             || n.nlink != 1
             || self.reader().is_open(id)
         {

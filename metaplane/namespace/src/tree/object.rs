@@ -112,7 +112,7 @@ impl CommandContext<'_> {
         let key = self.reader().s3_key_of_inode(&n)?;
         self.delete_entry(parent, name);
         self.touch_dir_without_dirtying(parent, -i32::from(n.is_dir()))?;
-        self.unlink_inode(n.id, key.as_deref())?;
+        self.unlink_for_client(n.id, key.as_deref())?;
         Ok(OpOutcome::Done)
     }
 

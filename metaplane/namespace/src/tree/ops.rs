@@ -588,7 +588,7 @@ impl CommandContext<'_> {
         let key = self.reader().s3_key_of_inode(n)?;
         self.delete_entry(n.parent, &n.name);
         self.update_dir_times_and_nlink(n.parent, -i32::from(n.is_dir()))?;
-        self.unlink_inode(n.id, key.as_deref())?;
+        self.unlink_for_client(n.id, key.as_deref())?;
         Ok(OpOutcome::Done)
     }
 }

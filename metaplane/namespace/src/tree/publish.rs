@@ -200,7 +200,7 @@ impl CommandContext<'_> {
             }
         };
         if let Some(old) = replaced {
-            self.unlink_inode(old.id, s3_key.as_deref())?;
+            self.unlink_for_client(old.id, s3_key.as_deref())?;
         }
         Ok(OpOutcome::Attr(attr))
     }

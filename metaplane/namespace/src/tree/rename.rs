@@ -199,7 +199,7 @@ impl CommandContext<'_> {
         self.put_dir_entry_for_inode(to.dir, to.name, source);
         self.set_new_name(source, to, old_key.as_deref(), at)?;
         if let Some(target) = target {
-            self.unlink_inode(target.id, Some(&new_key))?;
+            self.unlink_for_client(target.id, Some(&new_key))?;
         }
         // Other inodes are at the two paths now. For each of their S3 keys, decide again whether
         // its object must be deleted.

@@ -13,6 +13,11 @@ use ebb_metaplane_protocol::xattr::{self, SetXattrCondition, Xattrs};
 use ebb_metaplane_protocol::{Attr, FsResult, RetryReason};
 
 impl StateReader<'_> {
+    /// Returns the extended attributes of an inode, sorted by name.
+    pub fn xattrs_of_inode(&self, inode: InodeId) -> FsResult<Xattrs> {
+        self.xattrs(&*self.inode(inode)?)
+    }
+
     /// The extended attributes of an inode.
     pub(crate) fn xattrs(&self, n: &Inode) -> FsResult<Xattrs> {
         if !n.has_xattrs() {

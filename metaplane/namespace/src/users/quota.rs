@@ -131,7 +131,7 @@ impl Inode {
                 // A hostile bucket's sizes can add up to any number.
                 file_bytes: file_bytes.wrapping_add(evicted.bytes),
                 unlinked_bytes,
-                unlinked_file_count: (!is_named).into(),
+                unlinked_file_count: (!is_named && !self.is_removal_deferred()).into(),
                 inline_data_bytes: charged_inline_data_bytes(
                     self.layout.inline_data_bytes as usize,
                 ),

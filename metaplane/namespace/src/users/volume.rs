@@ -78,9 +78,14 @@ impl StateReader<'_> {
     pub(crate) fn scope_of_key(&self, s3_key: &str) -> FsResult<String> {
         let path = self.path_of_key(s3_key);
         let dirs = || path.match_indices('/').map(|(end, _)| &path[..=end]);
-        let is_volume = |dir: &&str| self.0.get(&volume_path_table_key(dir.as_bytes())).is_some();
+        let is_volume = |dir: &&str| self.is_volume_path(dir);
         let volume = if self.has_volumes()? { dirs().find(is_volume) } else { None };
         Ok(volume.or_else(|| dirs().next()).unwrap_or_default().to_owned())
+    }
+
+    /// Whether `path`, which ends with a slash, is that of a volume.
+    pub fn is_volume_path(&self, path: &str) -> bool {
+        self.0.get(&volume_path_table_key(path.as_bytes())).is_some()
     }
 
     /// The volume that an inode is in.

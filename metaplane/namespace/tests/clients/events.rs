@@ -31,6 +31,9 @@ impl Sim {
             // As if all groups had to move.
             w.done(Command::DiscardStaged(self.model.0.keys().copied().collect()));
         }
+        if self.rng.random() {
+            w.end_removals();
+        }
         w.deliver_all();
         w.done(Command::ContinueDirRenames(9));
         w.begin_deletes(9);
@@ -144,8 +147,12 @@ impl Sim {
         let (etag, size) = (bucket.foreign_put(&key, &bytes), bytes.len() as u64);
         let attrs = attrs_of(&bucket.objects[&key]);
         let (mode, old) = (attrs.mode, self.w.lookup(dir, &at.1).ok());
-        if let Some(Attr { inode, object_lineage, kind, nlink, is_dirty, .. }) = old {
-            let is_plain = kind == FileKind::File && nlink == 1 && !is_dirty;
+        if let Some(Attr { inode, object_lineage, kind, nlink, is_dirty, size: old_size, .. }) = old
+        {
+            // A queued write to a file that another tool replaces fails, as any other write does.
+            let mut queued = self.clients.iter().flat_map(|client| &client.queued);
+            let awaits_bytes = old_size == 0 && queued.any(|q| q.call.subject() == inode);
+            let is_plain = kind == FileKind::File && nlink == 1 && !is_dirty && !awaits_bytes;
             (is_plain && self.w.read().inode_backed_by_s3_key(&key) == Ok(Some(inode)))
                 .then_some(())?;
             let old_etag = Some(self.w.bucket.objects[&key].etag.clone());

@@ -163,8 +163,17 @@ impl World {
         panic!("the notices don't end");
     }
 
-    /// Reports that no session has an open lease on an unlinked file.
+    /// Ends all deferred removals.
+    pub fn end_removals(&mut self) {
+        let removed = self.read().deferred_removals(10_000).expect("readable");
+        if !removed.is_empty() {
+            self.done(Command::EndRemovals(removed));
+        }
+    }
+
+    /// Ends the removals, and reports that no session has an open lease on an unlinked file.
     pub fn reap(&mut self) {
+        self.end_removals();
         let lingering = self.read().unlinked_leased_files(None, 10_000).expect("readable");
         if !lingering.is_empty() {
             self.done(Command::DeleteUnlinked(lingering));

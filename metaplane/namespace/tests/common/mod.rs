@@ -126,6 +126,7 @@ impl World {
             incarnation: Incarnation(1),
             lists_root_from_s3: backed,
             access,
+            root_xattrs: Vec::new(),
         };
         assert_eq!(w.apply(format), CommandReply::Done);
         w.done(Command::RaiseClusterVersion(version));

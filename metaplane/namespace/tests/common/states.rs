@@ -38,6 +38,7 @@ pub fn load(records: &[DumpRecord], page: usize) -> (MemKv, Vec<CommandReply>) {
         incarnation,
         lists_root_from_s3: true,
         access: Default::default(),
+        root_xattrs: Vec::new(),
     };
     let pages = records.chunks(page).map(|p| Command::Load(DumpLoadStep::Records, p.to_vec()));
     let steps = [format, Command::Load(DumpLoadStep::Begin, Vec::new())].into_iter();

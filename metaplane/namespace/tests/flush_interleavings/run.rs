@@ -619,6 +619,7 @@ impl Run {
             // Settles the uploads in flight.
             w.crash_leader();
             w.look_up_keys();
+            w.end_removals();
         }
         // A lost request may still overwrite an object that a file went back to, which is an
         // outside change of that file. Here no request does so from now on; the next comparison

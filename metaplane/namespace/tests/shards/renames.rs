@@ -184,6 +184,8 @@ impl World {
 
     /// There are no open leases here, so unlinked files that came from another shard may go (R95).
     fn reap(&mut self, own: u8) {
+        let removed = self.reader(own).deferred_removals(999).expect("readable");
+        self.done(own, Command::EndRemovals(removed));
         self.done(
             own,
             Command::DeleteUnlinked(

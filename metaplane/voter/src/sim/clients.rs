@@ -209,6 +209,7 @@ impl Client {
             incarnation,
             lists_root_from_s3: false,
             access: Default::default(),
+            root_xattrs: Vec::new(),
         };
         self.submit(|_| format.clone()).await;
         let open = Command::OpenSession {

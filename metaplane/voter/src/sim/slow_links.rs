@@ -83,8 +83,14 @@ pub(super) async fn group_with_tuning(
     let leader = world.leader().expect("a leader");
     world.check_voters(false);
     let (cluster, incarnation, access) = (ClusterId(7), Incarnation(1), Default::default());
-    let format =
-        Command::Format { cluster, pg_count: 1, incarnation, lists_root_from_s3: false, access };
+    let format = Command::Format {
+        cluster,
+        pg_count: 1,
+        incarnation,
+        lists_root_from_s3: false,
+        access,
+        root_xattrs: Vec::new(),
+    };
     leader.voter.submit(format).await.expect("formatted");
     (world, leader)
 }

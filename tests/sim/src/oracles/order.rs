@@ -81,3 +81,20 @@ pub fn check(checkpoints: &[Checkpoint], changes: &[Change]) -> Result<usize, St
     }
     Ok(was_whole.into_iter().filter(|was_whole| *was_whole).count())
 }
+
+/// Returns each time at which the bucket got a whole checkpoint that is newer than all before.
+pub fn times_of_newer_checkpoints(checkpoints: &[Checkpoint], changes: &[Change]) -> Vec<Duration> {
+    let (mut stored, mut next, mut times) = (Vec::<&SavedFile>::new(), 0, Vec::new());
+    for change in changes {
+        stored.retain(|file| file.path != change.key);
+        for (step, checkpoint) in checkpoints.iter().enumerate().skip(next) {
+            let files = || checkpoint.files.iter().chain(&checkpoint.marker);
+            stored.extend(files().filter(|file| file.is_stored_by(change)));
+            if files().all(|file| stored.contains(&file)) {
+                next = step + 1;
+                times.push(change.time);
+            }
+        }
+    }
+    times
+}

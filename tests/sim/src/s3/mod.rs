@@ -192,6 +192,10 @@ impl S3Server {
         matches!(scope, FaultScope::Reads | FaultScope::Only(Operation::Head)) && slow_share > 0.0
     }
 
+    pub fn has_slow_requests(&self) -> bool {
+        self.state().faults.slow_share > 0.0
+    }
+
     pub fn features(&self) -> S3Features {
         self.state().features.clone()
     }

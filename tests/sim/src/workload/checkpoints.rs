@@ -21,8 +21,8 @@ use tokio::time::sleep;
 
 /// The beginning of the name of each series' directory.
 pub(super) const DIR_PREFIX: &str = "checkpoints";
-/// A pointer that is open for longer than this may be stored as an open file, which has no order.
-const POINTER_OPEN_TIME_MAX: Duration = Duration::from_secs(4);
+/// A last file that is open for longer than this may be stored as an open file, which has no order.
+const LAST_FILE_OPEN_TIME_MAX: Duration = Duration::from_secs(4);
 /// How long a series waits for its first checkpoint. Only one that is in the bucket can be lost.
 const FIRST_UPLOAD_WAIT_MAX: Duration = Duration::from_secs(8);
 
@@ -31,7 +31,9 @@ const FIRST_UPLOAD_WAIT_MAX: Duration = Duration::from_secs(8);
 enum Style {
     /// As torch.distributed.checkpoint does.
     RenamesMarker,
-    /// As Hugging Face's Trainer and Lightning do.
+    /// As Hugging Face's Trainer does, whose last file is an ordinary one.
+    EndsWithSmallFile,
+    /// As Lightning does.
     OnlyRemovesOlder,
     /// As DeepSpeed and Megatron do.
     RewritesPointer,
@@ -51,7 +53,7 @@ pub(super) struct Series {
     is_shared: bool,
     began: Duration,
     checkpoints: RefCell<Vec<Checkpoint>>,
-    /// Since when the series may have had an open pointer.
+    /// Since when the series may have had an open last file.
     unordered_since: Cell<Option<Duration>>,
 }
 
@@ -135,10 +137,12 @@ impl Series {
             false => pick(&client.tops()),
         };
         let in_place = if shared.has_data_nodes() { RewritesPointer } else { ReplacesPointer };
+        let is_old = shared.cluster.plan().begins_with_oldest_version;
         let series = Rc::new(Self {
             dir: format!("{top}/{DIR_PREFIX}{}", shared.new_number()),
             style: pick(&[
                 RenamesMarker,
+                if is_old { OnlyRemovesOlder } else { EndsWithSmallFile },
                 OnlyRemovesOlder,
                 in_place,
                 ReplacesPointer,
@@ -175,6 +179,7 @@ impl Series {
         let stored_pointer = shared.cluster.buckets().get(&format!("{}/latest", self.dir));
         let (marker, pointer) = match self.style {
             Style::RenamesMarker => (Some((".metadata", pick(&[8, 2_000]))), None),
+            Style::EndsWithSmallFile => (Some(("state.json", 2_000)), None),
             Style::RenamesFilesBeforeMarker => (Some(("_SUCCESS", 0)), None),
             // A larger pointer that has no object yet is a new file, and waits for nothing.
             Style::RewritesPointer if stored_pointer.is_none() => (None, Some(16)),
@@ -226,11 +231,11 @@ impl Series {
                 }
                 save(client, &marker.path, &marker, Duration::ZERO).await
             }
-            (Style::RewritesPointer, Some(pointer)) => {
+            (Style::RewritesPointer | Style::EndsWithSmallFile, Some(file)) => {
                 let opened_at = os::now();
                 self.unordered_since.set(Some(opened_at));
-                save(client, &pointer.path, &pointer, Duration::ZERO).await?;
-                if os::now() - opened_at <= POINTER_OPEN_TIME_MAX {
+                save(client, &file.path, &file, Duration::ZERO).await?;
+                if os::now() - opened_at <= LAST_FILE_OPEN_TIME_MAX {
                     self.unordered_since.set(None);
                 }
                 Ok(())

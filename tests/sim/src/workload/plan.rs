@@ -28,6 +28,8 @@ pub enum Activity {
     Jobs,
     /// Writes some files of over 1 MiB, and expects a small one in the bucket meanwhile.
     Uploads,
+    /// Replaces a file faster than it is due, and expects it in the bucket meanwhile.
+    Replaces,
     /// Makes files whose keys another writer takes at about the same time.
     Conflicts,
     /// Saves a checkpoint, and removes the one before it.
@@ -40,7 +42,7 @@ pub enum Activity {
 
 impl Activity {
     /// All activities but the surges.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Names,
         Self::Files,
         Self::Reads,
@@ -50,6 +52,7 @@ impl Activity {
         Self::Appends,
         Self::Jobs,
         Self::Uploads,
+        Self::Replaces,
         Self::Conflicts,
         Self::Checkpoints,
         Self::Hoard,
@@ -63,7 +66,7 @@ impl Activity {
             Self::Checkpoints => 2_500,
             Self::Trees | Self::Surge(_) => 3_000,
             Self::Cold | Self::Jobs | Self::Hoard => 6_000,
-            Self::Uploads => 15_000,
+            Self::Uploads | Self::Replaces => 15_000,
         })
     }
 
@@ -201,7 +204,8 @@ impl WorkloadPlan {
                 Activity::Cold if cluster.s3_features.empty_page_share > 0.0 => true,
                 Activity::Files | Activity::Trees => rng().random_bool(0.7),
                 // A surge may take the bandwidth that a small file's upload needs.
-                Activity::Uploads if surge.is_some() => false,
+                Activity::Uploads | Activity::Replaces if surge.is_some() => false,
+                Activity::Replaces if cluster.begins_with_oldest_version => false,
                 Activity::Hoard => cluster.limits.inline_bytes_max > 0 && rng().random(),
                 _ => rng().random_bool(share),
             };

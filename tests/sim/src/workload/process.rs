@@ -100,6 +100,7 @@ async fn repeat(client: Rc<Client>, activity: Activity) {
                 Activity::Appends => Box::pin(sharing::append_round(client)).await,
                 Activity::Jobs => Box::pin(temporary::job_round(client)).await,
                 Activity::Uploads => Box::pin(uploads::round(client)).await,
+                Activity::Replaces => Box::pin(uploads::replace_round(client)).await,
                 Activity::Conflicts => Box::pin(conflicts::round(client)).await,
                 Activity::Checkpoints => Box::pin(checkpoints::round(client, &mut series)).await,
                 Activity::Hoard => Box::pin(temporary::hoard_round(client, &mut hoard)).await,

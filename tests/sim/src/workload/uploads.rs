@@ -1,10 +1,11 @@
-//! Uploads: small files must reach the bucket while large ones are slow (R146).
+//! The bucket makes progress: small files reach it while large ones are slow (R146), and so does a
+//! file that is replaced again and again (R281).
 
 use super::client::Client;
 use super::files;
 use crate::os::{self, pick};
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
-use ebb_client::Result;
+use ebb_client::{FileReplaceCondition, Result};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use std::time::Duration;
 const LARGE_FILES: u32 = 6;
 /// Under mild faults, a small file is in the bucket this long after its flush is due.
 const SMALL_FILE_DELAY_MAX: Duration = Duration::from_secs(20);
+/// The same for a replaced file. It may wait for an upload that an earlier fault has slowed.
+const REPLACED_FILE_DELAY_MAX: Duration = Duration::from_secs(70);
 
 pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
     let (shared, began) = (&client.shared, os::now());
@@ -24,7 +27,9 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
         // Each file gets into a batch of its own.
         tokio::time::sleep(timings.idle_loop_interval()).await;
     }
-    let small = format!("{dir}/small");
+    // Beside the large files it would wait for them (R280).
+    client.mkdir(&format!("{dir}/other")).await?;
+    let small = format!("{dir}/other/small");
     files::create(client, &small, pick(&[100, 200_000])).await?;
     client.call("sync", client.fs.sync_queued_changes()).await?;
     let due = os::now() + Duration::from_millis(timings.flush_after_ms);
@@ -41,6 +46,27 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
     // The files go, so that the nodes don't fill up.
     for path in &large {
         files::unlink(client, path).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn replace_round(client: &Rc<Client>) -> Result<()> {
+    let (shared, began) = (&client.shared, os::now());
+    let flush_after = Duration::from_millis(shared.cluster.plan().timings.flush_after_ms);
+    let dir = format!("{}/replaces{}", client.home(pick(&client.tops())), shared.new_number());
+    client.mkdir(&dir).await?;
+    let (path, size) = (format!("{dir}/state"), pick(&[16, 2_000]));
+    // Such a file waits for other files, so a slow upload of those delays it.
+    while shared.cluster.has_only_mild_faults()
+        && !shared.cluster.s3().has_slow_requests()
+        && shared.cluster.buckets().get(&path).is_none()
+    {
+        if os::now() > began + flush_after + REPLACED_FILE_DELAY_MAX {
+            os::fail(format!("{path} is replaced since {began:.3?}, and is not in the bucket"));
+        }
+        let bytes = shared.ledger.new_content().bytes(0..size);
+        client.put(&path, bytes, FileReplaceCondition::Any).await?;
+        tokio::time::sleep(flush_after / 3).await;
     }
     Ok(())
 }

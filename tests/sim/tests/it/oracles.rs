@@ -163,6 +163,20 @@ fn a_small_file_that_waits_for_its_upload_is_found() {
     });
 }
 
+/// In protocol version 2, each new file of a name began to wait anew.
+#[test]
+fn a_replaced_file_that_never_reaches_the_bucket_is_found() {
+    expect_failing_run("is replaced since", || async {
+        let mut plan = ClusterPlan { begins_with_oldest_version: true, ..ClusterPlan::default() };
+        plan.timings.finish_upgrade_after_ms = 3_600_000;
+        let cluster = SimCluster::start(plan).await;
+        let clients = vec![ClientPlan::library(&[Activity::Replaces])];
+        let _workload =
+            Workload::start(&cluster, WorkloadPlan { clients, ..Default::default() }).await;
+        os::sleep(300 * SECOND).await;
+    });
+}
+
 #[test]
 fn a_node_that_loses_its_lease_without_a_fault_is_found() {
     expect_failing_run("has lost its lease", || async {

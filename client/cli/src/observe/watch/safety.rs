@@ -13,6 +13,8 @@ use serde::Serialize;
 
 /// Maximum number of S3 errors that are shown, the newest first.
 const SHOWN_S3_ERRORS_MAX: usize = 3;
+/// The status says how far the bucket is behind from this many ms on.
+const BEHIND_NOTE_AFTER_MS: u64 = 10_000;
 /// Maximum age in milliseconds of an S3 error that is still shown.
 const RECENT_S3_ERROR_WINDOW_MS: u64 = 3_600_000;
 
@@ -139,7 +141,14 @@ impl DataSafetyReport {
         let (mut notes, mut warnings): (Vec<_>, Vec<_>) =
             s.parsed_warnings().partition(is_permanent);
         notes.extend(describe_io_fallbacks(s));
+        let hidden = s.unstored.hidden_keys.describe();
+        notes.extend(hidden.map(|keys| Warning::other(format!("the bucket has {keys}"))));
         let order = &s.unstored.order;
+        notes.extend(
+            (order.behind_ms >= BEHIND_NOTE_AFTER_MS).then(|| {
+                Warning::other(format!("the bucket is {} s behind", order.behind_ms / 1000))
+            }),
+        );
         notes.extend(order.waits.iter().cloned().map(Warning::other));
         notes.extend(order.last_exception.iter().map(|last| {
             let count = order.exception_count;

@@ -117,6 +117,7 @@ fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
         Query::AnnounceClose,
         Query::Xattrs,
         Query::IsWriteThrough,
+        Query::HiddenKeys,
         Query::IsOpenForWriting,
         Query::BytesOnNodes,
         Query::Version,

@@ -33,12 +33,13 @@ fn a_new_file_is_flushed_while_renamed_files_wait_for_slow_heads() {
         let cluster = start_with_objects(plan, 100).await;
         let fs = connect(&cluster).await;
         fs.resolve(b"/d").await.expect("found");
+        fs.mkdir(InodeId::ROOT, b"other", 0o755, FileOwner::default()).await.expect("made");
         slow_down_heads(&cluster, 2 * SECOND);
         fs.rename(InodeId::ROOT, b"d", InodeId::ROOT, b"e", 0).await.expect("renamed");
         sleep(5 * SECOND).await;
-        fs.write_file(b"/small", b"x", 0o644, FileOwner::default()).await.expect("written");
+        fs.write_file(b"/other/small", b"x", 0o644, FileOwner::default()).await.expect("written");
         sleep(3 * SECOND).await;
-        assert!(cluster.s3().get("small").is_some());
+        assert!(cluster.s3().get("other/small").is_some());
         assert!(cluster.s3().get("e/99").is_none(), "the HEADs were not slow");
         cluster.s3().set_faults(S3Faults::default());
         sleep(20 * SECOND).await;

@@ -5,6 +5,7 @@ use super::rig::{
 };
 use crate::common::SECOND;
 use ebb_bucket::Operation::{Copy, Delete, DeleteMany, Head};
+use ebb_metaplane_protocol::AdminCall;
 use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::s3::{FaultKind, Object};
 use std::cell::Cell;
@@ -194,18 +195,23 @@ fn a_hard_link_blames_no_other_program_when_its_file_is_renamed() {
     run(async |rig| {
         rig.start(plan_with_flushes_after(200)).await;
         let m = rig.mount().await;
-        m.write("old", "text").await;
-        // In the same directory, the delete of the old key would wait for the link.
+        m.mkdir("dir").await;
+        m.write("dir/old", "text").await;
         m.mkdir("other").await;
         rig.flush().await;
         rig.choose_faults(|r| {
             only_if(r.operation == Copy && r.key == "other/link", FaultKind::Hold)
         });
-        m.fs.link(m.stat("old").await.inode, m.stat("other").await.inode, b"link")
+        m.fs.link(m.stat("dir/old").await.inode, m.stat("other").await.inode, b"link")
             .await
             .expect("linked");
-        m.rename("old", "new").await;
-        wait_for("the rename in the bucket", MINUTE, async || rig.s3.get("old").is_none()).await;
+        m.rename("dir/old", "dir/new").await;
+        wait_for("the rename in the bucket", MINUTE, async || {
+            // The delete of the old key would wait for the link.
+            rig.admin(AdminCall::SendDeletes(m.stat("dir").await.inode)).await;
+            rig.s3.get("dir/old").is_none()
+        })
+        .await;
         assert!(!rig.seen(Copy, "other/link").is_empty(), "the script has missed its case");
         rig.serve_all();
         wait_for("the link in the bucket", MINUTE, async || rig.has("other/link", "text")).await;

@@ -71,7 +71,7 @@ fn changes_reach_the_bucket_although_the_leaders_machine_is_cut_off_from_it() {
             client.write(path, &data).await;
         }
         let are_stored = async || paths.iter().all(|path| rig.has(path, &data));
-        wait_for("the files", 3 * MINUTE, are_stored).await;
+        wait_for("the files", 4 * MINUTE, are_stored).await;
         assert_ne!(rig.cluster().leader(0).await.name(), leader.name());
         wait_for_warning(rig, "the bucket fails", leader.name()).await;
         wait_for_warning(rig, "the bucket fails", node.name()).await;

@@ -13,6 +13,7 @@ mod client;
 mod costs;
 mod evictions;
 mod flushes;
+mod foreign_trees;
 mod growth;
 mod guest;
 mod half_full;

@@ -13,6 +13,36 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use std::time::Duration;
 use tokio::time::sleep;
 
+/// Hugging Face's Trainer removes the checkpoint with the oldest directory.
+#[test]
+fn a_directory_without_a_marker_has_the_time_of_its_first_key() {
+    for way in ["by name", "from the parent's listing", "after its own listing"] {
+        run(async move |rig| {
+            let keys = ["out/c-8/f", "out/c-9/below/f", "out/c-10/f"];
+            for key in keys {
+                rig.put(key, "1");
+                sleep(2 * SECOND).await;
+            }
+            rig.start(plan()).await;
+            let m = rig.library().await;
+            if way != "by name" {
+                m.names("out").await;
+            }
+            for (dir, key) in ["out/c-8", "out/c-9", "out/c-10"].into_iter().zip(keys).rev() {
+                if way == "after its own listing" {
+                    m.names(dir).await;
+                }
+                let written_s = rig.s3.get(key).expect("the object").last_modified_s;
+                assert_eq!(
+                    m.stat(dir).await.mtime.0 / 1_000_000_000,
+                    written_s as i64,
+                    "{dir}, {way}"
+                );
+            }
+        });
+    }
+}
+
 #[test]
 fn existing_objects_appear_lazily() {
     run(async |rig| {

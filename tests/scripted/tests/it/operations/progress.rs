@@ -109,7 +109,9 @@ fn a_flush_of_a_path_moves_the_objects_of_files_that_have_left_it() {
         rig.start(plan()).await;
         let m = rig.library().await;
         m.mkdir("other").await;
-        m.write_synced("other/unrelated", "text").await;
+        m.mkdir("volume").await;
+        rig.make_volume("volume").await;
+        m.write_synced("volume/unrelated", "text").await;
         m.write_synced("out/uploading", "text").await;
         rig.choose_faults(|r| only_if(r.key == "out/uploading", FaultKind::Delay { ms: 5_000 }));
         let inode = m.stat("out/uploading").await.inode;
@@ -122,6 +124,7 @@ fn a_flush_of_a_path_moves_the_objects_of_files_that_have_left_it() {
         let files = |dir| Vec::from_iter(rig.keys(dir).into_iter().filter(|k| !k.ends_with('/')));
         assert_eq!(files("out/"), ["out/1"]);
         assert_eq!(files("other/"), ["other/0", "other/dir/0", "other/dir/1", "other/uploading"]);
+        assert_eq!(files("volume/"), [""; 0]);
     });
 }
 

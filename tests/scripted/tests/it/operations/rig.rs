@@ -6,6 +6,7 @@ use bytes::Bytes;
 use ebb_bucket::{Operation, S3Capabilities};
 use ebb_client::InodeId;
 use ebb_metaplane_protocol::admin::FlushReport;
+use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_metaplane_protocol::warm::WarmProgress;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus};
 use ebb_sim::cluster::{ClusterPlan, Edit, SimCluster};
@@ -215,6 +216,13 @@ impl Rig {
 
     pub(super) async fn admin(&self, call: AdminCall) -> AdminReply {
         Box::pin(self.cluster().admin(call)).await.expect("the leader takes the call")
+    }
+
+    /// Makes the directory at `path` a volume without an owner or limits.
+    pub(super) async fn make_volume(&self, path: &str) {
+        let (path, limits) = (path.into(), Default::default());
+        self.admin(AdminCall::Change(UserTableChange::CreateVolume { path, owner: None, limits }))
+            .await;
     }
 
     pub(super) async fn status(&self) -> ClusterStatus {

@@ -1,5 +1,5 @@
 //! Requests that S3 holds don't hold back other files, deletes and renames (R146). The held
-//! requests are in a top-level directory of their own, because markers and deletes wait (R280).
+//! requests are in a volume of their own, because small files and deletes wait (R280).
 
 use super::client::Client;
 use super::rig::{
@@ -46,6 +46,7 @@ fn slow_uploads_hold_back_no_small_file_delete_or_rename() {
         m.write("old", "old").await;
         m.write("model", &model).await;
         m.mkdir("large").await;
+        rig.make_volume("large").await;
         rig.flush().await;
         rig.forget_requests();
         rig.choose_faults(|r| {
@@ -95,6 +96,8 @@ fn slow_copies_hold_back_no_small_file_delete_or_rename() {
         let m = rig.mount().await;
         m.write("gone", "x").await;
         m.write("old", "old").await;
+        m.stat("set").await;
+        rig.make_volume("set").await;
         rig.flush().await;
         rig.choose_faults(|r| {
             only_if(r.operation == UploadPartCopy && r.key.starts_with("set/"), FaultKind::Hold)
@@ -157,6 +160,8 @@ fn a_write_through_waits_for_no_other_file() {
             only_if(is_other && r.operation.is_mutation(), FaultKind::Hold)
         });
         m.unlink("gone").await;
+        let is_sent = async || !rig.seen(Delete, "gone").is_empty();
+        wait_for("the delete", MINUTE, is_sent).await;
         m.write("other/slow", "x").await;
         let changes = || {
             let all = rig.requests("").into_iter().filter(|r| r.operation.is_mutation());

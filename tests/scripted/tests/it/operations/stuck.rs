@@ -287,7 +287,8 @@ fn an_operator_drops_only_the_stuck_data_below_a_path() {
         for path in ["d/a/new", "d/b/other"] {
             m.write(path, &data).await;
         }
-        for number in 0..20 {
+        // Fewer small files would wait for each other.
+        for number in 0..40 {
             m.write(&format!("d/a/small-{number}"), [7; 100]).await;
         }
         let open = m.open_to_write("d/a/new").await;
@@ -299,7 +300,7 @@ fn an_operator_drops_only_the_stuck_data_below_a_path() {
         for yes in [false, true] {
             m.expect("d/a/old", &data).await;
             let report = drop_stuck_data(rig, dir, yes).await;
-            assert_eq!((report.done, report.reverted, report.lost), (yes, 1, 21), "{report:?}");
+            assert_eq!((report.done, report.reverted, report.lost), (yes, 1, 41), "{report:?}");
         }
         let other = rig.library().await;
         other.expect("d/a/old", "the old version").await;

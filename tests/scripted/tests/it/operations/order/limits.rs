@@ -4,13 +4,12 @@
 use super::super::client::Client;
 use super::super::rig::{MIB, MINUTE, Rig, only_if, random_bytes, run, run_for, wait_for};
 use super::{
-    METADATA, SHARD, STORE_TIME_MAX, Trainer, disturb, expect_order, finish, plan, start,
+    METADATA, SHARD, STORE_TIME_MAX, Trainer, beside, disturb, expect_order, finish, plan, start,
     wait_for_delete, wait_until_stored, write_and_rename,
 };
 use crate::common::SECOND;
-use ebb_bucket::Operation::{Copy, Put};
+use ebb_bucket::Operation::Put;
 use ebb_client::{FileOwner, FileReplaceCondition, PublishFileOptions};
-use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::os::now;
@@ -49,9 +48,7 @@ fn a_refused_file_holds_back_only_its_own_volume() {
         client.mkdir("other").await;
         for path in ["run/ada", "run/bob"] {
             client.mkdir(path).await;
-            let (path, owner, limits) = (path.into(), None, QuotaLimits::default());
-            rig.admin(AdminCall::Change(UserTableChange::CreateVolume { path, owner, limits }))
-                .await;
+            rig.make_volume(path).await;
         }
         client.write("run/ada/old", SHARD).await;
         rig.flush().await;
@@ -91,6 +88,35 @@ fn the_old_checkpoint_returns_if_the_node_with_the_new_one_is_given_up() {
             client.expect(&file.path, file.bytes()).await;
         }
     });
+}
+
+#[test]
+fn a_file_that_is_given_up_goes_back_to_the_object_at_its_key() {
+    for is_renamed_into_place in [true, false] {
+        run(async move |rig| {
+            let client = start(rig, plan()).await;
+            disturb(rig, "run/old", Denied);
+            if is_renamed_into_place {
+                write_and_rename(&client, "run/old", random_bytes(MIB)).await;
+            } else {
+                client.unlink("run/old").await;
+                client.write("run/old", random_bytes(MIB)).await;
+            }
+            client.disconnect().await;
+            let node = rig.status().await.map.nodes[0].id;
+            rig.cluster().nodes()[0].lose_power();
+            sleep(2 * STORE_TIME_MAX).await;
+            let reply = rig.admin(AdminCall::Abandon { node, yes: true }).await;
+            let AdminReply::Abandoned(report) = reply else { panic!("no report, but {reply:?}") };
+            assert_eq!((report.lost, report.reverted), (0, 1), "{report:?}");
+            rig.serve_all();
+            let client = rig.library().await;
+            client.rename("run/old", "run/kept").await;
+            client.expect("run/kept", SHARD).await;
+            wait_until_stored(rig, MINUTE).await;
+            assert!(rig.has("run/kept", SHARD));
+        });
+    }
 }
 
 /// No comparison with the bucket would ever show these names.
@@ -270,22 +296,14 @@ async fn make_temporary_files(client: &Client) {
     }
 }
 
-/// Runs `work` while the `programs` go on for ever.
-async fn beside(programs: impl Future, work: impl Future<Output = ()>) {
-    tokio::select! {
-        _ = programs => unreachable!("the programs have ended"),
-        () = work => {}
-    }
-}
-
 #[test]
-fn temporary_files_that_overlap_for_ever_delay_a_delete_for_a_minute() {
+fn temporary_files_that_overlap_for_ever_delay_no_delete() {
     run(async |rig| {
         let client = start(rig, plan()).await;
         beside(make_temporary_files(&client), async {
             sleep(3 * SECOND).await;
             client.unlink("run/old").await;
-            wait_for_delete(rig, "run/old", MINUTE + 2 * STORE_TIME_MAX).await;
+            wait_for_delete(rig, "run/old", STORE_TIME_MAX).await;
         })
         .await;
         finish(rig).await;
@@ -350,50 +368,6 @@ mod long {
         });
     }
 
-    /// The new `flag` needs the key of the old one, which waits for it, and can't be copied away.
-    #[test]
-    fn a_full_bucket_gets_its_deletes_although_a_waiting_file_occupies_a_key() {
-        run_for(HOUR, async |rig| {
-            let client = start(rig, plan()).await;
-            client.write("run/flag", "tiny").await;
-            rig.flush().await;
-            let s3 = rig.s3.clone();
-            rig.choose_faults(move |request| {
-                let is_file = request.key.starts_with("run/") || request.key.contains("/tmp/");
-                let needs_space = is_file && matches!(request.operation, Put | Copy);
-                only_if(needs_space && s3.get("run/old").is_some(), Denied)
-            });
-            client.rename("run/flag", "run/former").await;
-            client.write("run/flag", METADATA).await;
-            client.unlink("run/old").await;
-            wait_for_delete(rig, "run/old", 35 * MINUTE).await;
-            rig.flush().await;
-            assert!(rig.has("run/former", "tiny") && rig.has("run/flag", METADATA));
-        });
-    }
-
-    #[test]
-    fn a_full_bucket_gets_the_deletes_that_it_needs_after_ten_minutes() {
-        run_for(HOUR, async |rig| {
-            let mut trainer = Trainer::start(rig, plan()).await;
-            let s3 = rig.s3.clone();
-            rig.choose_faults(move |request| {
-                let needs_space = request.operation == Put && request.key.starts_with("run/");
-                only_if(needs_space && s3.get("run/0/shard-0").is_some(), Denied)
-            });
-            trainer.save().await;
-            sleep(9 * MINUTE).await;
-            trainer.expect_order(rig);
-            expect_cause(rig, "/run/1/shard").await;
-            wait_for_delete(rig, "run/0/shard-0", 25 * MINUTE).await;
-            assert!(rig.status().await.unstored.order.exception_count > 0, "it isn't counted");
-            sleep(6 * MINUTE).await;
-            assert!(rig.s3.get("run/1/shard-0").is_some(), "the new checkpoint isn't stored");
-            rig.flush().await;
-            trainer.expect_only_newest(rig);
-        });
-    }
-
     /// The index changes more often than a horizon ends, so a faster program would wait no longer.
     #[test]
     fn an_index_that_is_rewritten_for_ever_arrives_and_so_does_a_delete() {
@@ -422,10 +396,10 @@ mod long {
         });
     }
 
-    /// Each upload of the index ends after the file was replaced again, so none counts as stored.
+    /// Each upload of the index ends after the file was replaced again.
     #[test]
-    fn an_index_that_s3_can_not_follow_delays_a_delete_for_ten_minutes() {
-        run_for(HOUR, async |rig| {
+    fn an_index_that_s3_can_not_follow_delays_a_delete_by_two_uploads() {
+        run(async |rig| {
             let client = start(rig, plan()).await;
             disturb(rig, "index", Delay { ms: 3_000 });
             let rewrite_index = async {
@@ -437,12 +411,9 @@ mod long {
             beside(rewrite_index, async {
                 sleep(3 * SECOND).await;
                 client.unlink("run/old").await;
-                sleep(9 * MINUTE).await;
-                assert!(rig.s3.get("run/old").is_some(), "the order has given way too early");
-                expect_cause(rig, "/run/index").await;
-                wait_for_delete(rig, "run/old", 2 * MINUTE).await;
+                wait_for_delete(rig, "run/old", STORE_TIME_MAX + 6 * SECOND).await;
                 assert!(rig.has("run/index", METADATA), "the index has never arrived");
-                assert!(rig.status().await.unstored.order.exception_count > 0, "it isn't counted");
+                assert_eq!(rig.status().await.unstored.order.last_exception, None);
             })
             .await;
         });

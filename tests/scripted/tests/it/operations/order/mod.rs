@@ -1,13 +1,17 @@
 //! The order in which changes reach the bucket: new files, then files that are renamed into place
-//! or replace others, then tiny files, then deletes (SEMANTICS.md).
+//! or replace others, then tiny files, then deletes. A small file also follows the earlier ones
+//! of its directory (TRAIN.md).
 //!
 //! A test has S3 hold or refuse one upload, and checks the bucket's history afterwards: single
 //! changes with [`expect_order`], and whole checkpoints with a [`Trainer`].
 
+mod closes;
 mod costs;
 mod limits;
 mod names;
+mod progress;
 mod ranks;
+mod refusals;
 
 use super::client::Client;
 use super::rig::{MINUTE, Rig, only_if, plan_with_flushes_after, wait_for};
@@ -52,6 +56,14 @@ async fn write_and_rename(client: &Client, path: &str, data: impl AsRef<[u8]>) {
     client.rename(&temporary, path).await;
 }
 
+/// Runs `work` while the `programs` go on for ever.
+async fn beside(programs: impl Future, work: impl Future<Output = ()>) {
+    tokio::select! {
+        _ = programs => unreachable!("the programs have ended"),
+        () = work => {}
+    }
+}
+
 /// Waits until the cluster has no change left for the bucket.
 async fn wait_until_stored(rig: &Rig, limit: Duration) {
     wait_for("all changes in the bucket", limit, async || {
@@ -83,40 +95,59 @@ fn expect_order(rig: &Rig, since: Duration, wanted: &[&str]) {
     assert_eq!(seen, wanted, "the order of the bucket's changes");
 }
 
-/// Saves checkpoints in `run` as torch.distributed.checkpoint does, and keeps only the newest.
+/// Saves checkpoints, and keeps only the newest.
 struct Trainer {
     client: Client,
+    /// The path of the checkpoints' directory, with a slash. It is empty for the root.
+    top: &'static str,
+    /// Whether the last file is renamed into place, as in torch.distributed.checkpoint.
+    renames_marker: bool,
     checkpoints: Vec<Checkpoint>,
 }
 
 impl Trainer {
     /// Starts a cluster whose bucket has the checkpoint `run/0`.
     async fn start(rig: &Rig, plan: ClusterPlan) -> Self {
+        Self::start_in(rig, plan, "run/", true).await
+    }
+
+    async fn start_in(
+        rig: &Rig,
+        plan: ClusterPlan,
+        top: &'static str,
+        renames_marker: bool,
+    ) -> Self {
         rig.start(plan).await;
-        let mut trainer = Self { client: rig.mount().await, checkpoints: Vec::new() };
-        trainer.client.mkdir("run").await;
+        let client = rig.mount().await;
+        if let Some(dir) = top.strip_suffix('/') {
+            client.mkdir(dir).await;
+        }
+        let mut trainer = Self { client, top, renames_marker, checkpoints: Vec::new() };
         trainer.save().await;
         rig.flush().await;
         trainer
     }
 
     async fn save(&mut self) {
-        let (client, step) = (&self.client, self.checkpoints.len());
+        let (client, top, step) = (&self.client, self.top, self.checkpoints.len());
         let file = |name: &str, size: usize| SavedFile {
-            path: format!("run/{step}/{name}"),
+            path: format!("{top}{step}/{name}"),
             content: Content::new(step as u32 + 1),
             size: size as u64,
         };
         let files = vec![file("shard-0", SHARD.len()), file("shard-1", SHARD.len())];
         let marker = file(".metadata", METADATA.len());
-        client.mkdir(&format!("run/{step}")).await;
+        client.mkdir(&format!("{top}{step}")).await;
         for file in &files {
             client.write_synced(&file.path, file.bytes()).await;
         }
-        write_and_rename(client, &marker.path, marker.bytes()).await;
+        match self.renames_marker {
+            true => write_and_rename(client, &marker.path, marker.bytes()).await,
+            false => client.write(&marker.path, marker.bytes()).await,
+        }
         if let Some(older) = self.checkpoints.last_mut() {
             older.removed_at = Some(now());
-            client.remove_tree(&format!("run/{}", step - 1)).await;
+            client.remove_tree(&format!("{top}{}", step - 1)).await;
         }
         client.sync().await;
         self.checkpoints.push(Checkpoint { files, marker: Some(marker), ..Checkpoint::default() });
@@ -128,12 +159,12 @@ impl Trainer {
         assert!(checked.unwrap_or_else(|why| panic!("{why}")) > 0, "no checkpoint was whole");
     }
 
-    /// Checks that the bucket has the newest checkpoint, and no other file in `run`.
+    /// Checks that the bucket has the newest checkpoint, and no other one.
     fn expect_only_newest(&self, rig: &Rig) {
         let newest = self.checkpoints.last().expect("a checkpoint");
         let files = Vec::from_iter(newest.files.iter().chain(&newest.marker));
-        let mut keys = rig.keys("run/");
-        keys.retain(|key| !key.ends_with('/'));
+        let mut keys = rig.keys(self.top);
+        keys.retain(|key| !key.ends_with('/') && !key.ends_with("log"));
         assert_eq!(keys.len(), files.len(), "{keys:?}");
         assert!(files.iter().all(|file| rig.has(&file.path, file.bytes())), "{keys:?}");
     }

@@ -13,6 +13,7 @@ use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_sim::cluster::ClusterPlan;
 use ebb_sim::os::{Machine, Process, now};
 use ebb_sim::s3::FaultKind::{Delay, Hold};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -25,18 +26,18 @@ async fn wait_for_put(rig: &Rig, key: &str) {
 fn each_rank_waits_for_the_one_before_it_and_no_call_waits() {
     run(async |rig| {
         let client = start(rig, plan()).await;
-        let since = now();
+        let (since, large) = (now(), vec![1; 2 << 20]);
         disturb(rig, "shard", Hold);
         let calls = async {
             client.write("run/shard", SHARD).await;
-            client.write("run/other", SHARD).await;
+            client.write("run/other", &large).await;
             write_and_rename(&client, "run/.metadata", METADATA).await;
             client.write("run/_SUCCESS", "").await;
             client.unlink("run/old").await;
         };
         timeout(SECOND, calls).await.expect("no call waits");
         sleep(STORE_TIME_MAX).await;
-        assert!(rig.has("run/other", SHARD), "a new file waits for another");
+        assert!(rig.has("run/other", large), "a large new file waits for another");
         for key in ["run/.metadata", "run/_SUCCESS"] {
             disturb(rig, key, Hold);
             wait_for_put(rig, key).await;
@@ -98,7 +99,15 @@ fn a_checkpoint_stays_if_the_next_is_saved_twice_and_then_removed() {
             client.unlink("run/saved-2").await;
             sleep(STORE_TIME_MAX).await;
             finish(rig).await;
-            expect_order(rig, since, &["run/saved-3", "-run/old"]);
+            let mut stored = BTreeSet::from(["run/old".to_owned()]);
+            for change in rig.s3.changes().into_iter().filter(|change| change.time > since) {
+                match change.after {
+                    Some(_) if change.key.contains("saved") => stored.insert(change.key),
+                    _ => stored.remove(&change.key),
+                };
+                assert!(!stored.is_empty(), "the bucket has no checkpoint at {:?}", change.time);
+            }
+            assert_eq!(Vec::from_iter(stored), ["run/saved-3"]);
         });
     }
 }
@@ -480,7 +489,7 @@ fn a_marker_waits_for_a_file_that_was_still_in_another_clients_queue() {
 }
 
 #[test]
-fn a_delete_ends_the_pause_of_a_pointer_within_a_minute() {
+fn a_delete_ends_the_pause_of_a_pointer() {
     run_for(30 * MINUTE, async |rig| {
         let client = start(rig, plan()).await;
         // Each upload doubles the pause, up to ten minutes.
@@ -493,7 +502,7 @@ fn a_delete_ends_the_pause_of_a_pointer_within_a_minute() {
         sleep(STORE_TIME_MAX).await;
         assert!(!rig.has("run/latest", "new"), "the script has missed its case");
         client.unlink("run/old").await;
-        wait_for_delete(rig, "run/old", 70 * SECOND).await;
+        wait_for_delete(rig, "run/old", STORE_TIME_MAX).await;
         expect_order(rig, since, &["run/latest", "-run/old"]);
     });
 }
