@@ -2,7 +2,7 @@
 #   docker build -f deploy/Dockerfile -t ebbtide:0.3.0 .
 FROM golang:1.26 AS go
 
-FROM rust:1.95 AS build
+FROM rust:1.100 AS build
 COPY --from=go /usr/local/go /usr/local/go
 ENV PATH=/usr/local/go/bin:$PATH
 WORKDIR /ebbtide

@@ -26,7 +26,7 @@ jobs:
     timeout-minutes: 120
     container:
       # Debian 12, whose packages the scripts install.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests need FUSE, io_uring and network namespaces, and a real file system for their disks.
       options: --privileged --init --shm-size 4g --volume /var/tmp
     steps:

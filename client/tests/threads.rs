@@ -7,7 +7,7 @@ use ebb_client::{
 use ebbtide::{Config, ErrorKind, JobHints, WriteOptions};
 use futures::FutureExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

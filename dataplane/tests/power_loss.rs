@@ -10,7 +10,7 @@ use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::io::IoSetting;
 use ebb_dataplane_protocol::*;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -86,11 +86,16 @@ need_rust() {
     fail "Rust $want or newer is needed, this is $have: rustup update stable"
 }
 
-# need_venv   makes a virtual environment of Python below target/
+# need_venv   makes a virtual environment of Python below target/. If the machine's Python is older
+# than .python-version, it comes from conda-forge. Without micromamba, the old one has to do.
+ebb_python_version=$(cat "$ebb_root/.python-version")
 need_venv() {
-  local py=/usr/bin/python3
-  [ -x "$py" ] || py=$(command -v python3)
   [ -x "$ebb_tools/venv/bin/pip" ] && return 0
+  local py=python3
+  if ! python3 -c "import sys; sys.exit(sys.version_info < (${ebb_python_version/./, }))"; then
+    need_conda "python$ebb_python_version:python=$ebb_python_version"
+    py=$(command -v "python$ebb_python_version" || echo python3)
+  fi
   "$py" -c 'import ensurepip' 2>/dev/null || need_debian no-such-program:python3-venv
   mkdir -p "$ebb_tools"
   "$py" -m venv "$ebb_tools/venv"
@@ -218,7 +223,7 @@ need_emulators() {
   need_python google-cloud-storage || echo "Google's Python client is not installed"
   need_python azure-storage-blob || echo "Azure's Python client is not installed"
   need_fake_gcs_server || echo "fake-gcs-server is not installed: that needs Go, and its registry"
-  need_azurite || echo "Azurite is not installed: that needs Node.js 20 with npm, and its registry"
+  need_azurite || echo "Azurite is not installed: that needs Node.js 26 with npm, and its registry"
 }
 
 # These two run to the left of `||`, where `set -e` has no effect.
@@ -233,11 +238,10 @@ need_fake_gcs_server() {
 need_azurite() {
   command -v azurite-blob >/dev/null && return 0
   local path=$PATH own=$ebb_tools/conda/nodejs
-  # Azurite asks for Node.js 22, but the tests pass with 20.
-  if ! { command -v npm && node -e 'process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)'; } >/dev/null 2>&1; then
+  if ! { command -v npm && node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)'; } >/dev/null 2>&1; then
     command -v micromamba >/dev/null || return 1
     say "installing nodejs (conda-forge)"
-    [ -x "$own/bin/npm" ] || micromamba create -y -q -p "$own" -c conda-forge 'nodejs>=22' >/dev/null || return 1
+    [ -x "$own/bin/npm" ] || micromamba create -y -q -p "$own" -c conda-forge 'nodejs>=26' >/dev/null || return 1
     path=$own/bin:$PATH
   fi
   say "installing Azurite (npm)"

@@ -1,4 +1,4 @@
-"""Saves and loads checkpoints with a real library, for checkpoints.py.
+"""Saves and loads checkpoints with a real library, for checkpoints.py and bucket_states.py.
 
     checkpoint_writer.py LIBRARY
 
@@ -146,12 +146,7 @@ class HuggingFaceTrainer:
         # The test has copied this module from docs/use/TRAIN.md.
         from resume import last_whole_checkpoint
 
-        try:
-            checkpoint = last_whole_checkpoint(directory)
-        except RuntimeError:
-            # No directory is whole.
-            return
-        if checkpoint:
+        if checkpoint := last_whole_checkpoint(directory):
             if Path(checkpoint) != newest(directory.glob("checkpoint-*")):
                 report("skipped")
             with reporting_failure(checkpoint):
@@ -203,6 +198,37 @@ class Lightning:
                 self.run(directory, checkpoint)
 
 
+class Orbax:
+    """CheckpointManager writes a temporary directory, renames it, and removes the previous one."""
+
+    def manager(self, directory):
+        import orbax.checkpoint as ocp
+
+        options = ocp.CheckpointManagerOptions(max_to_keep=1)
+        return ocp, ocp.CheckpointManager(directory, options=options)
+
+    def report_state(self, event, step, state):
+        report(event, step=step, checksum=hashlib.sha256(state["weights"].tobytes()).hexdigest())
+
+    def train(self, directory):
+        import numpy
+
+        ocp, manager = self.manager(directory)
+        with manager:
+            for step in itertools.count(1):
+                state = {"weights": numpy.random.default_rng(step).random((800, 800))}
+                self.report_state("saving", step, state)
+                manager.save(step, args=ocp.args.StandardSave(state))
+                manager.wait_until_finished()
+                wait_for_next_step()
+
+    def load(self, directory):
+        _, manager = self.manager(directory)
+        with manager:
+            step = manager.latest_step()
+            self.report_state("loaded", step, manager.restore(step))
+
+
 class Spark:
     """Each job writes two files, renames them into its directory, and then makes `_SUCCESS`. No
     output is removed, so each `_SUCCESS` must have its files."""
@@ -248,6 +274,7 @@ LIBRARIES = {
     "dcp": DistributedCheckpoint,
     "trainer": HuggingFaceTrainer,
     "lightning": Lightning,
+    "orbax": Orbax,
     "spark": Spark,
 }
 
@@ -278,8 +305,8 @@ def main():
             # The line was meant for a training that has failed.
             continue
         # PyTorch may abort its process when a write fails, so it runs in a child. Only the first
-        # use of each command runs here, to import all that it needs.
-        if isinstance(library, Spark) or command not in has_imported:
+        # use of each command runs here, to import all that it needs. The others have threads.
+        if isinstance(library, (Orbax, Spark)) or command not in has_imported:
             has_imported.add(command)
             run(library, command, directory)
         elif child := os.fork():

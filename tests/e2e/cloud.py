@@ -15,6 +15,8 @@ import struct
 import subprocess
 import time
 
+import linux
+
 INIT, GETATTR, OPEN, READ, WRITE, FSYNC, FORGET, INTERRUPT = 26, 3, 14, 15, 16, 20, 2, 36
 
 
@@ -68,7 +70,7 @@ def disk(base, seconds):
     file.touch()
     top.mkdir()
     with contextlib.ExitStack() as stack:
-        device, image = os.open("/dev/fuse", os.O_RDWR), os.memfd_create("disk")
+        device, image = os.open("/dev/fuse", os.O_RDWR), linux.memfd_create("disk")
         os.ftruncate(image, 16 << 30)
         options = f"fd={device},rootmode=100000,user_id=0,group_id=0".encode()
         if ctypes.CDLL(None).mount(b"slow", bytes(file), b"fuse", 0, options):

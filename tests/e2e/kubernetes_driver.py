@@ -19,6 +19,7 @@ from pathlib import Path
 
 import harness
 import kube
+import linux
 from harness import HANG_SECONDS, Skipped, calls_begun, check, cluster, wait_for
 
 MIB = 1 << 20
@@ -338,7 +339,7 @@ def test_a_hostile_mounter_gets_no_file_of_another_user_registered():
             link = listener.accept()[0]
             spec = dict.fromkeys(("id", "name", "cluster", "token", "options"), "m")
             send(link, {"Hello": SECRET})
-            send(link, {"Mount": spec}, server.device, os.memfd_create("journal"))
+            send(link, {"Mount": spec}, server.device, linux.memfd_create("journal"))
             # The user who counts is the mounter's, not this socket's.
             registrar = listen("registrar", 0)
             send(link, "Listed", registrar.fileno())

@@ -13,6 +13,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import linux
 from guest import errno_of
 from harness import (
     alone,
@@ -298,7 +299,7 @@ def write_anew(path):
 def start_of_mapping(mapped):
     """The first four bytes, or None while the reader's mount still sees the file truncated. The
     kernel copies them, so that the test gets EFAULT then, and not SIGBUS."""
-    with open(os.memfd_create("start"), "r+b", buffering=0) as copy:
+    with open(linux.memfd_create("start"), "r+b", buffering=0) as copy:
         try:
             os.pwrite(copy.fileno(), memoryview(mapped)[:4], 0)
         except OSError as e:

@@ -11,6 +11,7 @@ import threading
 import zlib
 from pathlib import Path
 
+import linux
 from harness import (
     Skipped,
     check,
@@ -71,7 +72,7 @@ def test_a_model_is_read_ahead_whole_and_then_its_next_shard():
             check(HEADER[:8] + file.read() == shards[first], "its bytes")
         sent = fetched(c, shards)
         check(sent == {key: len(shards[key]) for key in (first, second)}, f"S3 has sent {sent}")
-        scratch = os.memfd_create("scratch")
+        scratch = linux.memfd_create("scratch")
         leaps = [(n * 29 % 70) * MIB + 5 for n in range(1, 13)]
         with open(m / "m/table", "rb", 0) as file:
             for at in leaps:

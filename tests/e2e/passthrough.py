@@ -17,6 +17,7 @@ import time
 from pathlib import Path
 
 import harness
+import linux
 from bad_input import refused
 from full import small_disk
 from harness import (
@@ -141,14 +142,14 @@ def device_of(m):
     """A copy of the mount's descriptor of /dev/fuse."""
     pid = supervisor_of(m)
     fd = next(fd for fd in Path(f"/proc/{pid}/fd").iterdir() if os.readlink(fd) == "/dev/fuse")
-    with open(os.pidfd_open(pid), "rb", 0) as process:
+    with open(linux.pidfd_open(pid), "rb", 0) as process:
         copy = libc.syscall(SYS_PIDFD_GETFD, process.fileno(), int(fd.name), 0)
     with open(copy, "rb", 0) as device:
         yield device
 
 
 def register(device):
-    with open(os.memfd_create("test"), "rb", 0) as file:
+    with open(linux.memfd_create("test"), "rb", 0) as file:
         return fcntl.ioctl(device, BACKING_OPEN, bytearray(struct.pack("iIQ", file.fileno(), 0, 0)))
 
 
@@ -552,7 +553,7 @@ def test_with_a_cache_on_overlayfs_a_mount_works_and_one_line_says_why():
 def passed_device(c):
     """Mounts /dev/fuse. Yields the mount, and a function that replaces its server."""
     (m := c.dir.parent / "passed").mkdir()
-    device, journal = os.open("/dev/fuse", os.O_RDWR), os.memfd_create("journal")
+    device, journal = os.open("/dev/fuse", os.O_RDWR), linux.memfd_create("journal")
     text = f"fd={device},rootmode=40000,user_id=0,group_id=0,default_permissions"
     check(libc.mount(b"ebb", bytes(m), b"fuse.ebb", 0, text.encode()) == 0, "mount")
     c.mounts.append(m)

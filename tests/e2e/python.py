@@ -351,7 +351,7 @@ def test_a_wheel_works_in_a_new_environment_without_rust():
         raise Skipped("needs the wheel that `scripts/test all` builds")
     with cluster(start=False, nodes=1) as c:
         home = c.dir.parent
-        check(re.search(r"-cp311-abi3-", wheel.name), f"one wheel for 3.11 and later: {wheel.name}")
+        check(re.search(r"-cp314-abi3-", wheel.name), f"one wheel for 3.14 and later: {wheel.name}")
         run(c, "-m", "venv", home / "new")
         new = {"python": home / "new/bin/python", "PATH": str(home / "new/bin")}
         run(c, "-m", "pip", "install", "-q", "--no-index", "-f", wheels, "ebbtide", **new)

@@ -117,6 +117,7 @@ MODULES = [
     "open_races",
     "disaster",
     "checkpoints",
+    "bucket_states",
     "lost_nodes",
     "replicas",
     "zones",

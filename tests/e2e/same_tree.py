@@ -6,8 +6,7 @@ from harness import check, cluster, wait_for
 
 
 def begin_again(c, **up):
-    c.down()
-    c.up(**up)
+    c.forget_all_but_the_bucket(**up)
     return c.mount()
 
 
@@ -29,7 +28,7 @@ def test_the_root_keeps_its_owner_mode_and_attributes():
 def test_the_first_use_of_any_name_finds_all_hard_links():
     with cluster(s3="any") as c:
         m = c.mount()
-        for group in "abcd":
+        for group in "abcde":
             names = [m / group / d / "file" for d in ("one", "two/below", "three")]
             for name in names:
                 name.parent.mkdir(parents=True)
@@ -41,11 +40,13 @@ def test_the_first_use_of_any_name_finds_all_hard_links():
         check((m / "b/one/file").stat().st_nlink == 3, "the first stat counts all names")
         os.rename(m / "b/three/file", m / "b/three/moved")
         os.rename(m / "c/two", m / "c/moved")
+        os.link(m / "e/one/file", m / "e/fourth")
         # This cluster never looks at `d`, and must keep its names in the list.
         m = begin_again(c)
         for name in ("a/two/below/file", "b/three/moved", "c/moved/below/file", "d/three/file"):
             count = (m / name).stat().st_nlink
             check(count == 3, f"{name} has {count} of its 3 names")
+        check((m / "e/fourth").stat().st_nlink == 4, "a later name belongs to the others")
         check((m / "a/one/file").read_text() == "new", "a write has reached each name")
 
 

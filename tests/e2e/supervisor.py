@@ -21,6 +21,7 @@ import time
 from pathlib import Path
 
 import harness
+import linux
 import supervisor_work
 from bad_input import refused
 from harness import (
@@ -557,7 +558,7 @@ def test_a_passed_descriptor_is_served_by_one_command_after_another():
     with cluster(nodes=1) as c, contextlib.ExitStack() as stack:
         m = c.dir.parent / "m"
         m.mkdir()
-        device, journal = os.open("/dev/fuse", os.O_RDWR), os.memfd_create("journal")
+        device, journal = os.open("/dev/fuse", os.O_RDWR), linux.memfd_create("journal")
         for fd in (device, journal):
             stack.callback(os.close, fd)
 

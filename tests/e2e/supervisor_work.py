@@ -12,6 +12,8 @@ import sqlite3
 import subprocess
 import sys
 
+import linux
+
 PAGE, PAGES = 4096, 2048
 
 
@@ -46,7 +48,9 @@ def appends(rounds, rng):
     fd = os.open("log", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     for n in rounds:
         line = b"%d %d %s\n" % (os.getpid(), n, b"x" * rng.choice([1, 100, 3_000]))
-        os.pwritev(fd, [line], -1, os.RWF_DSYNC if rng.random() < 0.05 else 0)
+        linux.pwrite_with_flags(
+            fd, bytearray(line), -1, linux.RWF_DSYNC if rng.random() < 0.05 else 0
+        )
         if rng.random() < 0.02:
             os.fsync(fd)
     os.close(fd)

@@ -15,6 +15,7 @@ import threading
 import time
 from os import O_APPEND, O_DIRECT, O_DSYNC, O_SYNC, O_WRONLY
 
+import linux
 from harness import check, cluster, kill_mount, slow, wait_for
 from supervisor import replace_server
 from through import make_through
@@ -44,7 +45,7 @@ class Record:
 
 def write(flags=0):
     return lambda r: r.in_steps(
-        lambda start, at, size: os.pwritev(r.fd, [SOURCE[start:][:size]], at, flags)
+        lambda start, at, size: linux.pwrite_with_flags(r.fd, SOURCE[start:][:size], at, flags)
     )
 
 
@@ -87,7 +88,7 @@ def msync(r):
 
 
 def copy_file_range(r):
-    r.in_steps(lambda start, at, size: os.copy_file_range(r.source, r.fd, size, start, at))
+    r.in_steps(lambda start, at, size: linux.copy_file_range(r.source, r.fd, size, start, at))
 
 
 def sendfile(r):
@@ -128,15 +129,15 @@ WAYS = {
     "fsync-as-reader": (0, write(), fsync_as_reader),
     "O_SYNC": (O_SYNC, write()),
     "O_DSYNC": (O_DSYNC, write()),
-    "RWF_SYNC": (0, write(os.RWF_SYNC)),
-    "RWF_DSYNC": (0, write(os.RWF_DSYNC)),
+    "RWF_SYNC": (0, write(linux.RWF_SYNC)),
+    "RWF_DSYNC": (0, write(linux.RWF_DSYNC)),
     "write-only-O_DSYNC": (O_WRONLY | O_DSYNC, write()),
     "append-fsync": (O_APPEND, write(), fsync),
     "append-O_SYNC": (O_APPEND | O_SYNC, write()),
     "append-O_DSYNC": (O_APPEND | O_DSYNC, write()),
-    "append-RWF_SYNC": (O_APPEND, write(os.RWF_SYNC)),
-    "append-RWF_DSYNC": (O_APPEND, write(os.RWF_DSYNC)),
-    "RWF_APPEND-O_DSYNC": (O_DSYNC, write(os.RWF_APPEND)),
+    "append-RWF_SYNC": (O_APPEND, write(linux.RWF_SYNC)),
+    "append-RWF_DSYNC": (O_APPEND, write(linux.RWF_DSYNC)),
+    "RWF_APPEND-O_DSYNC": (O_DSYNC, write(linux.RWF_APPEND)),
     "fcntl-adds-append": (O_DSYNC, set_flags(O_APPEND), write()),
     "fcntl-removes-append": (O_APPEND | O_DSYNC, set_flags(0), write()),
     "fcntl-adds-direct": (O_DSYNC, set_flags(O_DIRECT), write()),

@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 import harness
+import linux
 import supervisor_work
 from harness import (
     HANG_SECONDS,
@@ -97,7 +98,7 @@ def test_sigusr1_ends_the_command_of_a_passed_descriptor_and_fails_no_call():
     with cluster_without_resend() as c, contextlib.ExitStack() as stack:
         m = c.dir.parent / "m"
         m.mkdir()
-        fds = os.open("/dev/fuse", os.O_RDWR), os.memfd_create("journal")
+        fds = os.open("/dev/fuse", os.O_RDWR), linux.memfd_create("journal")
         for fd in fds:
             stack.callback(os.close, fd)
         options = f"fd={fds[0]},rootmode=40000,user_id=0,group_id=0,default_permissions"

@@ -5,7 +5,7 @@ use crate::nodes::{home_node_id, possible_fuse_node_ids};
 use ebb_client::{Attr, FileHandle, FileKind, InodeId, UnixNanos};
 use ebb_dataplane_protocol::{Incarnation, Lineage};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -318,7 +318,7 @@ impl MountState {
         // new `FilePageCachePreload` under the same lock. So an open for writing that comes after
         // the check is sure to find the `FilePageCachePreload`, and stops it.
         if !reader.is_same_size_without_local_writer(size)
-            || self.preloader.active_preload_bytes.fetch_update(SeqCst, SeqCst, fits).is_err()
+            || self.preloader.active_preload_bytes.try_update(SeqCst, SeqCst, fits).is_err()
         {
             return;
         }

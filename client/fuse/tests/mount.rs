@@ -212,7 +212,7 @@ fn attributes(m: &Path) {
 
 /// Random reads and writes of one open file, compared with a file on the local disk.
 fn random_io(m: &Path, local: &Path) {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     for seed in 0..3u64 {
         let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
         let open = |p: PathBuf| {

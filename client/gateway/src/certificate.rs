@@ -37,7 +37,9 @@ fn parse_tls_config(
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
     let chain = chain.map_err(|e| format!("certificate_file: {e}"))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|e| format!("private_key_file: {e}"))?;
-    ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    #[expect(deprecated, reason = "the AWS SDK and the signatures use ring, too")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
         .map(Arc::new)

@@ -350,6 +350,9 @@ impl HttpFrontend {
         let mut config = S3Config::default();
         config.xml_max_body_size = XML_BODY_BYTES_MAX;
         config.normalize_forward_slash_path = false;
+        // boto3 presigns URLs with version 2 by default.
+        config.enable_sig_v2 = true;
+        config.put_object_max_size = None;
         let mut builder = S3ServiceBuilder::new(S3OperationDispatcher(Arc::clone(&gateway)));
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
         builder.set_host(VirtualHostDomain(domain));
@@ -474,7 +477,7 @@ impl HttpFrontend {
 }
 
 fn error_response(error: S3Error) -> Result<HttpResponse, HttpError> {
-    error.to_http_response().map_err(|e| HttpError::new(Box::new(e)))
+    error.to_http_response().map_err(|e| HttpError::from_std_error(Box::new(e)))
 }
 
 /// Adds a request id to a reply: as a header, and in the XML of an error.

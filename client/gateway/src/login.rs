@@ -49,6 +49,7 @@ async fn post_assume_role_request(url: &str, jwt: &str) -> Result<Bytes, BoxedEr
     }
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    #[expect(deprecated, reason = "the AWS SDK and the signatures use ring, too")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?

@@ -46,7 +46,7 @@ impl S3 for S3OperationDispatcher {
             };
             handler.put_dir_marker(&path, &WritePreconditions::default()).await?;
         }
-        Ok(S3Response::new(CreateBucketOutput { location }))
+        Ok(S3Response::new(CreateBucketOutput { location, ..Default::default() }))
     }
 
     async fn head_bucket(&self, request: S3Request<HeadBucketInput>) -> Reply<HeadBucketOutput> {

@@ -331,7 +331,7 @@ mod tests {
             (PartLocationAllocator::default(), Vec::<(PartLocation, u64)>::new());
         for n in 0..400u64 {
             let (number, length) = ((n * 7 % 23 + 1) as u16, n * 13 % 11 + 1);
-            let place = allocator.assign_file_and_offset(number, length, Some(8).filter(|_| n > 2));
+            let place = allocator.assign_file_and_offset(number, length, (n > 2).then_some(8));
             for (other, size) in given.iter().filter(|(other, _)| {
                 other.is_in_misplaced_parts_file == place.is_in_misplaced_parts_file
             }) {

@@ -2,17 +2,9 @@
 
 import os
 import pathlib
+from collections.abc import Buffer as Buffer
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
-
-if TYPE_CHECKING:
-    import numpy.typing
-    from _typeshed import ReadableBuffer
-
-    # Before Python 3.12, type checkers don't know that an array is a buffer.
-    Buffer: TypeAlias = ReadableBuffer | numpy.typing.NDArray[Any]
-else:
-    Buffer = Any
+from typing import Literal, NamedTuple, TypeAlias
 
 Path: TypeAlias = str | os.PathLike[str]
 

@@ -147,7 +147,7 @@ impl MemoryBudget {
     /// fit.
     pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
         self.used_bytes
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |used_bytes| {
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |used_bytes| {
                 self.has_room_for(used_bytes, bytes).then(|| used_bytes + bytes)
             })
             .inspect(|_| self.count_in_whole(bytes))

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
     use ebb_dataplane_protocol::CHUNK_BYTES;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     fn reply(offset_in_chunk: u32, payload: Vec<u8>) -> Frame {
         let crcs: Vec<u32> = payload.chunks(BLOCK_BYTES as usize).map(crc32c).collect();

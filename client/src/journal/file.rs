@@ -244,11 +244,8 @@ impl Journal {
 
     fn count_write_if_not_read_only(&self) -> bool {
         let less = |left: u64| left.checked_sub(1);
-        let left = self.writes_left_before_read_only.fetch_update(
-            Ordering::SeqCst,
-            Ordering::SeqCst,
-            less,
-        );
+        let left =
+            self.writes_left_before_read_only.try_update(Ordering::SeqCst, Ordering::SeqCst, less);
         left.map_err(|_| self.simulated_crash_hook.get().map(|crash_hook| crash_hook())).is_ok()
     }
 

@@ -3,7 +3,7 @@
 use super::directory::{file_name, sums_file_name, user_directory};
 use super::*;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use std::fs::{File, Permissions};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};

@@ -515,7 +515,7 @@ impl WriteBuffer {
 mod tests {
     use super::*;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     const SEGMENT: usize = 64;
 

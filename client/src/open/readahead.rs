@@ -313,7 +313,7 @@ pub(crate) fn apply_buffered_writes(base: Bytes, start: u64, overlay: &[(u64, By
 mod tests {
     use super::*;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     const MIB: u64 = 1 << 20;
 

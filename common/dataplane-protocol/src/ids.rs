@@ -54,42 +54,78 @@ id!(
     /// - 36 bits: a persisted counter.
     InodeId(u64)
 );
-id!(/// The generation of an inode: fences writes against flushes and truncates.
-    Generation(u64));
-id!(/// Version of a [`crate::FileLayout`]; grows with every change of the layout.
-    LayoutVersion(u64));
-id!(/// Names the content of a clean chunk; grows with each flush commit and adopted outside change.
-    ContentId(u64));
-id!(/// Grows when the object was replaced from outside: older handles get ESTALE.
-    Lineage(u64));
-id!(/// A client's lease with the metadata plane.
-    SessionId(u64));
-id!(/// Position of a request in its session; (session, sequence) makes retries exactly-once.
-    Sequence(u64));
-id!(/// An open file description at the metadata plane.
-    HandleId(u64));
-id!(/// A user in the user table.
-    UserId(u32));
-id!(/// A volume in the user table, or a job. A job's id has the top bit, its owner and number.
-    VolumeId(u64));
-id!(/// One of the cluster's buckets ([`crate::bucket_key`]).
-    BucketId(u64));
-id!(/// Version of the cluster map.
-    MapVersion(u64));
-id!(/// Epoch of a placement group; one primary per epoch.
-    PgEpoch(u64));
-id!(/// A placement group.
-    PgId(u16));
-id!(/// A data node. Ids are never reused, so a wiped disk returns under a new id.
-    NodeId(u32));
-id!(/// A core of a data node: one ring, one port, one device file.
-    CoreId(u16));
-id!(/// How often this bucket's cluster was started; part of every inode id.
-    Incarnation(u16));
-id!(/// Index of a 4 MiB chunk in its file.
-    ChunkIndex(u32));
-id!(/// Index of a 16 MiB stripe in its file.
-    StripeIndex(u32));
+id!(
+    /// The generation of an inode: fences writes against flushes and truncates.
+    Generation(u64)
+);
+id!(
+    /// Version of a [`crate::FileLayout`]; grows with every change of the layout.
+    LayoutVersion(u64)
+);
+id!(
+    /// Names the content of a clean chunk; grows with each flush commit and adopted outside change.
+    ContentId(u64)
+);
+id!(
+    /// Grows when the object was replaced from outside: older handles get ESTALE.
+    Lineage(u64)
+);
+id!(
+    /// A client's lease with the metadata plane.
+    SessionId(u64)
+);
+id!(
+    /// Position of a request in its session; (session, sequence) makes retries exactly-once.
+    Sequence(u64)
+);
+id!(
+    /// An open file description at the metadata plane.
+    HandleId(u64)
+);
+id!(
+    /// A user in the user table.
+    UserId(u32)
+);
+id!(
+    /// A volume in the user table, or a job. A job's id has the top bit, its owner and number.
+    VolumeId(u64)
+);
+id!(
+    /// One of the cluster's buckets ([`crate::bucket_key`]).
+    BucketId(u64)
+);
+id!(
+    /// Version of the cluster map.
+    MapVersion(u64)
+);
+id!(
+    /// Epoch of a placement group; one primary per epoch.
+    PgEpoch(u64)
+);
+id!(
+    /// A placement group.
+    PgId(u16)
+);
+id!(
+    /// A data node. Ids are never reused, so a wiped disk returns under a new id.
+    NodeId(u32)
+);
+id!(
+    /// A core of a data node: one ring, one port, one device file.
+    CoreId(u16)
+);
+id!(
+    /// How often this bucket's cluster was started; part of every inode id.
+    Incarnation(u16)
+);
+id!(
+    /// Index of a 4 MiB chunk in its file.
+    ChunkIndex(u32)
+);
+id!(
+    /// Index of a 16 MiB stripe in its file.
+    StripeIndex(u32)
+);
 
 /// Identity of a cluster: 128 random bits made by `ebb up`. If no id is configured, the servers
 /// derive it from the cluster key.

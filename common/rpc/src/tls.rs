@@ -38,6 +38,7 @@ pub(crate) const NAME_SENT_BY_SERVERS: &str = "from-server.ebb.invalid";
 
 /// Returns the cryptographic algorithms for TLS. Both ends are ebb, so one cipher suite and one key
 /// exchange are enough.
+#[expect(deprecated, reason = "the AWS SDK and the signatures use ring, too")]
 fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],

@@ -28,7 +28,7 @@ pub(super) fn s3_listener_config(service: S3Service, faults: FaultInjector) -> H
 
 /// This error makes hyper close the connection without a reply.
 fn close_connection_error() -> HttpError {
-    HttpError::new("closed by a fault switch".into())
+    HttpError::from_std_error("closed by a fault switch".into())
 }
 
 async fn handle_request_with_faults(
@@ -63,7 +63,11 @@ async fn handle_request_with_faults(
         }
         FaultKind::Late { ms } => {
             let (head, body) = request.into_parts();
-            let body = body.collect().await.map_err(|e| HttpError::new(Box::new(e)))?.to_bytes();
+            let body = body
+                .collect()
+                .await
+                .map_err(|e| HttpError::from_std_error(Box::new(e)))?
+                .to_bytes();
             let service = service.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
@@ -91,7 +95,7 @@ async fn handle_request_with_faults(
         }
         FaultKind::Flip { byte } => {
             let (head, body) = service.call(request.map(Body::from)).await?.into_parts();
-            let body = body.collect().await.map_err(HttpError::new)?.to_bytes();
+            let body = body.collect().await.map_err(HttpError::from_std_error)?.to_bytes();
             let mut bytes = Vec::from(body);
             if let Some(hit) = usize::try_from(byte).ok().and_then(|at| bytes.get_mut(at)) {
                 *hit ^= 1;
@@ -115,7 +119,7 @@ async fn drain_body_and_reply_error(
 ) -> Result<HttpResponse, HttpError> {
     let mut body = request.into_body();
     while let Some(frame) = body.frame().await {
-        frame.map_err(|e| HttpError::new(Box::new(e)))?;
+        frame.map_err(|e| HttpError::from_std_error(Box::new(e)))?;
     }
     Ok(error_reply(status))
 }

@@ -139,6 +139,10 @@ impl EmbeddedServer {
             config.access_key.clone(),
             config.secret_key.clone(),
         ));
+        let mut protocol = s3s::config::S3Config::default();
+        // boto3 presigns URLs with version 2 by default.
+        protocol.enable_sig_v2 = true;
+        builder.set_config(Arc::new(s3s::config::StaticConfigProvider::new(Arc::new(protocol))));
         builder.set_access(access::RequireSignature);
         let reply_counters = Arc::<port::ReplyCounters>::default();
         let port = http::s3_listener_config(builder.build(), faults.clone());

@@ -100,7 +100,7 @@ impl S3 for S3RequestHandler {
     ) -> S3Result<S3Response<CreateBucketOutput>> {
         let location = Some(format!("/{}", req.input.bucket));
         self.store.create_bucket(req.input.bucket).await?;
-        Ok(S3Response::new(CreateBucketOutput { location }))
+        Ok(S3Response::new(CreateBucketOutput { location, ..Default::default() }))
     }
 
     async fn head_bucket(

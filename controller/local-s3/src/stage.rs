@@ -463,6 +463,7 @@ fn hasher_for(declared: &ExpectedBodyLengthAndChecksums) -> ChecksumHasher {
             .then(s3s::crypto::Crc64Nvme::new),
         sha1: is_wanted(&claimed.checksum_sha1, sha1).then(s3s::crypto::Sha1::new),
         sha256: is_wanted(&claimed.checksum_sha256, sha256).then(s3s::crypto::Sha256::new),
+        ..ChecksumHasher::default()
     }
 }
 

@@ -128,11 +128,8 @@ impl Server {
     /// Parses every complete request in the buffer and keeps the rest.
     fn requests(&mut self, reactor: &mut Reactor, conn: ConnId, mut buf: Buf, have: usize) {
         let whole = have / 8 * 8;
-        for request in buf[..whole].chunks_exact(8) {
-            let offset = u64::from_le_bytes([
-                request[0], request[1], request[2], request[3], request[4], request[5], request[6],
-                request[7],
-            ]);
+        for request in buf[..whole].as_chunks::<8>().0 {
+            let offset = u64::from_le_bytes(*request);
             self.waiting.push((conn, offset % (SPAN / READ as u64) * READ as u64));
         }
         buf.copy_within(whole..have, 0);

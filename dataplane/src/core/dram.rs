@@ -222,7 +222,7 @@ mod tests {
     use ebb_dataplane_protocol::hash::HashMap;
     use ebb_store::AlignedBuf;
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use std::collections::VecDeque;
 
     struct Heap;

@@ -56,7 +56,7 @@ impl ZeroFillProgress {
     /// lowest unclaimed region if `is_lowest` is set, and else the highest. Returns `None` if all
     /// regions are claimed.
     fn claim_lowest_or_highest_region(&self, is_lowest: bool) -> Option<u32> {
-        let taken = self.packed_unclaimed_region_range.fetch_update(
+        let taken = self.packed_unclaimed_region_range.try_update(
             Ordering::AcqRel,
             Ordering::Acquire,
             |both| {

@@ -6,7 +6,7 @@
 use crate::sim::driver::{Break, Counts, World};
 use ebb_dataplane_protocol::seeds::{seeds, seeds_by_form};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Runs one seed: several runs of the store, each ended by a power cut, a kill or a clean restart.

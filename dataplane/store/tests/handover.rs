@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::seeds::seeds;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 const NONE: BackingObjectLayout =

@@ -295,7 +295,7 @@ impl MetaPeer {
 
 /// Random bytes that identify their place by the seed.
 pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
-    use rand::{RngCore, SeedableRng};
+    use rand::{Rng, SeedableRng};
     let mut data = vec![0u8; len];
     rand::rngs::SmallRng::seed_from_u64(seed).fill_bytes(&mut data);
     data

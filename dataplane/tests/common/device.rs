@@ -1,7 +1,7 @@
 //! A device with a volatile cache: unsynced blocks may or may not survive a crash.
 
 use ebb_store::BlockingDeviceIo;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 use std::io;
 
@@ -44,7 +44,7 @@ impl Device {
         }
     }
     /// Keeps or loses each unsynced block. Returns how many were lost.
-    pub fn crash(&mut self, rng: &mut impl Rng) -> usize {
+    pub fn crash(&mut self, rng: &mut impl RngExt) -> usize {
         let mut lost = 0;
         for (at, block) in std::mem::take(&mut self.volatile) {
             if rng.random_bool(0.5) {
@@ -56,7 +56,7 @@ impl Device {
         lost
     }
     /// A write in flight at a crash: each of its blocks may or may not be written.
-    pub fn tear(&mut self, offset: u64, data: &[u8], rng: &mut impl Rng) {
+    pub fn tear(&mut self, offset: u64, data: &[u8], rng: &mut impl RngExt) {
         for (i, block) in data.chunks(BLOCK).enumerate() {
             if rng.random_bool(0.5) {
                 self.write(offset + (i * BLOCK) as u64, block, true);

@@ -47,7 +47,7 @@ use files::{Files, Flush};
 use memory::{Memory, Slot};
 use node::Node;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use requests::{FileView, Purpose};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::DefaultHasher;

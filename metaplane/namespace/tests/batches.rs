@@ -8,7 +8,7 @@ use ebb_metaplane_protocol::op::{Op, WriteCommitRequest};
 use ebb_metaplane_protocol::{FileKind, UnixNanos};
 use ebb_namespace::{MemKv, NamespaceStateMachine};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const SESSIONS: u64 = 3;
 

@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::{FsError, Query, QueryReply, UnixNanos};
 use ebb_namespace::{MemKv, NamespaceStateMachine, StateReader};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A state with records in every table that a bucket, clients and a flusher fill.

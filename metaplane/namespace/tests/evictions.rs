@@ -10,7 +10,7 @@ use ebb_metaplane_protocol::flush::OutsideChangeToS3Object;
 use ebb_metaplane_protocol::{FsError, FsResult, Op, RetryReason, UnixNanos};
 use ebb_namespace::{ListingGoal, LookupWithoutS3Result, S3ListingState, StateReader};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 const ROOT: InodeId = InodeId::ROOT;

@@ -10,7 +10,7 @@ use ebb_metaplane_protocol::op::{FileReplaceCondition, Op};
 use ebb_metaplane_protocol::{Command, FsError};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 /// Time jumps by whole hours, and jobs are held until half past: no command comes near an end.

@@ -11,7 +11,7 @@ use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Query, QueryRepl
 use ebb_namespace::{MemKv, NamespaceStateMachine, StateReader};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 const EPERM: i32 = 1;

@@ -22,7 +22,7 @@ use ebb_metaplane_protocol::shards::{
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Query, QueryReply, UnixNanos};
 use ebb_namespace::{Kv, KvRead, MemKv, NamespaceStateMachine, StateReader};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 pub(crate) const SHARDS: u8 = 3;

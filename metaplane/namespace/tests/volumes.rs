@@ -12,7 +12,7 @@ use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const ROOT: InodeId = InodeId::ROOT;
 const MIB: u64 = 1 << 20;

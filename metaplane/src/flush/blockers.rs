@@ -101,6 +101,7 @@ enum Verdict {
 }
 
 type Queue = Rc<[(UnixNanos, ChangeId)]>;
+type FilesByClose = Rc<[(CloseOrder, InodeId)]>;
 
 /// Searches for blockers in one state, and remembers what it has read.
 pub(super) struct BlockerSearch<'a> {
@@ -110,7 +111,7 @@ pub(super) struct BlockerSearch<'a> {
     /// The beginning of each queue, and whether that is all of it.
     queues: HashMap<(String, Rank), (Queue, bool)>,
     /// The unstored files below each directory. `None`: it has many small files.
-    files_below: HashMap<String, Option<Rc<[(CloseOrder, InodeId)]>>>,
+    files_below: HashMap<String, Option<FilesByClose>>,
     is_rank_crowded: HashMap<(String, Rank), bool>,
     /// A bucket's scopes that have unstored files and are no volumes, the oldest file first.
     bucket_scopes: HashMap<BucketId, Rc<[(UnixNanos, String)]>>,

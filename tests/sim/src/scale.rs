@@ -8,7 +8,7 @@ use crate::cluster::{ClusterPlan, Limits, SimCluster};
 use crate::os::{self, count, rng};
 use ebb_client::{ClientConfig, ClientError, Cluster, FileOwner, FileSystem, InodeId};
 use ebb_metaplane_protocol::AdminCall;
-use rand::Rng;
+use rand::RngExt;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;

@@ -8,7 +8,7 @@ use crate::s3::S3Features;
 use crate::workload::{Activity, ClientPlan, Surge, Workload, WorkloadPlan};
 use clap::ValueEnum;
 use ebb_bucket::StoreKind;
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 /// The values of `--stores`.

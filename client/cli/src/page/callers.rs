@@ -146,7 +146,7 @@ impl CallerAuthenticator {
         token: Token,
     ) -> Result<AuthenticatedWebCaller, HttpFailure> {
         let claims = token.claims();
-        let user = Some(claims.user.as_str()).filter(|_| !is_operator_web_page_token(claims));
+        let user = (!is_operator_web_page_token(claims)).then_some(claims.user.as_str());
         if user.is_none() && claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))) {
             return Err(unauthorized("an operator's link can't be narrowed to volumes"));
         }

@@ -204,7 +204,9 @@ pub(crate) fn start_web_page_server(
             // limit if the browser disconnects: the metadata leader still works on the request.
             let reply =
                 tokio::spawn(async move { page.http_response_for(request.into_parts().0).await });
-            Box::pin(async move { reply.await.map_err(|e| s3s::HttpError::new(Box::new(e))) })
+            Box::pin(
+                async move { reply.await.map_err(|e| s3s::HttpError::from_std_error(Box::new(e))) },
+            )
         })
     })?;
     tracing::info!(%address, "serving the page");

@@ -232,8 +232,7 @@ impl Restorer {
             return Err(CliError::data_at_risk(why));
         }
         // The restore of another name changes the ctime of a file with several names.
-        let ctime =
-            Some(current.ctime).filter(|_| !self.linked_inodes.contains_key(&current.inode));
+        let ctime = (!self.linked_inodes.contains_key(&current.inode)).then_some(current.ctime);
         Ok(FileReplaceCondition::WithoutWriter(current.inode, ctime))
     }
 

@@ -271,7 +271,7 @@ impl<'a> FieldReader<'a> {
             2 => Forget(vec![(node, self.read_u64()?)]),
             3 => {
                 let has_file = self.read_u32()? & 1 != 0;
-                Getattr(Some(self.skip(4)?.read_file_handle()?).filter(|_| has_file))
+                Getattr(has_file.then_some(self.skip(4)?.read_file_handle()?))
             }
             4 => self.read_setattr()?,
             5 => Readlink,
@@ -423,7 +423,7 @@ mod tests {
     use super::*;
     use crate::kernel::ReplyBody;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     fn header(opcode: u32) -> ReplyBody {
         ReplyBody::default().put_u32(0).put_u32(opcode).put_u64(2).put_u64(1).put_u64(0).put_u64(0)

@@ -10,7 +10,7 @@ use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{CacheLease, RecallWatchReply, RecallWatchRequest};
 use ebb_voter::leases::CacheLeaseTable;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::{Duration, Instant};
 
 /// Each directory has this one name.

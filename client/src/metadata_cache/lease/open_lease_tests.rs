@@ -14,7 +14,7 @@ use ebb_metaplane_protocol::lease::{
 use ebb_voter::leases::{CacheLeaseTable, OpenFileLeaseTable};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use std::time::Instant;

@@ -19,7 +19,7 @@ use ebb_metaplane_protocol::lease::{
 };
 use ebb_voter::leases::CacheLeaseTable;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 use std::time::Instant;
 

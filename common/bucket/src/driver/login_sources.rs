@@ -128,7 +128,7 @@ impl ProvideCredential for GcloudAccount {
         let Some((token, expiry)) = field("access_token").zip(field("token_expiry")) else {
             return Ok(None);
         };
-        let token = google::Token { access_token: token.into(), expires_at: Some(expiry.parse()?) };
+        let token = google::Token::new(token, Some(expiry.parse()?));
         Ok(Some(google::Credential::with_token(token)))
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 use ebb_dataplane_protocol::{ChunkIndex, InodeId};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A request of a trace: an object and its size in blocks.

@@ -2,7 +2,7 @@
 //! durable write. A power cut keeps, loses or tears each unsynced write independently.
 
 use ebb_store::{AlignedBuf, BlockingDeviceIo};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use std::io;
 

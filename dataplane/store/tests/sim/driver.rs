@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::control::FlushCommitNotification;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub const CLUSTER: ClusterId = ClusterId(0xebb);

@@ -6,7 +6,7 @@ use super::oracle::{Check, ensure, scopes};
 use ebb_dataplane_protocol::control::FlushCommitNotification;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
-use rand::Rng;
+use rand::RngExt;
 
 impl World {
     /// A file's groups move to another core, which overwrites and flushes the file. The groups come

@@ -7,7 +7,7 @@ use super::oracle::{CHUNKS, Check, Object, ensure, read_piece, scopes};
 use ebb_dataplane_protocol::control::FlushCommitNotification;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 
 impl World {

@@ -376,7 +376,7 @@ impl CommandContext<'_> {
 mod tests {
     use super::*;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     const BYTES: usize = 24;
 

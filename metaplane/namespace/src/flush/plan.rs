@@ -320,6 +320,10 @@ impl CommandContext<'_> {
                 all
             }
             None => ObjectContent::from_inode(&n, has_data, self.reader().xattrs(&n)?),
+            Some(file) if self.renew_imported_link_mark(file)? => {
+                self.abort_flush(n, f)?;
+                return Ok(FlushPlan::Blocked { blocker: Some(file) });
+            }
             Some(file) => match self.reader().hard_link_content_source(file)? {
                 HardLinkContentSource::Stored(content) => *content,
                 HardLinkContentSource::Unstored(file) => {

@@ -23,6 +23,8 @@ use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, RetryReason, Uni
 use rkyv::{Archive, Deserialize, Serialize};
 use std::ops::{Deref, DerefMut};
 
+/// The `attr_version` of an inode whose attributes have not changed in this cluster.
+pub(crate) const FIRST_ATTR_VERSION: u64 = 1;
 /// Flag in `mode_and_flags`: the inode has a record of extended attributes
 /// ([`crate::tree::xattr`]).
 const FLAG_HAS_XATTRS: u32 = 1 << 31;
@@ -158,7 +160,7 @@ impl Inode {
             parent,
             name: name.to_vec(),
             has_loaded_s3_attrs: true,
-            attr_version: 1,
+            attr_version: FIRST_ATTR_VERSION,
             attr_version_in_s3: 0,
             write_generation: Generation(0),
             highest_fenced_generation: Generation(0),

@@ -12,7 +12,7 @@
 //! When the primary name is removed, the file takes over the name of one of its hard links.
 
 use crate::state::dirtiness::FlushPhase;
-use crate::state::inode::{Inode, InodeUpdate, LoadedInode};
+use crate::state::inode::{FIRST_ATTR_VERSION, Inode, InodeUpdate, LoadedInode};
 use crate::state::tables::*;
 use crate::{LookupWithoutS3Result, StateReader};
 use ebb_dataplane_protocol::{
@@ -438,6 +438,24 @@ impl CommandContext<'_> {
         file.nlink += 1;
         self.save_inode(file)?;
         self.save_hard_link_inode(n)
+    }
+
+    /// Makes `file` dirty if its object may still have the link mark of an earlier cluster, which
+    /// no new copy can have. Returns whether it has done so. The store of the file then gives all
+    /// its names one mark.
+    pub(crate) fn renew_imported_link_mark(&mut self, file: InodeId) -> FsResult<bool> {
+        let r = self.reader();
+        let is_as_imported = |n: &LoadedInode| {
+            n.is_file() && !n.kind_specific_data.is_empty() && n.attr_version == FIRST_ATTR_VERSION
+        };
+        let imported = r.find_inode(file)?.filter(is_as_imported);
+        let Some(mut n) = imported.filter(|_| r.has_change(ProtocolChange::NewClusterHasSameTree))
+        else {
+            return Ok(false);
+        };
+        n.attr_version += 1;
+        n.mark_dirty(self.now);
+        self.save_inode(n).map(|()| true)
     }
 
     /// Prevents S3 objects that are imported later from becoming hard links to this file. The

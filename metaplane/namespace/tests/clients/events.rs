@@ -190,7 +190,7 @@ impl Sim {
         let ((session, own), tree) = (self.outsider, self.visible_tree(|_| true));
         let number = self.w.batch(session, Vec::new(), &[own]).reserved_inodes.first().unwrap_or(0);
         let mut changes = Vec::new();
-        for ((theirs, name), inode) in tree.names().choose_multiple(&mut self.rng, 4) {
+        for ((theirs, name), inode) in tree.names().sample(&mut self.rng, 4) {
             let (lineage, dir) =
                 (tree.0[&inode].lineage, if self.rng.random() { own } else { theirs });
             let set =

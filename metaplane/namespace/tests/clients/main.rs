@@ -30,7 +30,7 @@ use ebb_metaplane_protocol::{
 use model::{Call, MODE, Place, Queued, Tree, stamps};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 

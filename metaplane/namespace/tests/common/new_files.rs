@@ -144,7 +144,8 @@ impl World {
     ) -> Option<InodeId> {
         let change =
             making(self.batch(s, Vec::new(), &[]).reserved_inodes.first()?, dir, name, inline_data);
-        let inode = Some(change.inode).filter(|_| self.queue(s, change))?;
+        let inode = change.inode;
+        self.queue(s, change).then_some(())?;
         self.expected.insert(inode, inline_data.unwrap_or_default().to_vec());
         Some(inode)
     }

@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::{AbsentNames, CommandReply};
 use ebb_metaplane_protocol::op::{Op, OpenMode};
 use ebb_namespace::{ListingGoal, MemKv, NamespaceStateMachine};
-use rand::Rng;
+use rand::RngExt;
 
 /// A rule that is taken out: the leader claims that a late reply of the bucket is fresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

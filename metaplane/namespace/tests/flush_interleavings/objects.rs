@@ -7,7 +7,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::object::{DeleteTarget, Etag, GatewayPutMetadata};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::{FileKind, FsError};
-use rand::Rng;
+use rand::RngExt;
 use std::collections::HashMap;
 
 /// One request. No directory gets a marker by it.

@@ -11,7 +11,7 @@ use ebb_metaplane_protocol::xattr::SetXattrCondition;
 use ebb_metaplane_protocol::{FsError, NodeCall, UnixNanos};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) struct Run {
@@ -601,10 +601,14 @@ impl Run {
                     continue;
                 };
                 let inline_bytes = Some(inline_data.0.len() as u64).filter(|bytes| *bytes > 0);
-                assert_eq!(
-                    told.recoverable_size_bytes,
-                    base.as_ref().map(|b| b.length).or(inline_bytes)
-                );
+                match base.as_ref().map(|b| b.length).or(inline_bytes) {
+                    Some(own) => assert_eq!(told.recoverable_size_bytes, Some(own)),
+                    None => assert!(
+                        told.recoverable_size_bytes.is_none()
+                            || w.bucket.objects.contains_key(&names[id]),
+                        "its key has no object"
+                    ),
+                }
                 given_up.insert(*id, (base, inline_bytes.map(|_| inline_data.0)));
             }
             had.extend(inodes.iter().map(|id| (*id, w.xattrs(*id))));
@@ -633,7 +637,12 @@ impl Run {
             let Some(key) = names.get(&id) else { continue };
             let (new, _) = w.tree().into_iter().find(|(_, k)| k == key).expect("the name stays");
             self.given_up += 1;
-            match base {
+            let at_its_key = w
+                .read()
+                .make_read_grant_for_leader(new)
+                .ok()
+                .and_then(|grant| grant.layout.backing_object);
+            match base.or(at_its_key.filter(|b| b.key == *key && inline_data.is_none())) {
                 Some(b) => {
                     let o = w.bucket.objects[&b.key].clone();
                     if o.etag == b.etag {

@@ -5,7 +5,7 @@ use crate::common::*;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::job::JOB_FILE_SPILL_S3_KEY_PREFIX;
 use ebb_metaplane_protocol::{Command, FileKind, FsError, Op};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 /// The files of all jobs, with their paths.

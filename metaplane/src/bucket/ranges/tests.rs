@@ -7,7 +7,7 @@ use crate::bucket::keys::{key_after, only_key};
 use ebb_dataplane_protocol::seeds::seeds_by_form;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
 
 /// Smaller than S3's pages, so that a small bucket has many.
@@ -272,7 +272,7 @@ fn new_fragments_dont_starve_an_older_one_or_a_page() {
     w.table.budget.saved_pages = 0.0;
     for second in 0..600 {
         let access = Access { can_wait: false, ..w.access(0) };
-        let others = large.choose_multiple(&mut w.rng, if second < 2 { 0 } else { 4 });
+        let others = large.sample(&mut w.rng, if second < 2 { 0 } else { 4 });
         for key in others.chain([&page[0]]).chain((second > 5).then_some(&file)) {
             w.table.use_keys(&only_key(key), access);
         }

@@ -244,7 +244,7 @@ mod tests {
     use super::super::state::NAMESPACE_TABLE;
     use super::*;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use redb::backends::InMemoryBackend;
     use redb::{Database, ReadableDatabase};
     use std::collections::BTreeMap;

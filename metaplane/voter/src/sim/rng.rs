@@ -4,7 +4,7 @@
 use super::runtime::Seeded;
 use crate::sim_disk::DiskRng;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::fmt::{Debug, Formatter};
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -321,14 +321,14 @@ impl World {
         let all = self.processes().into_iter().map(|l| {
             let m = l.raft().metrics();
             let m = m.borrow_watched();
-            format!("{}: {} commands, {}", l.id, l.sequence(), &*m)
+            format!("{}: {} commands, {}", l.id, l.sequence(), *m)
         });
         all.collect::<Vec<_>>().join("; ")
     }
 
     /// Checks all voters every few milliseconds until the run ends.
     pub(super) async fn watch(self: Arc<Self>) {
-        for round in 0u64.. {
+        for round in 0..u64::MAX {
             self.check_voters(round.is_multiple_of(60));
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

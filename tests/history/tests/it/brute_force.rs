@@ -6,7 +6,7 @@ use ebb_history::history::{Answer, Failure, Kind, Name, Operation, Part, Seen};
 use ebb_history::search::{Limit, Specification, Step, Timed, Verdict, search};
 use ebb_history::tree::{EXCHANGE, NOREPLACE, Tree, TreeState};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const ROOTS: [u64; 2] = [1, 2];
 

@@ -357,9 +357,7 @@ impl Core {
                     s.limit = s.limit.min(at);
                 }
                 s.flush_clip = s.flush_clip.min(at);
-                for n in usize::from(at)..2 {
-                    s.expect[n] = 0;
-                }
+                s.expect.iter_mut().take(2).skip(usize::from(at)).for_each(|block| *block = 0);
                 s.expect_size = at;
                 if self.on(Rule::TruncateWaits) {
                     s.open_truncate = Some((generation, at, s.version));

@@ -36,7 +36,7 @@ use ebb_metaplane_protocol::{
 };
 use ebb_rpc::{CallerIdentity, MetaClient};
 use program::Program;
-use rand::Rng;
+use rand::RngExt;
 use server::Site;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

@@ -11,7 +11,7 @@ use ebb_dataplane_protocol::{ProtocolVersion, crc32c};
 use ebb_metaplane::{MetaConfig, MetaServerTimings};
 use ebb_metaplane_protocol::shards::shard_of_root_dir_entry;
 use ebb_voter::raft::environment::RaftTuning;
-use rand::Rng;
+use rand::RngExt;
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;

@@ -12,7 +12,7 @@ use ebb_voter::VoterError;
 use ebb_voter::raft::environment::RaftTuning;
 use ebb_voter::sim_disk::{Device, DiskRng, Power, SimDisk};
 use futures::future::BoxFuture;
-use rand::Rng;
+use rand::RngExt;
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -8,7 +8,7 @@ use crate::os::{self, Link, Machine, Process, ROUND_TIME_DEFAULT, count, pick, r
 use crate::s3::{FaultScope, S3Faults, S3Server};
 use ebb_bucket::Operation;
 use ebb_metaplane_protocol::AdminCall;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use std::fmt::Arguments;
 use std::time::Duration;

@@ -11,7 +11,7 @@ use crate::os::{self, pick, rng};
 use crate::workload::ROUND_TICK;
 use clap::ValueEnum;
 use futures::future::join_all;
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 use tokio::time::timeout;
 

@@ -6,7 +6,7 @@ use super::TinyCoreLimits;
 use crate::os::{self, count, rng};
 use ebb_dataplane::environment::Device;
 use ebb_store::{BLOCK_SIZE, BlockingDeviceIo, CleanExtent, list_clean_extents};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use std::collections::BTreeMap;
 use std::io;

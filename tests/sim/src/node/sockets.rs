@@ -10,7 +10,7 @@ use ebb_ring::{
 use ebb_rpc::host::{self, Listener, Stream};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::SocketAddr;

@@ -12,7 +12,7 @@ use super::heap::{self, HeapOwner};
 use super::scheduler::rng;
 use libc::{c_int, c_uint, c_void, clockid_t, epoll_event, size_t, ssize_t, timespec};
 use mimalloc::MiMalloc;
-use rand::RngCore;
+use rand::Rng;
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::time::Duration;

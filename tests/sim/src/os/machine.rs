@@ -4,7 +4,7 @@ use super::heap::uncharged;
 use super::process::{self, Process};
 use super::scheduler::{now, rng};
 use ebb_rpc::tcp_counters::TcpCounters;
-use rand::Rng;
+use rand::RngExt;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -14,7 +14,7 @@ use ebb_rpc::host::{self, Host, Listener, ProcessLocals, Stream};
 use ebb_rpc::tcp_counters::TcpCounters;
 use futures::FutureExt;
 use futures::future::{BoxFuture, LocalBoxFuture};
-use rand::Rng;
+use rand::RngExt;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +22,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::task::{Poll, Waker};
 use std::time::Duration;
-use tokio::runtime::{Builder, LocalOptions, LocalRuntime};
+use tokio::runtime::{Builder, LocalOptions, LocalRuntime, RuntimeMetrics};
 use tokio::sync::oneshot;
 
 /// A turn ends after this many rounds, so that a process that never sleeps lets time pass.
@@ -40,6 +40,8 @@ struct ProcessState {
     heap: &'static HeapAccount,
     /// `None` during the process's turn, and after its end.
     runtime: Option<LocalRuntime>,
+    /// `None` after the process's end, because it keeps the runtime's descriptors open.
+    metrics: Option<RuntimeMetrics>,
     eventfd: i32,
     /// The futures that become tasks in the next turn.
     new_tasks: Vec<LocalBoxFuture<'static, ()>>,
@@ -81,6 +83,7 @@ impl Process {
             name: name.to_owned().leak(),
             host: Box::leak(Box::new(host)),
             heap: Box::leak(Box::<HeapAccount>::default()),
+            metrics: Some(runtime.metrics()),
             runtime: Some(runtime),
             eventfd,
             new_tasks: Vec::new(),
@@ -179,6 +182,7 @@ impl Process {
         let (runtime, tasks, eventfd) =
             self.with(|s| (s.runtime.take(), std::mem::take(&mut s.new_tasks), s.eventfd));
         let Some(runtime) = runtime else { return };
+        self.with(|state| state.metrics = None);
         PROCESS_BY_EVENTFD.with_borrow_mut(|all| all.remove(&eventfd));
         self.enter();
         {
@@ -263,6 +267,18 @@ pub(super) fn end_round(sleep: Option<Duration>) {
     if let Some(waker) = waker {
         waker.wake();
     }
+}
+
+/// Gives a turn to each process whose tasks another one has woken. tokio writes to its eventfd only
+/// while the runtime is parked, and between its turns it is not.
+pub(super) fn schedule_woken_processes() {
+    let is_woken = |state: &ProcessState| {
+        state.metrics.as_ref().is_some_and(|metrics| metrics.global_queue_depth() > 0)
+            && !(state.is_paused || state.is_killed || state.stalled_until > now())
+    };
+    let woken = PROCESSES
+        .with_borrow(|all| Vec::from_iter((0..all.len()).filter(|at| is_woken(&all[*at]))));
+    woken.into_iter().for_each(|at| Process(at).schedule_turn(now()));
 }
 
 /// If `fd` is the eventfd of a process's runtime, gives that process a turn and returns `true`.

@@ -3,9 +3,10 @@
 use super::libc_hooks::{CLOCKS, Clocks};
 use super::machine::Machine;
 use super::{process, trace};
-use rand::RngCore;
+use rand::{Rng, TryRng};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -102,6 +103,7 @@ where
             Some(((time, _), event)) if time <= options.time_limit => {
                 NOW.set(time);
                 event();
+                process::schedule_woken_processes();
             }
             _ => fail(format!("the run has not ended within {:?}", options.time_limit)),
         }
@@ -156,7 +158,7 @@ pub async fn sleep(time: Duration) {
     let _ = passed.await;
 }
 
-/// Returns the run's random generator. Use it through [`rand::Rng`].
+/// Returns the run's random generator. Use it through [`rand::RngExt`].
 pub fn rng() -> SeededRng {
     SeededRng(())
 }
@@ -173,27 +175,29 @@ pub fn with_separate_rng<T>(draw: impl FnOnce() -> T) -> T {
 
 /// Returns a random one of `choices`, which must not be empty.
 pub fn pick<T: Clone>(choices: &[T]) -> T {
-    choices[rand::Rng::random_range(&mut rng(), 0..choices.len())].clone()
+    choices[rand::RngExt::random_range(&mut rng(), 0..choices.len())].clone()
 }
 
 /// A handle of the run's random generator, which is SplitMix64 (Steele, Lea and Flood, 2014).
 #[derive(Clone, Copy, Debug)]
 pub struct SeededRng(());
 
-impl RngCore for SeededRng {
-    fn next_u64(&mut self) -> u64 {
+impl TryRng for SeededRng {
+    type Error = Infallible;
+
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
         RNG_STATE.set(RNG_STATE.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
         let mut mixed = RNG_STATE.get();
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        Ok(mixed ^ (mixed >> 31))
     }
 
-    fn next_u32(&mut self) -> u32 {
-        (self.next_u64() >> 32) as u32
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok((self.next_u64() >> 32) as u32)
     }
 
-    fn fill_bytes(&mut self, into: &mut [u8]) {
-        rand::rand_core::impls::fill_bytes_via_next(self, into);
+    fn try_fill_bytes(&mut self, into: &mut [u8]) -> Result<(), Infallible> {
+        rand::rand_core::utils::fill_bytes_via_next_word(into, || self.try_next_u64())
     }
 }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use ebb_bucket::{Operation, StoreKind};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use rand::Rng;
+use rand::RngExt;
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
 use std::time::Duration;

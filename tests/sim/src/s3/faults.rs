@@ -3,7 +3,7 @@
 use super::request::Request;
 use crate::os::rng;
 use ebb_bucket::{Operation, SMALL_PUT_BYTES_MAX, StoreKind};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use std::time::Duration;
 

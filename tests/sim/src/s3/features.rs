@@ -3,7 +3,7 @@
 use super::faults::one_of;
 use crate::os::rng;
 use ebb_bucket::{S3Capabilities, StoreKind};
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 /// The properties of an S3 server. The default is AWS S3.

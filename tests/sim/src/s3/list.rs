@@ -6,7 +6,7 @@ use super::request::Request;
 use super::{Object, State};
 use crate::os::{self, rng};
 use aws_smithy_types::date_time::Format;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 

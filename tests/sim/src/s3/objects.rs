@@ -12,7 +12,7 @@ use aws_smithy_types::{base64, date_time::Format};
 use bytes::Bytes;
 use ebb_bucket::{KEY_BYTES_MAX, METADATA_BYTES_MAX, Operation, StoreKind};
 use md5::{Digest, Md5};
-use rand::Rng;
+use rand::RngExt;
 
 const METADATA_PREFIX: &str = "x-amz-meta-";
 const TAGGING_HEADER: &str = "x-amz-tagging";

@@ -13,7 +13,7 @@ use crate::os::{self, pick, rng};
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_client::{FileReplaceCondition, OpenFlags, Result};
 use ebb_metaplane_protocol::ClusterStatus;
-use rand::Rng;
+use rand::RngExt;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;

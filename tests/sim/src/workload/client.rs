@@ -12,7 +12,7 @@ use ebb_client::{
 };
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::FsError;
-use rand::Rng;
+use rand::RngExt;
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::path::Path;

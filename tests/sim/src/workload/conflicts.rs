@@ -9,7 +9,7 @@ use crate::os::{self, pick, rng};
 use bytes::Bytes;
 use ebb_client::{ClientError, FileReplaceCondition, Result};
 use ebb_metaplane_protocol::FsError;
-use rand::Rng;
+use rand::RngExt;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use ebb_client::{
 };
 use ebb_dataplane_protocol::CHUNK_BYTES;
 use ebb_metaplane_protocol::FsError;
-use rand::Rng;
+use rand::RngExt;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;

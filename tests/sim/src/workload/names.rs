@@ -8,7 +8,7 @@ use ebb_client::{FileOwner, InodeId, OpenFlags, Result};
 use ebb_history::client::{CallResult, call, failed, opened};
 use ebb_history::history::{Answer, Kind, Name, Operation};
 use ebb_history::tree::{EXCHANGE, NOREPLACE};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use std::rc::Rc;
 

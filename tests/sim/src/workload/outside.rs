@@ -12,7 +12,7 @@ use crate::oracles::require;
 use crate::os::{self, pick, rng};
 use ebb_client::{FileKind, Result};
 use futures::future::join_all;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;

@@ -5,7 +5,7 @@ use crate::cluster::ClusterPlan;
 use crate::os::{pick, rng, with_separate_rng};
 use ebb_client::{BufferScaleLimit, ChangeMode, ClientConfig};
 use ebb_dataplane_protocol::{CHUNK_BYTES, STRIPE_BYTES};
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 
 /// Something that clients do again and again, in *rounds* of a few calls.

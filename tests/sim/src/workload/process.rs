@@ -10,7 +10,7 @@ use super::{
 use crate::os::{self, Machine, Process, rng};
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use futures::future::join_all;
-use rand::Rng;
+use rand::RngExt;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};

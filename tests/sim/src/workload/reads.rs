@@ -9,7 +9,7 @@ use crate::os::{self, pick, rng};
 use ebb_client::{
     ClientError, FileHandle, FileKind, LockMode, OpenFlags, OpenResult, RangeLockRequest, Result,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use std::ops::Range;
 use std::rc::Rc;

@@ -12,7 +12,7 @@ use crate::oracles::ledger::Ledger;
 use crate::oracles::receipt::{Moment, Window};
 use crate::os::{self, rng};
 use ebb_dataplane_protocol::InlineData;
-use rand::Rng;
+use rand::RngExt;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;

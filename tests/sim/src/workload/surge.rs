@@ -10,7 +10,7 @@ use crate::os::{self, pick, rng};
 use ebb_client::Result;
 use ebb_dataplane_protocol::InlineData;
 use futures::future::join_all;
-use rand::Rng;
+use rand::RngExt;
 use std::rc::Rc;
 
 const CROWD_DIR: &str = "cold/crowd";

@@ -7,7 +7,7 @@ use crate::oracles::file::FileModel;
 use crate::oracles::ledger::{PathState, Rule};
 use crate::os::{pick, rng};
 use ebb_client::{InlineData, Result};
-use rand::Rng;
+use rand::RngExt;
 use std::rc::Rc;
 use std::time::Duration;
 

@@ -53,7 +53,7 @@ pub(super) async fn round(client: &Rc<Client>) -> Result<()> {
 pub(super) async fn replace_round(client: &Rc<Client>) -> Result<()> {
     let (shared, began) = (&client.shared, os::now());
     let flush_after = Duration::from_millis(shared.cluster.plan().timings.flush_after_ms);
-    let dir = format!("{}/replaces{}", client.home(pick(&client.tops())), shared.new_number());
+    let dir = format!("{}/replaces{}", pick(&client.tops()), shared.new_number());
     client.mkdir(&dir).await?;
     let (path, size) = (format!("{dir}/state"), pick(&[16, 2_000]));
     // Such a file waits for other files, so a slow upload of those delays it.

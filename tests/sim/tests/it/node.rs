@@ -7,7 +7,7 @@ use ebb_sim::cluster::{ClusterPlan, Edit, SimCluster};
 use ebb_sim::node::TinyCoreLimits;
 use ebb_sim::os::{Link, rng};
 use futures::future::join_all;
-use rand::Rng;
+use rand::RngExt;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 

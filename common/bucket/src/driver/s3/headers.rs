@@ -142,6 +142,7 @@ impl Transport {
 }
 
 impl S3Driver {
+    #[expect(clippy::result_large_err, reason = "it is the SDK's result")]
     pub(super) async fn get_tags(
         &self,
         transport: &Transport,

@@ -158,7 +158,7 @@ mod tests {
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let uri = format!("http://{}", server.local_addr().expect("an address"));
         let tls = Arc::new(super::super::tls::tls_config(Vec::new(), true));
-        let proxies = Matcher::builder().build();
+        let proxies = Matcher::builder().build_strict().expect("no proxies");
         let settings = Arc::new(Settings { tls, proxies, connect_timeout: Duration::MAX });
         let socket = open_socket(settings, uri.parse().expect("a URL")).await.expect("connected");
         socket.inner().writable().await.expect("writable");

@@ -20,6 +20,7 @@ static MACHINE_CERTIFICATES: LazyLock<Vec<CertificateDer<'static>>> =
 /// Trusts the certificates of `bundle`. If it is empty, trusts those of the machine, which a plain
 /// HTTP endpoint doesn't need.
 pub(super) fn tls_config(bundle: Vec<CertificateDer<'static>>, is_plain: bool) -> ClientConfig {
+    #[expect(deprecated, reason = "the AWS SDK and the signatures use ring, too")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()

@@ -12,7 +12,7 @@ use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::query::{OpenPrefetchRequest, OpenWithLeaseReply, PREFETCH_FILES_MAX};
 use ebb_metaplane_protocol::{AdminCall, Query, QueryReply};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

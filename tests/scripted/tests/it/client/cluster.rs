@@ -15,7 +15,7 @@ use ebb_sim::os::{self, Machine};
 use ebb_sim::s3::S3Server;
 use futures::FutureExt;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::sleep;

@@ -6,7 +6,7 @@ use ebb_dataplane_protocol::seeds::seeds;
 use ebbtide::{Client, Config, ErrorKind, JobHints, Kind, WriteOptions};
 use futures::{FutureExt, TryStreamExt};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};

@@ -16,7 +16,7 @@ use ebb_rpc::{CallerIdentity, Connection};
 use ebbtide::ErrorKind;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 
 const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };

@@ -12,7 +12,7 @@ use ebb_metaplane_protocol::attr::{TimeChange, UnixNanos};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::task::JoinHandle;

@@ -7,7 +7,7 @@ use super::queued::{at_once, close, make};
 use super::staged::held_dir;
 use ebb_client::{FileSystem, InodeId, OpenFlags, OpenResult, SetAttr};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 use tokio::time::sleep;
 

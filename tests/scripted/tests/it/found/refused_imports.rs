@@ -22,7 +22,7 @@ fn slow_down_pages(cluster: &SimCluster) {
 /// Runs `call` while files are written whose paths begin with `prefix`.
 async fn while_writing<T>(fs: &FileSystem, prefix: &str, call: impl Future<Output = T>) -> T {
     let write_files = async {
-        for number in 0.. {
+        for number in 0..i32::MAX {
             let (path, owner) = (format!("{prefix}{number}"), FileOwner::default());
             fs.write_file(path.as_bytes(), b"x", 0o644, owner).await.expect("written");
             sleep(SECOND / 10).await;

@@ -136,7 +136,7 @@ fn a_lookup_ends_while_new_files_of_its_directory_are_evicted() {
             (request.key == "d/0").then_some(FaultKind::Delay { ms: 5_000 })
         });
         let write_files = async {
-            for number in 0.. {
+            for number in 0..i32::MAX {
                 let (path, owner) = (format!("/d/new{number}"), FileOwner::default());
                 fs.write_file(path.as_bytes(), b"x", 0o644, owner).await.expect("written");
                 sleep(SECOND / 10).await;

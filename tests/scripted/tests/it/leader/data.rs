@@ -9,7 +9,7 @@ use ebb_metaplane_protocol::*;
 use ebb_rpc::host::{self, Listener};
 use ebb_sim::s3::{FaultKind, FaultRule};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 use tokio::sync::watch;
 

@@ -10,7 +10,7 @@ use ebb_sim::node::{NodeDevices, node_config, run_data_node};
 use ebb_sim::os::Machine;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
-use rand::RngCore;
+use rand::Rng;
 use rand::rngs::StdRng;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;

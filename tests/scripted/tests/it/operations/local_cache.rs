@@ -12,7 +12,7 @@ use ebb_client::{
 use ebb_metaplane_protocol::op::RENAME_KEEP_WRITTEN;
 use ebb_metaplane_protocol::xattr::DURABILITY_XATTR;
 use ebb_sim::os::rng;
-use rand::Rng;
+use rand::RngExt;
 use tempfile::{TempDir, tempdir};
 use tokio::time::sleep;
 

@@ -33,11 +33,7 @@ fn a_directory_without_a_marker_has_the_time_of_its_first_key() {
                     m.names(dir).await;
                 }
                 let written_s = rig.s3.get(key).expect("the object").last_modified_s;
-                assert_eq!(
-                    m.stat(dir).await.mtime.0 / 1_000_000_000,
-                    written_s as i64,
-                    "{dir}, {way}"
-                );
+                assert_eq!(m.stat(dir).await.mtime.0 / 1_000_000_000, written_s, "{dir}, {way}");
             }
         });
     }
@@ -175,7 +171,7 @@ fn a_second_shuffled_epoch_waits_for_no_request_to_s3() {
         let mut plan = plan();
         plan.limits.outside_lists_per_s = 1;
         rig.start(plan).await;
-        let used = Vec::from_iter(keys.choose_multiple(&mut rng(), 200).cloned());
+        let used = Vec::from_iter(keys.sample(&mut rng(), 200).cloned());
         let first = rig.mount().await;
         epoch(&first, &used, &data).await;
         let is_older = async || rig.status().await.outside_age_ms >= PLANNED_MS * 7 / 10;

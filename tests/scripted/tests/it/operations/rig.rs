@@ -13,7 +13,7 @@ use ebb_sim::cluster::{ClusterPlan, Edit, SimCluster};
 use ebb_sim::oracles::status::{counter, fsck};
 use ebb_sim::os::{now, rng};
 use ebb_sim::s3::{ArrivedRequest, FaultKind, Object, S3Features, S3Server};
-use rand::RngCore;
+use rand::Rng;
 use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;

@@ -108,7 +108,7 @@ fn a_directory_goes_to_another_shard_although_its_uploads_overlap() {
         });
         let writer = rig.library().await;
         let keep_uploading = async {
-            for n in 0.. {
+            for n in 0..i32::MAX {
                 writer.write_synced(&format!("{old}/f{n}"), "text").await;
                 sleep(SECOND).await;
             }

@@ -16,7 +16,7 @@ use crate::os::{self, Machine, rng};
 use balancer::{Balancer, HOST_NAME};
 use ebb_bucket::{Bucket, BucketConfig, HttpClient};
 use ebb_gateway::{GatewayConfig, GatewayEnvironment, GatewayServer, S3Credentials};
-use rand::Rng;
+use rand::RngExt;
 use requests::Caller;
 use std::net::SocketAddr;
 use std::rc::Rc;

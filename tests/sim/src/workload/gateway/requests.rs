@@ -13,7 +13,7 @@ use ebb_bucket::{
     S3Error, WritePrecondition,
 };
 use md5::{Digest, Md5};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use std::rc::Rc;
 use std::time::Duration;

@@ -287,7 +287,7 @@ fn files_that_wait_do_not_fill_a_node_and_the_order_holds() {
 
 /// Each file lives for 2 s, and the next one is made before it goes.
 async fn make_temporary_files(client: &Client) {
-    for number in 0.. {
+    for number in 0..i32::MAX {
         client.write(&format!("run/temporary-{number}"), METADATA).await;
         if number >= 2 {
             client.unlink(&format!("run/temporary-{}", number - 2)).await;

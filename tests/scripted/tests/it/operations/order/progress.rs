@@ -61,7 +61,7 @@ fn files_and_directories_with_rotating_names_reach_the_bucket() {
         run(async move |rig| {
             let client = start(rig, plan()).await;
             let save = async {
-                for step in 0.. {
+                for step in 0..i32::MAX {
                     let (new, old) =
                         (format!("run/state-{step}"), format!("run/state-{}", step - 1));
                     if in_dir {

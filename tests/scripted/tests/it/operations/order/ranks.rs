@@ -411,7 +411,7 @@ fn rewrite_a_file_beside_an_open_log(period: Duration) {
         sleep(5 * SECOND).await;
         let log = client.create("run/log").await;
         let program = async {
-            for line in 0.. {
+            for line in 0..usize::MAX {
                 client.write_at(log, line * METADATA.len(), &METADATA).await;
                 client.fsync(log).await;
                 client.write("run/old", METADATA).await;
@@ -440,7 +440,7 @@ fn a_file_that_is_never_closed_delays_no_marker_and_no_delete() {
         let client = start(rig, plan).await;
         let log = client.create("run/log").await;
         let write_log = async {
-            for line in 0.. {
+            for line in 0..usize::MAX {
                 client.write_at(log, line * METADATA.len(), &METADATA).await;
                 client.fsync(log).await;
                 sleep(SECOND / 2).await;
