@@ -8,6 +8,7 @@ with a fast S3 and with one that is slower than the saves.
 
 import contextlib
 import itertools
+import os
 import shutil
 import subprocess
 import sys
@@ -16,7 +17,8 @@ import time
 from pathlib import Path
 
 from checkpoints import history, running_writer
-from harness import check, check_time, cluster, slow
+from front import refuse
+from harness import check, check_time, cluster, large, slow, wait_for
 from pages import LARGE
 from python import need
 
@@ -157,3 +159,32 @@ def test_each_state_of_the_bucket_has_a_whole_checkpoint_of_orbax():
 def test_each_state_of_the_bucket_has_a_whole_output_of_spark():
     need("pyspark")
     return check_library("spark", "step-{}", "_SUCCESS", sys.executable)
+
+
+def processor_seconds(pid):
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+@large
+def test_an_idle_leader_with_200000_waiting_deletes_takes_under_two_percent_of_a_processor():
+    with cluster(s3="any", nodes=1, size="512MiB") as c:
+        front = c.s3.front
+        front.set_synthetic_objects({f"run/old/{n // 1000}/{n}": 1 for n in range(200_000)})
+        c.s3.put("run/log")
+        front.rule = lambda r: (
+            refuse(403, "AccessDenied") if r.key == "run/new" and r.changes else None
+        )
+        m = c.mount()
+        wait_for("the directory", (m / "run").exists)
+        (m / "run/new").write_bytes(bytes(100_000))
+        c.ebb("rm", "-r", "/run/old", timeout=1800)
+        # The first passes read all deletes.
+        time.sleep(60)
+        before = processor_seconds(c.pid("meta"))
+        time.sleep(120)
+        percent = (processor_seconds(c.pid("meta")) - before) / 1.2
+        waiting = c.status()["pending_keys"]
+        said = f"{percent:.1f} % of a processor with {waiting} waiting deletes"
+        check(waiting >= 200_000 and not front.seen("DELETE", "DELETES") and percent < 2, said)
+        return said

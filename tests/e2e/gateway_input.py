@@ -120,7 +120,7 @@ def test_a_bad_request_is_refused_and_changes_nothing():
         m, s3, signer = c.mount(), client(c), Signer(c)
         put(s3, "secret", b"secret")
         check(signer.ask("PUT", "/ebb/b", b"good") == 200, "a request that is made by hand")
-        now = time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime(0))
+        now = time.strftime("%a, %d %b %Y %H:%M:%S GMT", time.gmtime())
         old = base64.b64encode(
             hmac.digest(signer.secret.encode(), f"PUT\n\n\n{now}\n/ebb/b".encode(), "sha1")
         ).decode()
@@ -170,10 +170,8 @@ def test_a_bad_request_is_refused_and_changes_nothing():
             "x-amz-date": None,
             "x-amz-content-sha256": None,
         }
-        check(
-            signer.ask("PUT", "/ebb/b", b"bad", unsigned=replayed) == "AccessDenied",
-            "a signature of version 2 has no end",
-        )
+        found = signer.ask("PUT", "/ebb/b", b"bad", unsigned=replayed)
+        check(found == "AccessDenied", f"a signature of version 2 gets {found}")
         for version in ("s3", "s3v4"):
             url = urllib.parse.urlsplit(
                 client(c, signature_version=version).generate_presigned_url(

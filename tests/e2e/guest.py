@@ -289,8 +289,10 @@ def test_a_rename_whose_object_was_replaced_is_reported_as_lost():
         c.s3.put("inbox", b"first")
         c.up()
         m = c.mount()
+        c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if r.op == "COPY" else None
         (m / "inbox").rename(m / "taken")
         c.s3.put("inbox", b"second")
+        c.s3.front.rule = None
         p = c.ebb("flush", "--wait", ok=False)
         check(p.returncode == 4 and "/taken is lost" in p.stdout, p.stdout + p.stderr)
 

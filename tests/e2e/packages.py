@@ -79,7 +79,8 @@ def test_no_release_is_made_before_its_protocol_version_is_frozen():
     with tempfile.TemporaryDirectory() as copy:
         for folder in "scripts", "deploy/chart", "common/dataplane-protocol/src":
             shutil.copytree(source / folder, Path(copy, folder))
-        shutil.copy(source / "Cargo.toml", copy)
+        for file in "Cargo.toml", ".python-version":
+            shutil.copy(source / file, copy)
         frozen = Path(copy, f"tests/released/{newest}")
         frozen.mkdir(parents=True)
         tag = "v" + run(harness.EBB, "--version").split()[1]

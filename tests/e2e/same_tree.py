@@ -50,6 +50,20 @@ def test_the_first_use_of_any_name_finds_all_hard_links():
         check((m / "a/one/file").read_text() == "new", "a write has reached each name")
 
 
+def test_a_flush_stores_all_names_of_a_file_that_has_got_another_one():
+    with cluster(s3="any") as c:
+        m, dirs = c.mount(), [str(number) for number in range(8)]
+        for d in dirs:
+            (m / d).mkdir()
+            (m / d / "first").write_text("old")
+            os.link(m / d / "first", m / d / "second")
+        m = begin_again(c)
+        for d in dirs:
+            os.link(m / d / "first", m / d / "third")
+        c.ebb("flush", "--wait")
+        check(c.status()["dirty_inodes"] == 0, "a crash now would split the files")
+
+
 def test_a_mode_is_kept_beside_much_foreign_metadata():
     with cluster(s3="any") as c:
         foreign = {f"f{length}": {"note": "x" * length} for length in (1800, 1950, 2010, 2030)}

@@ -359,9 +359,8 @@ impl S3Auth for S3AuthHooks {
 #[async_trait::async_trait]
 impl S3Access for S3AuthHooks {
     async fn check(&self, cx: &mut S3AccessContext<'_>) -> S3Result<()> {
-        // Refuse AWS Signature Version 2 in a header: s3s doesn't check the date of such a request,
-        // so it could be replayed for ever. Presigned URLs of version 2 are allowed: they expire,
-        // and boto3 makes them by default.
+        // Refuse AWS Signature Version 2 in a header: it doesn't cover the body. Presigned URLs of
+        // version 2 are allowed, because boto3 makes them by default.
         let mut signatures = cx.headers().get_all(AUTHORIZATION).iter();
         if signatures.any(|value| !value.as_bytes().starts_with(b"AWS4-")) {
             return Err(s3_error!(AccessDenied, "sign requests with version 4"));

@@ -12,7 +12,7 @@ use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::FileSystemState;
 use crate::open::unsent::Resize;
 use crate::queue::delegations::{NewInodeSpec, QueuedContentKind};
-use ebb_dataplane_protocol::ProtocolVersion;
+use ebb_dataplane_protocol::ProtocolChange;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::admin::HiddenKeys;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, format_device_number};
@@ -124,13 +124,22 @@ impl FileSystem {
     /// Returns the keys below a directory that no path shows, such as `a//b`. They are known only
     /// for the directories that were listed, and only once the cluster has left release 0.2.
     pub async fn hidden_keys(&self, dir: InodeId) -> Result<HiddenKeys> {
-        if self.state.cluster.meta_client.cluster_version() < ProtocolVersion(3) {
+        let version = self.state.cluster.meta_client.cluster_version();
+        if !version.has(ProtocolChange::FolderWinsOverEmptyObject) {
             return Ok(HiddenKeys::default());
         }
-        match self.state.cluster.query(Query::HiddenKeys(dir)).await? {
-            QueryReply::HiddenKeys(keys) => Ok(keys),
-            _ => Ok(HiddenKeys::default()),
+        let (mut hidden, mut dirs) = (HiddenKeys::default(), vec![dir]);
+        while let Some(dir) = dirs.pop() {
+            if self.cluster().is_synthetic_ancestor(dir) {
+                let (entries, _) = self.readdir(dir, b"", u32::MAX).await?;
+                dirs.extend(entries.iter().map(|entry| entry.attr.inode));
+            } else if let QueryReply::HiddenKeys(keys) =
+                self.state.cluster.query(Query::HiddenKeys(dir)).await?
+            {
+                hidden.merge(keys);
+            }
         }
+        Ok(hidden)
     }
 
     /// How long a cache such as the kernel's may keep `attr`. `None` if the client has no lease on

@@ -54,7 +54,8 @@ pub enum ProtocolChange {
     NewClusterHasSameTree,
     /// A new file that is given up goes back to the object at its key (R24).
     AbandonAdoptsObjectAtKey,
-    /// A listed prefix takes the name of another tool's empty object (R77).
+    /// A listed prefix takes the name of another tool's empty object, and clients may ask for the
+    /// keys that no path shows (R77).
     FolderWinsOverEmptyObject,
 }
 

@@ -347,9 +347,10 @@ impl HiddenKeys {
     pub fn describe(&self) -> Option<String> {
         let (count, example) = (self.count, self.example.as_ref()?);
         let keys = match count {
+            1 if example.ends_with('/') => "1 folder".to_owned(),
             1 => "1 key".to_owned(),
-            _ if count < Self::COUNT_MAX as u64 => format!("{count} keys"),
-            _ => format!("at least {count} keys"),
+            _ if count < Self::COUNT_MAX as u64 => format!("{count} keys or folders"),
+            _ => format!("at least {count} keys or folders"),
         };
         Some(format!("{keys} that no path can show, such as {example:?}"))
     }

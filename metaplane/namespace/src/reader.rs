@@ -433,7 +433,8 @@ impl StateReader<'_> {
     /// again after each upload of the file.
     pub fn hard_links_needing_flush(&self, files: &[InodeId]) -> FsResult<Vec<InodeId>> {
         let mut dirty = Vec::new();
-        for &file in files {
+        for &name in files {
+            let file = self.resolve_hard_link(name)?;
             if self.find_inode(file)?.is_some_and(|n| n.has_hard_links()) {
                 for link in self.hard_links_of_file(file)? {
                     dirty.extend(self.dirty_inode(link)?.map(|d| d.inode));

@@ -251,12 +251,17 @@ impl BucketManager {
             Err(FsError::S3Refused(_)) if below.is_some() => None,
             file => file?,
         };
-        let entry = match (file.filter(|info| info.size > 0 || below.is_none()), below) {
-            (Some(info), _) => self.file_entry_from_head_reply(name, file_key, &info).await?,
-            (None, Some(time)) => self.fetch_directory_entry(name, dir_key, time).await?,
-            (None, None) => return Ok(false),
-        };
-        self.import_entry_from_s3(dir, sequence_before_list, entry).await.map(|_| true)
+        let mut entries = Vec::new();
+        if let Some(time) = below.filter(|_| file.as_ref().is_none_or(|info| info.size == 0)) {
+            entries.push(self.fetch_directory_entry(name, dir_key, time).await?);
+        }
+        if let Some(info) = file {
+            entries.push(self.file_entry_from_head_reply(name, file_key, &info).await?);
+        }
+        if entries.is_empty() {
+            return Ok(false);
+        }
+        self.import_entries_from_s3(dir, sequence_before_list, entries).await.map(|_| true)
     }
 
     /// Imports the subdirectory `name` of `dir` from S3, if any key in the bucket has its prefix.
@@ -281,18 +286,17 @@ impl BucketManager {
         let bucket = self.bucket_of(&dir_key);
         let entry =
             subdir_entry_from_prefix(bucket.config(), &String::from_utf8_lossy(name), dir_key);
-        self.import_entry_from_s3(dir, sequence_before_list, entry).await
+        self.import_entries_from_s3(dir, sequence_before_list, vec![entry]).await
     }
 
     /// Returns `false` if the state machine has refused the import.
-    async fn import_entry_from_s3(
+    async fn import_entries_from_s3(
         &self,
         dir: InodeId,
         sequence_before_list: u64,
-        entry: DirEntryFromS3,
+        entries: Vec<DirEntryFromS3>,
     ) -> FsResult<bool> {
         self.check_disk_has_space()?;
-        let entries = vec![entry];
         self.check_room_for_imports(dir, &entries).await?;
         match self
             .submit_server_command(Command::Ingest {

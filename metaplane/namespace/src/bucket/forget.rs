@@ -208,8 +208,14 @@ impl CommandContext<'_> {
             let below = key(table, &[root.as_bytes()]);
             this.reader().scan_prefix(&below, None, RECORDS_FORGOTTEN_PER_COMMAND_MAX)
         };
-        let (states, unmappable) =
+        let (states, mut unmappable) =
             (page(self, S3_KEY_STATE_TABLE), page(self, UNMAPPABLE_S3_KEY_TABLE));
+        let empty = super::unmappable::empty_object_key(&root);
+        unmappable.extend(self.reader().scan_prefix(
+            &empty,
+            None,
+            RECORDS_FORGOTTEN_PER_COMMAND_MAX,
+        ));
         for (k, v) in &states {
             let state: S3KeyState =
                 codec::decode(v).map_err(|_| corrupt_record_error("key state"))?;

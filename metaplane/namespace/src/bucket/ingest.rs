@@ -114,7 +114,7 @@ impl CommandContext<'_> {
     ) -> FsResult<()> {
         if self.reader().check_name(dir, &e.name).is_err() {
             if let Some(o) = &e.s3_object {
-                self.record_unmappable_s3_key(dir, &e.name, &o.key, false);
+                self.record_unmappable_s3_key(dir, &e.name, &o.key);
             }
             return Ok(());
         }
@@ -147,8 +147,10 @@ impl CommandContext<'_> {
                         listing_command_sequence,
                     )?
                 {
-                    let is_empty = !is_dir && object.is_some_and(|o| o.size == 0);
-                    self.record_unmappable_s3_key(dir, &e.name, &s3_key, is_empty && folder_wins);
+                    match object.filter(|o| folder_wins && !is_dir && o.size == 0) {
+                        Some(empty) => self.record_empty_object(&s3_key, &empty.etag),
+                        None => self.record_unmappable_s3_key(dir, &e.name, &s3_key),
+                    }
                 }
                 return self.fill_in_attrs_from_listing(existing, object, &e.attrs);
             }
@@ -197,7 +199,10 @@ impl CommandContext<'_> {
             (layout.object_lineage, layout.backing_object.map(|b| b.etag));
         let gone = OutsideChangeToS3Object { inode, object_lineage, old_etag, new_object: None };
         if self.try_apply_outside_s3_change(&gone)? {
-            self.record_unmappable_s3_key(dir, name, prefix.trim_end_matches('/'), true);
+            self.record_empty_object(
+                prefix.trim_end_matches('/'),
+                &gone.old_etag.unwrap_or_default(),
+            );
         }
         Ok(())
     }

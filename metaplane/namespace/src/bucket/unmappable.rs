@@ -4,14 +4,15 @@
 //! - It has an empty component (`a//b`).
 //! - A component is no valid file name (`.`, `..`, or too long).
 //! - It is below the key of a file (`k/in` beside `k`).
-//! - It is an empty object with the name of a directory. Users aren't told of such a key, because
-//!   some tools mark directories in that way.
+//! - It is an empty object with the name of a directory. Some tools mark directories in that
+//!   way, so such an object is deleted when its directory is removed or renamed.
 //!
-//! Such objects are data of other programs, in a directory that may look empty. So a directory with
+//! The others are data of other programs, in a directory that may look empty. So a directory with
 //! such keys below it can be neither removed nor renamed. The keys are recorded when a directory is
 //! listed from S3. A recorded key may have been deleted since, so the leader checks the bucket
 //! before it refuses the operation.
 
+use super::key_state::ExpectedObject;
 use crate::StateReader;
 use crate::state::tables::{
     CommandContext, INODE_BY_S3_KEY_TABLE, S3_KEY_STATE_TABLE, UNMAPPABLE_S3_KEY_TABLE,
@@ -27,8 +28,14 @@ use ebb_metaplane_protocol::{FsResult, RetryReason};
 const UNMAPPABLE_KEYS_SCANNED_PER_DIR_MAX: usize = 1_000;
 /// An added bucket with this many recorded keys imports no further invalid names.
 const UNMAPPABLE_KEYS_PER_ADDED_BUCKET_MAX: usize = 10_000;
-/// The value of the record of an empty object with the name of a directory.
-const EMPTY_OBJECT: &[u8] = b"e";
+/// Maximum number of empty objects that the rename of a directory deletes below it.
+const EMPTY_OBJECTS_PER_RENAME_MAX: usize = 10_000;
+
+/// Returns the key of the record of the empty object beside the directory with this prefix. Its
+/// value is the object's etag. No S3 key has the byte 255, so these records sort after the others.
+pub(super) fn empty_object_key(dir_prefix: &str) -> Vec<u8> {
+    key(UNMAPPABLE_S3_KEY_TABLE, &[&[u8::MAX], dir_prefix.as_bytes()])
+}
 
 impl StateReader<'_> {
     /// Whether `entries` has a new invalid name, for which an added bucket has no room (R259). Such
@@ -52,7 +59,12 @@ impl StateReader<'_> {
 
     /// Whether the listing of an S3 key or prefix has been recorded as unmappable.
     pub(crate) fn is_recorded_as_unmappable(&self, s3_key: &str) -> bool {
-        self.0.get(&key(UNMAPPABLE_S3_KEY_TABLE, &[s3_key.as_bytes()])).is_some()
+        [
+            key(UNMAPPABLE_S3_KEY_TABLE, &[s3_key.as_bytes()]),
+            empty_object_key(&format!("{s3_key}/")),
+        ]
+        .iter()
+        .any(|record| self.0.get(record).is_some())
     }
 
     /// Whether an inode is an unchanged, empty file that another tool may have written.
@@ -66,35 +78,32 @@ impl StateReader<'_> {
             && !self.is_open(inode))
     }
 
-    /// Returns the recorded keys below `prefix` that are still unmappable, each with whether it is
-    /// an empty object. It reads at most `limit` records.
+    /// Returns the recorded keys below `prefix` that are still unmappable. It reads at most `limit`
+    /// records.
     fn unmappable_keys_below(
         &self,
         prefix: &str,
         limit: usize,
-    ) -> impl Iterator<Item = FsResult<(String, bool)>> + '_ {
+    ) -> impl Iterator<Item = FsResult<String>> + '_ {
         let below = key(UNMAPPABLE_S3_KEY_TABLE, &[prefix.as_bytes()]);
-        let check = |(k, v): (Vec<u8>, Vec<u8>)| {
+        let check = |k: Vec<u8>| {
             let s3_key = str::from_utf8(&k[1..]).map_err(|_| corrupt_record_error("key"))?;
             // The key may have a path by now. Or this cluster uses it for an inode's data, or
             // tracks an upload or a delete for it.
-            let tables = [S3_KEY_STATE_TABLE, INODE_BY_S3_KEY_TABLE];
-            let is_used = match v == EMPTY_OBJECT {
-                true => self.is_s3_key_in_use(s3_key)?,
-                false => tables.iter().any(|&t| self.has_key_with_prefix(&key(t, &[&k[1..]]))),
-            };
-            let is_known = self.inode_at_key(s3_key)?.is_some() || is_used;
-            Ok((!is_known).then(|| (s3_key.to_owned(), v == EMPTY_OBJECT)))
+            let is_known = self.inode_at_key(s3_key)?.is_some()
+                || [S3_KEY_STATE_TABLE, INODE_BY_S3_KEY_TABLE]
+                    .iter()
+                    .any(|&t| self.has_key_with_prefix(&key(t, &[&k[1..]])));
+            Ok((!is_known).then(|| s3_key.to_owned()))
         };
-        self.scan_prefix(&below, None, limit).into_iter().filter_map(move |r| check(r).transpose())
+        let records = self.scan_prefix(&below, None, limit).into_iter();
+        records.filter(|(_, etag)| etag.is_empty()).filter_map(move |(k, _)| check(k).transpose())
     }
 
-    /// Returns the keys and prefixes with data below a directory that no path shows, as far as the
+    /// Returns the keys and prefixes below a directory that no path shows, as far as the
     /// directories there were listed. Below the root, that includes the added buckets.
     pub fn hidden_keys_below(&self, dir: InodeId) -> FsResult<Vec<String>> {
-        let keys = self.unmappable_keys_below(&self.s3_prefix_of_dir(dir)?, HiddenKeys::COUNT_MAX);
-        keys.filter_map(|found| found.map(|(key, is_empty)| (!is_empty).then_some(key)).transpose())
-            .collect()
+        self.unmappable_keys_below(&self.s3_prefix_of_dir(dir)?, HiddenKeys::COUNT_MAX).collect()
     }
 
     /// Checks whether a rename or rmdir of `dir` would leave hidden objects behind in S3. An object
@@ -107,7 +116,7 @@ impl StateReader<'_> {
         }
         let prefix = self.s3_prefix_of_dir(dir)?;
         match self.unmappable_keys_below(&prefix, UNMAPPABLE_KEYS_SCANNED_PER_DIR_MAX).next() {
-            Some(found) => Err(crate::deferred(RetryReason::UnmappableS3Key(found?.0))),
+            Some(found) => Err(crate::deferred(RetryReason::UnmappableS3Key(found?))),
             None => Ok(()),
         }
     }
@@ -117,17 +126,33 @@ impl CommandContext<'_> {
     /// Records an S3 key or prefix that the listing of `dir` returned, but that can't become an
     /// entry of `dir`. Either `name` is no valid file name, or a file and a directory would both
     /// need that name. The name `.ebb` at the top of a bucket is not recorded.
-    pub(crate) fn record_unmappable_s3_key(
-        &mut self,
-        dir: InodeId,
-        name: &[u8],
-        s3_key: &str,
-        is_empty_object: bool,
-    ) {
+    pub(crate) fn record_unmappable_s3_key(&mut self, dir: InodeId, name: &[u8], s3_key: &str) {
         if !self.reader().is_reserved_name(dir, name) {
-            let value = if is_empty_object { EMPTY_OBJECT } else { &[] };
-            self.kv.put(&key(UNMAPPABLE_S3_KEY_TABLE, &[s3_key.as_bytes()]), value);
+            self.kv.put(&key(UNMAPPABLE_S3_KEY_TABLE, &[s3_key.as_bytes()]), &[]);
         }
+    }
+
+    /// Records an empty object whose name a directory has.
+    pub(crate) fn record_empty_object(&mut self, s3_key: &str, etag: &str) {
+        self.kv.put(&empty_object_key(&format!("{s3_key}/")), etag.as_bytes());
+    }
+
+    /// Schedules the deletes of the empty objects beside a directory that has left `prefix`, and
+    /// beside those below it.
+    pub(crate) fn delete_empty_objects_at(&mut self, prefix: &str) -> FsResult<()> {
+        let below = empty_object_key(prefix);
+        for (k, etag) in self.reader().scan_prefix(&below, None, EMPTY_OBJECTS_PER_RENAME_MAX) {
+            self.kv.delete(&k);
+            let s3_key = String::from_utf8_lossy(&k[2..k.len() - 1]);
+            if !self.reader().is_s3_key_in_use(&s3_key)? {
+                let mut state = self.reader().stored_or_derived_s3_key_state(&s3_key)?;
+                state.expected_s3_object =
+                    ExpectedObject::Etag(String::from_utf8_lossy(&etag).into_owned());
+                self.save_s3_key_state(&s3_key, &state)?;
+                self.reevaluate_s3_object_delete(&s3_key)?;
+            }
+        }
+        Ok(())
     }
 
     /// Forgets recorded S3 keys that are no valid path, because the leader has found that they no

@@ -66,6 +66,9 @@ impl CommandContext<'_> {
     /// Like [`Self::unlink_inode`], for a name that a client has removed or replaced. If the bucket
     /// lacks the file, its removal is deferred, or its heir gets its age.
     pub(crate) fn unlink_for_client(&mut self, id: InodeId, s3_key: Option<&str>) -> FsResult<()> {
+        if let Some(prefix) = s3_key.filter(|key| key.ends_with('/')) {
+            self.delete_empty_objects_at(prefix)?;
+        }
         let r = self.reader();
         let change = match r.has_change(ProtocolChange::OrderFollowsCloses) {
             true => r.unstored_change(&ChangeId::Store(id))?,

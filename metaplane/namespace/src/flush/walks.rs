@@ -127,6 +127,7 @@ impl CommandContext<'_> {
         dir: InodeId,
         old_prefix: String,
     ) -> FsResult<()> {
+        self.delete_empty_objects_at(&old_prefix)?;
         let id = self.kv.increment_counter(StateCounter::NextMove)?;
         let m = PendingDirRename {
             dir,

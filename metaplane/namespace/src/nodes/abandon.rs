@@ -331,11 +331,33 @@ impl CommandContext<'_> {
                 // copies again, because they may have attributes of the version that was just
                 // dropped.
                 self.mark_hard_links_dirty(new, self.now)?;
+            } else {
+                self.give_names_back_to_left_objects(new, id)?;
             }
         }
         // The name stays. A dirty directory would put a key `dir/` into the bucket, which nobody
         // has asked for (R127).
         self.touch_dir_without_dirtying(parent, 0)
+    }
+
+    /// Takes from a `lost` file with several names each name whose key has a replaced file's
+    /// object, and gives the name to that object.
+    fn give_names_back_to_left_objects(
+        &mut self,
+        lost: InodeId,
+        abandoned: InodeId,
+    ) -> FsResult<()> {
+        for id in self.reader().hard_links_of_file(lost)?.into_iter().chain([lost]) {
+            let (r, n) = (self.reader(), self.reader().inode(id)?);
+            let Some(s3_key) = r.s3_key_of_inode(&n)? else { continue };
+            let uploader = if id == lost { abandoned } else { id };
+            let Some(object) = r.object_left_at_key(s3_key, uploader)? else { continue };
+            let attrs = provisional_attrs(&*r.inode(lost)?, self.now);
+            self.delete_entry(n.parent, &n.name);
+            self.unlink_inode(id, None)?;
+            self.create_inode_from_s3(n.parent, &n.name, Some(&object), &attrs)?;
+        }
+        Ok(())
     }
 
     /// Records the `replacement` of the `abandoned` file, and the `mtime` that a client last showed

@@ -272,7 +272,15 @@ impl StateReader<'_> {
             let is_covered = listing.covers(&s3_key[..end]) && listing.covers(listed_key);
             match self.lookup_raw_dir_entry(dir, name)? {
                 Some(file) if end == s3_key.len() => {
-                    return Ok(self.is_replaceable_empty_dir(file)?.then_some((dir, end)));
+                    if self.is_replaceable_empty_dir(file)? {
+                        return Ok(Some((dir, end)));
+                    }
+                    let is_dir = self.find_inode(file)?.is_some_and(|n| n.is_dir());
+                    return Ok(if is_dir && !self.is_s3_key_in_use(s3_key)? {
+                        if_unrecorded()
+                    } else {
+                        None
+                    });
                 }
                 Some(next) if self.find_inode(next)?.is_none_or(|n| n.is_dir()) => dir = next,
                 Some(_) if self.is_s3_prefix_in_use(listed_key) => return Ok(None),

@@ -372,7 +372,7 @@ impl CommandContext<'_> {
     /// file, and a later inode becomes a hard link to that file. If the file has changed since its
     /// import, the new link gets the new content.
     ///
-    /// The inode `id` stays a separate file if it has changed, is open, or already has several names.
+    /// The inode `id` stays a separate file if it has changed, is open, or has several names.
     pub(crate) fn restore_imported_hard_link(
         &mut self,
         id: InodeId,

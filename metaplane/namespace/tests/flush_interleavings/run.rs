@@ -579,7 +579,8 @@ impl Run {
         for t in std::mem::take(&mut w.begun) {
             w.done(Command::FlushAbort(vec![t.inode]));
         }
-        let names: BTreeMap<InodeId, String> = w.tree().into_iter().collect();
+        let all_names = w.tree();
+        let names: BTreeMap<InodeId, String> = all_names.iter().cloned().collect();
         let mut given_up = BTreeMap::new();
         let mut rounds = 0..200;
         while !held(w).is_empty() {
@@ -632,10 +633,15 @@ impl Run {
             w.zombie_acts(0, false);
         }
         given_up.retain(|id, _| w.read().attr_and_is_incomplete(*id).is_err());
-        for (id, (base, inline_data)) in given_up {
-            w.expected.remove(&id);
-            let Some(key) = names.get(&id) else { continue };
+        w.expected.retain(|id, _| !given_up.contains_key(id));
+        // Each name of a lost file may go back to an object of its own.
+        let mut seen = std::collections::BTreeSet::new();
+        for (id, key) in &all_names {
+            let Some((base, inline_data)) = given_up.get(id).cloned() else { continue };
             let (new, _) = w.tree().into_iter().find(|(_, k)| k == key).expect("the name stays");
+            if !seen.insert(new) {
+                continue;
+            }
             self.given_up += 1;
             let at_its_key = w
                 .read()
@@ -674,7 +680,7 @@ impl Run {
                         assert!(matches!(refused, Err(FsError::Io(_))), "{key}: {refused:?}");
                     }
                     assert!(!w.attr(new).is_dirty);
-                    assert_eq!(w.xattrs(new), had[&id]);
+                    assert_eq!(w.xattrs(new), had[id]);
                     self.lost.push(new);
                 }
             }

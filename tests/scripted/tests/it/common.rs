@@ -13,6 +13,12 @@ pub(crate) async fn connect(cluster: &SimCluster) -> FileSystem {
     FileSystem::new(&session.expect("a session"))
 }
 
+/// Makes a directory for a local cache. Its name has the process id, because tests with one seed
+/// draw the same random names, and one could take the name of a directory that another has removed.
+pub(crate) fn cache_dir() -> tempfile::TempDir {
+    tempfile::TempDir::with_prefix(format!("ebb-{}-", std::process::id())).expect("a directory")
+}
+
 /// The settings of a client with a local cache in `dir`.
 pub(crate) fn with_local_cache(dir: &tempfile::TempDir) -> ClientConfig {
     let cache = ebb_client::LocalCacheConfig { dir: dir.path().to_owned(), size_bytes: 64 << 20 };

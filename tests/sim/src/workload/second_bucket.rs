@@ -14,8 +14,8 @@ use std::time::Duration;
 
 /// The beginnings of the keys that the workload uses in the second bucket. In the first bucket,
 /// all keys begin otherwise.
-pub(super) const KEY_PREFIXES: [&str; 4] =
-    [checkpoints::DIR_PREFIX, "client-", "conflicts/", "outside/"];
+pub(super) const KEY_PREFIXES: [&str; 5] =
+    [checkpoints::DIR_PREFIX, "client-", "conflicts/", "outside/", "replaces"];
 /// The time for a removal when all is flushed. A dead client's session keeps its files for 40 s.
 const REMOVAL_TIME_MAX: Duration = Duration::from_secs(60);
 

@@ -4,7 +4,7 @@
 use super::cluster::{TestCluster, random_bytes, until};
 use super::relay::{Cut, Relay};
 use super::team::Team;
-use crate::common::{SECOND, with_local_cache};
+use crate::common::{SECOND, cache_dir, with_local_cache};
 use ebb_client::{
     Cluster, FileHandle, FileOwner, FileSystem, LockMode, OpenFlags, RangeLockRequest,
 };
@@ -29,8 +29,7 @@ async fn open_cached(writer: &FileSystem, reader: &FileSystem, path: &[u8]) -> F
 #[test]
 fn a_client_that_is_cut_off_from_the_leader_has_no_local_hit_after_its_lease() {
     ebb_sim::test(|| async {
-        let (cluster, dir) =
-            (TestCluster::start_hidden().await, tempfile::tempdir().expect("made"));
+        let (cluster, dir) = (TestCluster::start_hidden().await, cache_dir());
         let (relay, reader) = Relay::client(&cluster, with_local_cache(&dir)).await;
         let writer = cluster.fs("writer").await;
         let file = open_cached(&writer, &reader, b"f").await;
@@ -49,7 +48,7 @@ fn a_client_that_is_cut_off_from_the_leader_has_no_local_hit_after_its_lease() {
 #[test]
 fn a_revoked_user_has_no_local_hit_after_a_second() {
     ebb_sim::test(|| async {
-        let (team, dir) = (Team::start(1).await, tempfile::tempdir().expect("made"));
+        let (team, dir) = (Team::start(1).await, cache_dir());
         for (path, is_revoked) in [(&b"shared/g"[..], false), (b"users/bob/g", true)] {
             let (addresses, token) = (vec![team.cluster.address.clone()], team.token("bob").await);
             let session = Cluster::connect(addresses, token, "bob", with_local_cache(&dir)).await;
@@ -71,8 +70,7 @@ fn a_revoked_user_has_no_local_hit_after_a_second() {
 #[test]
 fn a_client_that_has_lost_its_lock_has_no_local_hit() {
     ebb_sim::test(|| async {
-        let (cluster, dir) =
-            (TestCluster::start_hidden().await, tempfile::tempdir().expect("made"));
+        let (cluster, dir) = (TestCluster::start_hidden().await, cache_dir());
         let (_relay, reader) = Relay::client(&cluster, with_local_cache(&dir)).await;
         let file = open_cached(&cluster.fs("writer").await, &reader, b"f").await;
         let mode = LockMode::Shared;

@@ -43,6 +43,25 @@ fn a_folder_wins_over_an_empty_object_of_its_name() {
 }
 
 #[test]
+fn the_empty_object_beside_a_folder_goes_with_it() {
+    for (path, is_renamed) in [("set/d", false), ("set/d", true), ("set", false), ("set", true)] {
+        run(async move |rig| {
+            rig.put("set/d", "");
+            rig.put("set/d/1.jpg", "data");
+            rig.start(plan()).await;
+            let m = rig.library().await;
+            match is_renamed {
+                true => m.rename(path, "new").await,
+                false => m.remove_tree(path).await,
+            }
+            rig.flush().await;
+            assert_eq!(rig.keys("set/d"), [""; 0], "{path}, renamed: {is_renamed}");
+            assert!(!m.exists("set/d").await);
+        });
+    }
+}
+
+#[test]
 fn the_status_counts_the_keys_that_no_path_shows_until_they_are_gone() {
     run(async |rig| {
         let long = format!("set/{}", "n".repeat(274));
@@ -105,7 +124,7 @@ fn a_rename_waits_five_seconds_at_most_and_only_for_another_tools_object() {
         m.write("run/own", OLD).await;
         rig.flush().await;
         rig.choose_faults(|r| only_if(r.operation == Copy, Delay { ms: 8_000 }));
-        for (path, seconds) in [("run/own", 0), ("run/model", 5)] {
+        for (path, seconds) in [("run/model", 5), ("run/own", 0)] {
             let began = now();
             m.rename(path, &format!("{path}.old")).await;
             assert_eq!((now() - began).as_secs(), seconds, "{path}");

@@ -3,7 +3,7 @@
 
 use super::client::{Client, errno};
 use super::rig::{MIB, MINUTE, Rig, plan, random_bytes, run, wait_for};
-use crate::common::{SECOND, with_local_cache};
+use crate::common::{SECOND, cache_dir, with_local_cache};
 use bytes::Bytes;
 use ebb_client::{
     Advice, Cluster, FileHandle, FileSystem, InodeId, LocalCacheStats, LockMode, RangeLockRequest,
@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::op::RENAME_KEEP_WRITTEN;
 use ebb_metaplane_protocol::xattr::DURABILITY_XATTR;
 use ebb_sim::os::rng;
 use rand::RngExt;
-use tempfile::{TempDir, tempdir};
+use tempfile::TempDir;
 use tokio::time::sleep;
 
 /// Too large for the cache of small files, and too small for readahead.
@@ -63,7 +63,7 @@ async fn truncate(client: &Client, size: usize) {
 #[test]
 fn locally_cached_files_need_no_data_node_and_wake_none() {
     run(async |rig| {
-        let (dir, large) = (tempdir().expect("a directory"), random_bytes(20 * MIB + 5));
+        let (dir, large) = (cache_dir(), random_bytes(20 * MIB + 5));
         let small = Vec::from_iter((1..20).map(|n| (format!("d/{n}"), random_bytes(n * 1_000))));
         rig.put_in_parts("large", &large);
         small.iter().for_each(|(path, bytes)| rig.put(path, bytes.clone()));
@@ -100,7 +100,7 @@ fn locally_cached_files_need_no_data_node_and_wake_none() {
 #[test]
 fn a_small_miss_brings_its_piece_into_the_local_cache() {
     run(async |rig| {
-        let (dir, bytes) = (tempdir().expect("a directory"), random_bytes(MIB));
+        let (dir, bytes) = (cache_dir(), random_bytes(MIB));
         rig.put("f", bytes.clone());
         rig.start(plan()).await;
         let client = connect(rig, &dir).await;
@@ -116,7 +116,7 @@ fn a_small_miss_brings_its_piece_into_the_local_cache() {
 #[test]
 fn dirty_bytes_stay_out_of_the_local_cache() {
     run(async |rig| {
-        let dir = tempdir().expect("a directory");
+        let dir = cache_dir();
         let (reader, file, _) = start_with_cached_file(rig, &dir).await;
         ebb_client::clear_local_cache(dir.path()).expect("cleared");
         // The reader closes the removed file at its next maintenance.
@@ -136,7 +136,7 @@ fn dirty_bytes_stay_out_of_the_local_cache() {
 #[test]
 fn the_local_cache_hides_no_close_and_no_truncate() {
     run(async |rig| {
-        let dir = tempdir().expect("a directory");
+        let dir = cache_dir();
         let (reader, file, bytes) = start_with_cached_file(rig, &dir).await;
         let (writer, mut bytes) = (connect(rig, &dir).await, bytes.to_vec());
         for round in 0..12 {
@@ -165,7 +165,7 @@ fn the_local_cache_hides_no_close_and_no_truncate() {
 #[test]
 fn the_flush_of_a_dead_writers_bytes_ends_the_use_of_the_cached_ones() {
     run(async |rig| {
-        let dir = tempdir().expect("a directory");
+        let dir = cache_dir();
         let (reader, _, bytes) = start_with_cached_file(rig, &dir).await;
         let writer = rig.mount().await;
         let written = writer.open_to_write("f").await;
@@ -182,7 +182,7 @@ fn the_flush_of_a_dead_writers_bytes_ends_the_use_of_the_cached_ones() {
 #[test]
 fn a_replaced_object_is_stale_in_spite_of_the_local_cache() {
     run(async |rig| {
-        let (dir, new) = (tempdir().expect("a directory"), random_bytes(SIZE));
+        let (dir, new) = (cache_dir(), random_bytes(SIZE));
         let (reader, file, _) = start_with_cached_file(rig, &dir).await;
         rig.put("f", new.clone());
         let other = rig.mount().await;
@@ -198,7 +198,7 @@ fn a_replaced_object_is_stale_in_spite_of_the_local_cache() {
 #[test]
 fn a_client_that_has_written_a_file_does_not_use_the_local_cache() {
     run(async |rig| {
-        let dir = tempdir().expect("a directory");
+        let dir = cache_dir();
         let (writer, read, _) = start_with_cached_file(rig, &dir).await;
         let written = writer.open_to_write("f").await;
         writer.write_at(written, 0, b"new").await;
@@ -216,7 +216,7 @@ async fn lock(client: &Client, file: FileHandle, first_byte: u64, mode: LockMode
 #[test]
 fn a_lock_on_a_clean_file_keeps_the_local_cache() {
     run(async |rig| {
-        let dir = tempdir().expect("a directory");
+        let dir = cache_dir();
         let (reader, file, bytes) = start_with_cached_file(rig, &dir).await;
         let requests =
             || (reader.fs.stats().node_reads.count, reader.fs.stats().leader_queries.count);
@@ -238,7 +238,7 @@ fn a_lock_on_a_clean_file_keeps_the_local_cache() {
 fn the_local_cache_hides_no_unsynced_write_under_the_previous_lock() {
     for writer_dies in [false, true] {
         run(async move |rig| {
-            let dir = tempdir().expect("a directory");
+            let dir = cache_dir();
             let (reader, file, bytes) = start_with_cached_file(rig, &dir).await;
             lock(&reader, file, 100, LockMode::Shared).await;
             let writer = rig.mount().await;
@@ -268,7 +268,7 @@ fn the_local_cache_hides_no_unsynced_write_under_the_previous_lock() {
 #[test]
 fn the_local_cache_hides_no_write_to_an_unlinked_file() {
     run(async |rig| {
-        let dir = tempdir().expect("a directory");
+        let dir = cache_dir();
         let (reader, file, _) = start_with_cached_file(rig, &dir).await;
         let writer = rig.mount().await;
         let written = writer.open_to_write("f").await;
@@ -288,7 +288,7 @@ async fn is_dirty(client: &Client, file: FileHandle) -> bool {
 #[test]
 fn an_idle_writer_has_local_hits_and_its_file_stays_clean() {
     run(async |rig| {
-        let dir = tempdir().expect("a directory");
+        let dir = cache_dir();
         let (_, _, bytes) = start_with_cached_file(rig, &dir).await;
         rig.scale(0).await;
         let writer = connect(rig, &dir).await;
@@ -310,7 +310,7 @@ fn an_idle_writer_has_local_hits_and_its_file_stays_clean() {
 #[test]
 fn a_restore_sees_an_idle_writer_of_a_clean_file() {
     run(async |rig| {
-        let dir = tempdir().expect("a directory");
+        let dir = cache_dir();
         let (writer, _, _) = start_with_cached_file(rig, &dir).await;
         let (file, restorer) = (writer.open_to_write("f").await, rig.library().await);
         assert!(!is_dirty(&writer, file).await);
@@ -352,7 +352,7 @@ const WAYS_TO_CHANGE: [&str; 4] = ["write", "append", "truncate", "fallocate"];
 fn the_first_change_of_an_idle_writer_reaches_itself_the_next_lock_and_the_bucket() {
     for (way, has_md5_etag) in WAYS_TO_CHANGE.into_iter().flat_map(|w| [(w, false), (w, true)]) {
         run(async move |rig| {
-            let (dir, bytes) = (tempdir().expect("a directory"), random_bytes(SIZE));
+            let (dir, bytes) = (cache_dir(), random_bytes(SIZE));
             match has_md5_etag {
                 true => rig.put("f", bytes.clone()),
                 false => rig.put_in_parts("f", &bytes),
@@ -378,7 +378,7 @@ fn the_first_change_of_an_idle_writer_reaches_itself_the_next_lock_and_the_bucke
 #[test]
 fn the_bucket_has_an_idle_writers_first_change_at_a_write_through_close() {
     run(async |rig| {
-        let dir = tempdir().expect("a directory");
+        let dir = cache_dir();
         rig.start(plan()).await;
         let writer = connect(rig, &dir).await;
         writer.mkdir("out").await;
@@ -398,7 +398,7 @@ fn the_bucket_has_an_idle_writers_first_change_at_a_write_through_close() {
 #[test]
 fn an_idle_writer_of_a_replaced_object_gets_an_error_and_changes_nothing() {
     run(async |rig| {
-        let (dir, new) = (tempdir().expect("a directory"), random_bytes(SIZE));
+        let (dir, new) = (cache_dir(), random_bytes(SIZE));
         let (writer, _, _) = start_with_cached_file(rig, &dir).await;
         let (file, other) = (writer.open_to_write("f").await, rig.mount().await);
         rig.put("f", new.clone());

@@ -4,14 +4,14 @@
 use super::client::Client;
 use super::local_cache::{connect, stats};
 use super::rig::{MIB, Rig, only_if, plan, random_bytes, run};
-use crate::common::SECOND;
+use crate::common::{SECOND, cache_dir};
 use bytes::Bytes;
 use ebb_bucket::Operation;
 use ebb_client::{Advice, WholeFile};
 use ebb_sim::s3::FaultKind;
 use futures::future::{join, join_all};
 use std::os::unix::fs::FileExt;
-use tempfile::{TempDir, tempdir};
+use tempfile::TempDir;
 use tokio::time::{Instant, sleep, timeout};
 
 const SIZE: usize = 12 * MIB + 5;
@@ -22,7 +22,7 @@ async fn start(rig: &Rig) -> (TempDir, Bytes) {
     rig.put_in_parts("f", &bytes);
     rig.start(plan()).await;
     rig.choose_faults(|_| Some(FaultKind::Delay { ms: 200 }));
-    (tempdir().expect("a directory"), bytes)
+    (cache_dir(), bytes)
 }
 
 fn bytes_of(file: &WholeFile) -> Vec<u8> {

@@ -92,11 +92,16 @@ fn the_old_checkpoint_returns_if_the_node_with_the_new_one_is_given_up() {
 
 #[test]
 fn a_file_that_is_given_up_goes_back_to_the_object_at_its_key() {
-    for is_renamed_into_place in [true, false] {
+    for way in ["renamed", "created", "linked"] {
         run(async move |rig| {
             let client = start(rig, plan()).await;
-            disturb(rig, "run/old", Denied);
-            if is_renamed_into_place {
+            disturb(rig, "run/o", Denied);
+            if way == "linked" {
+                client.unlink("run/old").await;
+                client.write_synced("run/other", random_bytes(MIB)).await;
+                let (file, dir) = (client.stat("run/other").await, client.stat("run").await);
+                client.fs.link(file.inode, dir.inode, b"old").await.expect("a link");
+            } else if way == "renamed" {
                 write_and_rename(&client, "run/old", random_bytes(MIB)).await;
             } else {
                 client.unlink("run/old").await;
@@ -108,7 +113,7 @@ fn a_file_that_is_given_up_goes_back_to_the_object_at_its_key() {
             sleep(2 * STORE_TIME_MAX).await;
             let reply = rig.admin(AdminCall::Abandon { node, yes: true }).await;
             let AdminReply::Abandoned(report) = reply else { panic!("no report, but {reply:?}") };
-            assert_eq!((report.lost, report.reverted), (0, 1), "{report:?}");
+            assert_eq!(report.reverted, u64::from(way != "linked"), "{report:?}");
             rig.serve_all();
             let client = rig.library().await;
             client.rename("run/old", "run/kept").await;
