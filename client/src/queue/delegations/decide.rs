@@ -100,6 +100,9 @@ pub(super) fn is_valid_entry_name(name: &[u8]) -> bool {
         && name != "acme-challenge"
 }
 
+/// How far a timestamp may be ahead of the clock, to follow that of an earlier change.
+const TIMESTAMP_LEAD_MAX_NS: i64 = 1_000_000_000;
+
 /// The new ctime of an inode after a change at the time `at`. The result is always later than the
 /// old `ctime`, by the same rule as at the leader.
 pub(super) fn next_ctime(ctime: UnixNanos, at: UnixNanos) -> UnixNanos {
@@ -171,11 +174,18 @@ impl DelegatedDir {
 }
 
 impl<O: QueuedChangeObserver> DelegationTable<O> {
-    /// Returns the timestamp for a change that the client makes locally. This is the client's
-    /// wall-clock time, corrected if it differs from the metadata leader's clock. The client
-    /// estimates an earliest and a latest value for the leader's clock from the last reply, and
-    /// clamps its own time to that range.
+    /// Returns the timestamp for a change that the client makes locally. It follows those of the
+    /// queued changes, because the ctimes order the files of one batch in the bucket (R280).
     pub(super) fn timestamp_for_change(&self, now: MonotonicAndWallTime) -> UnixNanos {
+        let time = self.estimate_leader_time(now);
+        let next = next_ctime(self.last_queued_ctime, time);
+        if next.0.saturating_sub(time.0) <= TIMESTAMP_LEAD_MAX_NS { next } else { time }
+    }
+
+    /// Returns the client's wall-clock time, corrected if it differs from the metadata leader's
+    /// clock. The client estimates an earliest and a latest value for the leader's clock from the
+    /// last reply, and clamps its own time to that range.
+    fn estimate_leader_time(&self, now: MonotonicAndWallTime) -> UnixNanos {
         let Some(LeaderClockSample { leader_time, sent_at, received_at }) =
             self.leader_clock_sample
         else {
@@ -220,6 +230,13 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         staged: Option<StagedBytes>,
         now: Instant,
     ) {
+        self.last_queued_ctime = match &change.kind {
+            DelegatedChangeKind::Make { stat, .. }
+            | DelegatedChangeKind::Set { stat, .. }
+            | DelegatedChangeKind::Commit { stat, .. } => stat.ctime,
+            DelegatedChangeKind::Rename(rename) => rename.at,
+            _ => self.last_queued_ctime,
+        };
         self.last_removal = matches!(change.kind, DelegatedChangeKind::Remove { .. })
             .then_some(QueuedRemoval { dir: change.dir, queued_at: now });
         // Mark the directory and its delegated ancestors as used. An unused delegation is soon

@@ -287,6 +287,8 @@ pub struct DelegationTable<O = ()> {
     /// leader's reply to a mutation.
     last_waited_for_leader_at: Option<Instant>,
     leader_clock_sample: Option<LeaderClockSample>,
+    /// The ctime of the last queued change that has one.
+    last_queued_ctime: UnixNanos,
     is_s3_delete_denied: bool,
     is_memory_node_space_low: bool,
 }
@@ -314,6 +316,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             idle_timer_pause: None,
             last_waited_for_leader_at: None,
             leader_clock_sample: None,
+            last_queued_ctime: UnixNanos(0),
             is_s3_delete_denied: false,
             is_memory_node_space_low: false,
         }

@@ -16,6 +16,24 @@ fn large() -> Vec<u8> {
     vec![3; (1 << 20) + 1]
 }
 
+/// No simulated time passes between these calls.
+#[test]
+fn a_marker_follows_the_renames_of_its_own_batch() {
+    run(async |rig| {
+        start(rig, plan()).await;
+        let (mount, since) = (rig.mount().await, now());
+        for number in 0..20 {
+            let [part, marker] = ["part", "_SUCCESS"].map(|name| format!("run/{number}/{name}"));
+            mount.mkdir(&format!("run/{number}")).await;
+            write_and_rename(&mount, &part, METADATA).await;
+            mount.write(&marker, "").await;
+            mount.sync().await;
+            wait_until_stored(rig, MINUTE).await;
+            expect_order(rig, since, &[&part, &marker]);
+        }
+    });
+}
+
 #[test]
 fn the_last_file_of_a_directory_waits_for_each_kind_of_file_there_and_below() {
     for slow in ["large", "renamed", "tiny", "small"] {
