@@ -179,11 +179,12 @@ def test_an_idle_leader_with_200000_waiting_deletes_takes_under_two_percent_of_a
         wait_for("the directory", (m / "run").exists)
         (m / "run/new").write_bytes(bytes(100_000))
         c.ebb("rm", "-r", "/run/old", timeout=1800)
-        # The first passes read all deletes.
-        time.sleep(60)
-        before = processor_seconds(c.pid("meta"))
+        # The comparisons with the bucket go on for a while after the removal.
         time.sleep(120)
-        percent = (processor_seconds(c.pid("meta")) - before) / 1.2
+        before = processor_seconds(c.pid("meta"))
+        # This includes one pass that reads all deletes again.
+        time.sleep(600)
+        percent = (processor_seconds(c.pid("meta")) - before) / 6
         waiting = c.status()["pending_keys"]
         said = f"{percent:.1f} % of a processor with {waiting} waiting deletes"
         check(waiting >= 200_000 and not front.seen("DELETE", "DELETES") and percent < 2, said)

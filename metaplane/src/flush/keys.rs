@@ -251,7 +251,10 @@ impl Flusher {
                 .await
                 .map_err(fs_error)??;
             let Some(last) = work.last() else {
-                failing.extend(self.report_deletes_blocked_by_puts(bucket.id())?);
+                if !pass.has_skipped {
+                    pass.delayed_keys = self.report_deletes_blocked_by_puts(bucket.id())?;
+                }
+                failing.extend(pass.delayed_keys.iter().cloned());
                 failures
                     .retain(|key| failing.contains(key) || BucketId::of_key(key) != bucket.id());
                 unanswered.retain(|nonce, _| unanswered_nonces.contains(nonce));

@@ -59,7 +59,9 @@ pub(super) struct DeletePass {
     unmet_count: i64,
     /// The same count, and whether S3 refused a file, when the runs were read.
     state_of_runs: (i64, bool),
-    has_skipped: bool,
+    pub(super) has_skipped: bool,
+    /// The deletes that an unanswered request blocks, as of the last pass that has read all keys.
+    pub(super) delayed_keys: Vec<String>,
     /// The deletes outside of runs that wait for their turn.
     waiting_by_scope: BTreeMap<String, u32>,
     left_count: u32,
@@ -156,6 +158,7 @@ impl Flusher {
         *pass = DeletePass {
             is_awaited,
             runs_ahead: runs.into(),
+            delayed_keys: std::mem::take(&mut pass.delayed_keys),
             runs_read_at,
             unmet_count,
             state_of_runs,
