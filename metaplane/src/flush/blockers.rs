@@ -44,6 +44,10 @@ pub(super) const FILES_READ_BELOW_DIR_MAX: usize = 10_000;
 /// these. Otherwise a tree with an empty `__init__.py` in each directory would be uploaded one file
 /// at a time.
 const DIRS_WITH_AWAITED_RANK_MAX: usize = 16;
+/// With this many unstored new files, a scope is taken to get a tree that a program unpacks.
+const UNPACKED_TREE_FILES_MIN: usize = 64;
+/// There a file ends no output if this many others of its directory follow it within a second.
+const FOLLOWERS_OF_INNER_FILE_MIN: usize = 2;
 /// A search gives up a queue after this many files that are later, or refused.
 const SKIPPED_FILES_MAX: usize = 256;
 /// Maximum number of walks of renamed directories that a search reads.
@@ -112,6 +116,8 @@ pub(super) struct BlockerSearch<'a> {
     queues: HashMap<(String, Rank), (Queue, bool)>,
     /// The unstored files below each directory. `None`: it has many small files.
     files_below: HashMap<String, Option<FilesByClose>>,
+    /// The changes of the files in each directory.
+    changes_in_dir: HashMap<String, Vec<UnstoredChange>>,
     is_rank_crowded: HashMap<(String, Rank), bool>,
     /// A bucket's scopes that have unstored files and are no volumes, the oldest file first.
     bucket_scopes: HashMap<BucketId, Rc<[(UnixNanos, String)]>>,
@@ -165,6 +171,7 @@ impl<'a> BlockerSearch<'a> {
             candidates: HashMap::new(),
             queues: HashMap::new(),
             files_below: HashMap::new(),
+            changes_in_dir: HashMap::new(),
             is_rank_crowded: HashMap::new(),
             bucket_scopes: HashMap::new(),
             refused_causes: HashMap::new(),
@@ -251,6 +258,11 @@ impl<'a> BlockerSearch<'a> {
             return Ok(None);
         }
         let dir = dir_of(&change.s3_key);
+        if self.files_below.get(dir).is_some_and(Option::is_none)
+            || self.is_inside_unpacked_dir(file)?
+        {
+            return Ok(None);
+        }
         if !self.files_below.contains_key(dir) {
             let files = match r.has_more_small_files_beside(file.inode, ORDERED_SMALL_FILES_MAX)? {
                 true => None,
@@ -282,6 +294,25 @@ impl<'a> BlockerSearch<'a> {
             (false, true) => self.in_volume_or_bucket(waiter, refusals),
             (false, false) => self.in_all_files(waiter, &change.scope, refusals),
         }
+    }
+
+    /// Whether a file is in the midst of a directory of a large new tree. If such files waited,
+    /// the tree would be uploaded in chains of hundreds of files.
+    fn is_inside_unpacked_dir(&mut self, file: &UnstoredFile) -> FsResult<bool> {
+        let (change, dir) = (&file.change, dir_of(&file.change.s3_key));
+        let (new_files, _) = self.queue(&change.scope, Rank::New, UNPACKED_TREE_FILES_MIN)?;
+        if new_files.len() < UNPACKED_TREE_FILES_MIN || change.removed_at.is_some() {
+            return Ok(false);
+        }
+        if !self.changes_in_dir.contains_key(dir) {
+            self.changes_in_dir.insert(dir.to_owned(), self.r.unstored_changes_beside(file.inode)?);
+        }
+        // A log that is in use has begun earlier, or has lasted longer.
+        let is_near = |time: UnixNanos| (time.0 - change.last.0).abs() <= QUEUE_DELAY_NS;
+        let followers = self.changes_in_dir[dir].iter().filter(|other| {
+            other.closed > change.closed && other.first >= change.first && is_near(other.last)
+        });
+        Ok(followers.count() >= FOLLOWERS_OF_INNER_FILE_MIN)
     }
 
     /// Whether a directory was renamed by `time`, and its walk may not have reached all of `dir`.

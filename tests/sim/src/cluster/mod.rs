@@ -70,6 +70,8 @@ struct ClusterState {
     has_lost_server_disk: Cell<bool>,
     nodes_without_disk: RefCell<BTreeSet<NodeId>>,
     first_abandoned_at: Cell<Option<Duration>>,
+    /// The removed names that came back when the operator gave up a node.
+    restored_paths: RefCell<Vec<String>>,
 }
 
 impl SimCluster {
@@ -119,6 +121,7 @@ impl SimCluster {
             has_lost_server_disk: Cell::new(false),
             nodes_without_disk: RefCell::default(),
             first_abandoned_at: Cell::new(None),
+            restored_paths: RefCell::default(),
         }));
         cluster.wait_until("started", async || cluster.check_servers().await).await;
         if cluster.plan().nodes > 0 {
@@ -203,6 +206,11 @@ impl SimCluster {
     /// only in [`Self::heal`].
     pub fn may_have_lost_data(&self) -> bool {
         self.0.first_abandoned_at.get().is_some()
+    }
+
+    /// Whether a removed path that contains `part` came back when the operator gave up a node.
+    pub fn has_restored_path_with(&self, part: &str) -> bool {
+        self.0.restored_paths.borrow().iter().any(|path| path.contains(part))
     }
 
     /// Returns the period in which the operator has given up data nodes, if there is one.

@@ -189,6 +189,9 @@ impl SimCluster {
                 first.set(first.get().or(Some(os::now())));
                 let reply = self.admin(AdminCall::Abandon { node: node.node, yes: true }).await;
                 tracing::info!("the operator gives up node {}: {reply:?}", node.node);
+                if let Ok(AdminReply::Abandoned(report)) = &reply {
+                    self.0.restored_paths.borrow_mut().extend(report.restored_paths.clone());
+                }
                 os::count("nodes given up", reply.is_ok().into());
             }
         }

@@ -5,7 +5,8 @@
 //! first call that was lost with its client, or was late.
 //!
 //! When the operator gives up a data node, a file that was opened for writing may get a new inode
-//! number and its former size. The specification lacks that, so the check of its tree ends there.
+//! number and its former size, and removed names may come back (R283). The specification lacks
+//! that, so the check of such a tree ends there.
 
 use super::receipt::QueuedChanges;
 use crate::os::{self, Process};
@@ -117,11 +118,17 @@ impl TreeHistory {
     }
 
     /// Checks that one order of the calls explains all answers. `data_loss` is the period in which
-    /// the operator has given up data nodes.
-    pub fn check(&self, data_loss: Option<&Range<Duration>>) -> Result<(), String> {
+    /// the operator has given up data nodes. `has_restored` says whether removed names came back then.
+    pub fn check(
+        &self,
+        data_loss: Option<&Range<Duration>>,
+        has_restored: bool,
+    ) -> Result<(), String> {
         let calls = self.calls.borrow();
         let lost_at = data_loss
-            .filter(|period| calls.iter().any(|call| call.may_write_before(period.end)))
+            .filter(|period| {
+                has_restored || calls.iter().any(|call| call.may_write_before(period.end))
+            })
             .map(|period| period.start.as_nanos() as u64);
         let doubts = calls.iter().filter(|call| call.is_in_doubt()).map(|call| call.record.called);
         let cut = doubts.chain(lost_at).min().unwrap_or(u64::MAX);

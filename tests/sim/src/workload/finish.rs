@@ -41,7 +41,12 @@ pub(super) async fn run(shared: &Rc<Shared>) -> Verdict {
     }
     with_new_client(shared, async |client| names::list_all(client).await.map_err(failed)).await?;
     let data_loss = cluster.data_loss_period();
-    shared.histories.borrow().iter().try_for_each(|(tree, _)| tree.check(data_loss.as_ref()))?;
+    let has_restored = cluster.has_restored_path_with("/names/");
+    shared
+        .histories
+        .borrow()
+        .iter()
+        .try_for_each(|(tree, _)| tree.check(data_loss.as_ref(), has_restored))?;
     if has_lost_data {
         with_new_client(shared, remove_lost_files).await?;
         wait_until_flushed(shared).await?;

@@ -427,7 +427,7 @@ fn a_lost_directory_is_found_unless_its_client_died_with_it() {
             os::sleep(SECOND).await;
             let call = tree.begin(Operation::Lookup { parent, name });
             tree.end(call, CallResult::Answer(Answer::Failed(Failure::NotFound)), None);
-            assert_eq!(tree.check(None).is_ok(), is_queued);
+            assert_eq!(tree.check(None, false).is_ok(), is_queued);
         }
     });
 }
@@ -447,9 +447,9 @@ fn a_file_gets_a_new_inode_number_only_when_a_node_is_given_up() {
         tree.end(call, CallResult::Answer(Answer::Seen(file(4))), None);
 
         let check_with_loss_at =
-            |s| tree.check(Some(&(start + s * SECOND..start + (s + 1) * SECOND)));
+            |s| tree.check(Some(&(start + s * SECOND..start + (s + 1) * SECOND)), false);
         check_with_loss_at(3).expect("the file was given up");
-        for verdict in [tree.check(None), check_with_loss_at(0), check_with_loss_at(6)] {
+        for verdict in [tree.check(None, false), check_with_loss_at(0), check_with_loss_at(6)] {
             expect_failure(verdict, "not linearizable");
         }
     });

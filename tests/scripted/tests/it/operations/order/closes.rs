@@ -16,6 +16,28 @@ fn large() -> Vec<u8> {
     vec![3; (1 << 20) + 1]
 }
 
+#[test]
+fn in_an_unpacked_tree_only_the_last_files_of_a_directory_wait() {
+    run(async |rig| {
+        let (client, since) = (start(rig, plan()).await, now());
+        disturb(rig, "run/129/0", Hold);
+        for dir in 100..130 {
+            client.mkdir(&format!("run/{dir}")).await;
+            for file in 0..20 {
+                client.write(&format!("run/{dir}/{file}"), METADATA).await;
+            }
+        }
+        sleep(2 * STORE_TIME_MAX).await;
+        assert!(rig.has("run/129/5", METADATA), "an inner file waits");
+        finish(rig).await;
+        for dir in 100..130 {
+            let [first, inner, last] = [0, 17, 19].map(|file| format!("run/{dir}/{file}"));
+            expect_order(rig, since, &[&first, &last]);
+            expect_order(rig, since, &[&inner, &last]);
+        }
+    });
+}
+
 /// No simulated time passes between these calls.
 #[test]
 fn a_marker_follows_the_renames_of_its_own_batch() {
