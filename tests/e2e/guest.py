@@ -303,7 +303,7 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
         for key in ("old/cold", "old/warm", "kept/f", "back", "mode"):
             c.s3.put(key, key.encode())
         c.extra_env |= c.s3.key_with(
-            [ALL_RIGHTS, deny("s3:DeleteObject", "kept/*"), deny("s3:PutObject", "shut*")]
+            [ALL_RIGHTS, deny("s3:DeleteObject", "kept/*"), deny("s3:PutObject", "*shut*")]
         )
         c.s3.front.rule = lambda r: (
             refuse(403, "InvalidObjectState") if (r.source in ("old/cold", "mode")) else None
@@ -313,17 +313,20 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
         check(
             (m / "mode").read_text() == "mode", "a file that was read keeps its cached open lease"
         )
-        (m / "old").rename(m / "new")
-        (m / "back").rename(m / "shut-out")
+        # In this order, no change waits for a refused one.
         (m / "kept/f").unlink()
+        wait_for("the delete to be refused", lambda: overdue(c, "kept/f"), 30)
+        (m / "back").rename(m / "shut-out")
+        (m / "old").rename(m / "new")
         (m / "mode").chmod(0o600)
-        (m / "shut-data").write_text("only here")
+        (m / "in").mkdir()
+        (m / "in/shut-data").write_text("only here")
         for name, words in [
             ("/new/cold", "archived"),
             ("/shut-out", "s3:PutObject"),
             ("kept/f", "s3:DeleteObject"),
             ("/mode", "`ebb revert`"),
-            ("/shut-data", "The cluster keeps the data"),
+            ("/in/shut-data", "The cluster keeps the data"),
         ]:
             said = wait_for(f"a warning for {name}", lambda: overdue(c, name), 30)
             check(words in said[0], said)
@@ -340,7 +343,7 @@ def test_changes_that_s3_refuses_are_explained_and_can_be_taken_back():
 
         p = c.ebb("revert", ok=False)
         check(p.returncode == 4 and "3 changes" in p.stdout and "/shut-data" in p.stdout, p.stdout)
-        (m / "shut-data").rename(m / "data")
+        (m / "in/shut-data").rename(m / "data")
         c.ebb("flush", "--wait")
         wait_for("the warnings to end", lambda: not c.warnings())
         want = {

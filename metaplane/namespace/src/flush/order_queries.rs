@@ -151,7 +151,7 @@ impl StateReader<'_> {
         Ok(false)
     }
 
-    /// Returns the changes of the unstored files among the first entries of the directory of `file`.
+    /// Returns the unstored changes among the first entries of the directory of `file`.
     pub fn unstored_changes_beside(&self, file: InodeId) -> FsResult<Vec<UnstoredChange>> {
         let entries = self.raw_dir_entries(self.inode(file)?.parent, b"", COUNTED_ENTRIES_MAX)?;
         let change_of = |(_, id)| self.unstored_change(&ChangeId::Store(id)).transpose();

@@ -118,7 +118,7 @@ impl TreeHistory {
     }
 
     /// Checks that one order of the calls explains all answers. `data_loss` is the period in which
-    /// the operator has given up data nodes. `has_restored` says whether removed names came back then.
+    /// the operator has given up data nodes. `has_restored`: removed names came back then.
     pub fn check(
         &self,
         data_loss: Option<&Range<Duration>>,
