@@ -83,8 +83,9 @@ def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
         )
         refused(c, "exists: --force", "meta", "dump", dump)
         # After the dump. Files that are stored from here on aren't in it, and are found in the
-        # bucket.
-        (m / "later").write_bytes(b"later")
+        # bucket. A small file would take the earlier ones along.
+        later = b"later" * 300_000
+        (m / "later").write_bytes(later)
         c.ebb("flush", "/later", "--wait")
         c.s5cmd("pipe", "s3://ebb/replaced", data="by another writer")
         c.s5cmd("rm", "s3://ebb/removed")
@@ -124,7 +125,7 @@ def test_a_dump_brings_names_back_when_all_servers_are_lost(files=1200):
             "the bucket has another object by now",
         )
         wait_for("a name that is not in the dump", lambda: "later" in os.listdir(m), 30)
-        check((m / "later").read_bytes() == b"later", "the file is found in the bucket")
+        check((m / "later").read_bytes() == later, "the file is found in the bucket")
         check(
             not (m / "removed").exists() or not readable(m / "removed"),
             "a file without an object is gone",
