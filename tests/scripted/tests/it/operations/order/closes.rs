@@ -20,7 +20,7 @@ fn large() -> Vec<u8> {
 fn in_an_unpacked_tree_only_the_last_files_of_a_directory_wait() {
     run(async |rig| {
         let (client, since) = (start(rig, plan()).await, now());
-        disturb(rig, "run/129/0", Hold);
+        disturb(rig, "run/100/0", Hold);
         for dir in 100..130 {
             client.mkdir(&format!("run/{dir}")).await;
             for file in 0..20 {
@@ -28,7 +28,8 @@ fn in_an_unpacked_tree_only_the_last_files_of_a_directory_wait() {
             }
         }
         sleep(2 * STORE_TIME_MAX).await;
-        assert!(rig.has("run/129/5", METADATA), "an inner file waits");
+        assert!(rig.has("run/100/5", METADATA), "an inner file waits");
+        assert!(!rig.has("run/100/19", METADATA), "the last file does not wait");
         finish(rig).await;
         for dir in 100..130 {
             let [first, inner, last] = [0, 17, 19].map(|file| format!("run/{dir}/{file}"));
