@@ -135,12 +135,18 @@ fn a_log_that_stays_in_use_delays_no_delete_and_is_seldom_hurried() {
     });
 }
 
-fn save_faster_than_s3(top: &'static str, period: Duration, renames_marker: bool) {
+/// S3 takes 12 s for each change of a key that contains `slow`.
+fn save_faster_than_s3(
+    top: &'static str,
+    slow: &'static str,
+    period: Duration,
+    renames_marker: bool,
+) {
     const UPLOAD_TIME: Duration = Duration::from_secs(12);
     run_for(20 * MINUTE, async move |rig| {
         let mut trainer = Trainer::start_in(rig, plan(), top, renames_marker).await;
         let (logger, log) = (rig.library().await, format!("{top}log"));
-        disturb(rig, "shard", Delay { ms: UPLOAD_TIME.as_millis() as u64 });
+        disturb(rig, slow, Delay { ms: UPLOAD_TIME.as_millis() as u64 });
         let (began, mut was_behind) = (now(), false);
         beside(write_log(&logger, &log), async {
             while now() < began + 3 * MINUTE {
@@ -171,12 +177,12 @@ fn save_faster_than_s3(top: &'static str, period: Duration, renames_marker: bool
 
 #[test]
 fn whole_checkpoints_arrive_although_s3_is_slower_than_the_saves() {
-    save_faster_than_s3("run/", 9 * SECOND, true);
+    save_faster_than_s3("run/", "shard", 9 * SECOND, true);
 }
 
 #[test]
 fn whole_checkpoints_arrive_in_the_root_directory_although_s3_is_slower_than_the_saves() {
-    save_faster_than_s3("", 9 * SECOND, false);
+    save_faster_than_s3("", "shard", 9 * SECOND, false);
 }
 
 #[test]
@@ -223,7 +229,13 @@ mod long {
     #[test]
     fn whole_checkpoints_arrive_at_each_pace_of_saves() {
         for period_ms in [500, 2_000, 5_500, 6_000, 12_500, 17_000, 25_000] {
-            save_faster_than_s3("run/", Duration::from_millis(period_ms), period_ms % 1_000 == 0);
+            // Small shards go one by one, so with one slow shard a checkpoint takes one upload time.
+            save_faster_than_s3(
+                "run/",
+                "shard-0",
+                Duration::from_millis(period_ms),
+                period_ms % 1_000 == 0,
+            );
         }
     }
 }
