@@ -90,7 +90,7 @@ pub(super) enum FlushUrgency {
 pub(super) struct InodesDueForFlush {
     pub(super) dirty_inodes: Vec<DirtyInode>,
     /// The subset of `dirty_inodes` that already have an earlier version in S3, at their current
-    /// path. Empty unless the urgency is [`FlushUrgency::Usual`].
+    /// path, and aren't pulled. Empty unless the urgency is [`FlushUrgency::Usual`].
     pub(super) inodes_to_reupload: Vec<InodeId>,
 }
 
@@ -359,12 +359,12 @@ impl Flusher {
         if !is_admitted {
             return;
         }
-        if scan.pulled_files.contains(&inode)
-            && let Ok(Some(change)) = r.unstored_change(&ChangeId::Store(inode))
-        {
+        if !scan.pulled_files.contains(&inode) {
+            due.inodes_to_reupload.extend(is_reupload.then_some(inode));
+        } else if let Ok(Some(change)) = r.unstored_change(&ChangeId::Store(inode)) {
+            // Pulls have a pace of their own. A cooldown would double at each of them.
             self.order_tracker().record_upload_of_pulled_file(change.s3_key);
         }
-        due.inodes_to_reupload.extend(is_reupload.then_some(inode));
         due.dirty_inodes.push(dirty);
     }
 }

@@ -148,7 +148,13 @@ fn save_faster_than_s3(
         let (logger, log) = (rig.library().await, format!("{top}log"));
         disturb(rig, slow, Delay { ms: UPLOAD_TIME.as_millis() as u64 });
         let (began, mut was_behind) = (now(), false);
-        beside(write_log(&logger, &log), async {
+        let watch_status = async {
+            while !was_behind {
+                was_behind = rig.status().await.unstored.order.behind_ms > 10_000;
+                sleep(SECOND).await;
+            }
+        };
+        beside(async { tokio::join!(write_log(&logger, &log), watch_status) }, async {
             while now() < began + 3 * MINUTE {
                 trainer.save().await;
                 sleep(period).await;
@@ -156,7 +162,6 @@ fn save_faster_than_s3(
                 // A fast program removes several checkpoints at once, which are then all stored.
                 let shards_max = if period < 5 * SECOND { 40 } else { 10 };
                 assert!(shards <= shards_max, "shards pile up: {:?}", rig.keys(top));
-                was_behind |= rig.status().await.unstored.order.behind_ms > 10_000;
             }
         })
         .await;
@@ -229,7 +234,7 @@ mod long {
     #[test]
     fn whole_checkpoints_arrive_at_each_pace_of_saves() {
         for period_ms in [500, 2_000, 5_500, 6_000, 12_500, 17_000, 25_000] {
-            // Small shards go one by one, so with one slow shard a checkpoint takes one upload time.
+            // Small shards go one by one, so with one slow shard a checkpoint takes one upload.
             save_faster_than_s3(
                 "run/",
                 "shard-0",
