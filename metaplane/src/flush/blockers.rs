@@ -26,7 +26,7 @@ use ebb_namespace::{
 };
 use ebb_voter::raft::clock::now;
 use std::cell::OnceCell;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -40,11 +40,11 @@ const ATTEMPT_WINDOW: Duration = Duration::from_secs(5);
 const ORDERED_SMALL_FILES_MAX: usize = 32;
 /// With more unstored files below its directory, a small file waits for all of its scope.
 pub(super) const FILES_READ_BELOW_DIR_MAX: usize = 10_000;
-/// If more directories of a scope have unstored small files of one rank, lower ranks don't wait for
-/// these. Otherwise a tree with an empty `__init__.py` in each directory would be uploaded one file
-/// at a time.
+/// If more directories outside of a waiter's have unstored small files of a higher rank, it may
+/// pass such files. Otherwise a tree with an empty `__init__.py` in each directory would be
+/// uploaded one file at a time.
 const DIRS_WITH_AWAITED_RANK_MAX: usize = 16;
-/// With this many unstored new files, a scope is taken to get a tree that a program unpacks.
+/// With this many small new files unstored, a scope is taken to get a tree that a program unpacks.
 const UNPACKED_TREE_FILES_MIN: usize = 64;
 /// There a file ends no output if this many others of its directory follow it within a second.
 const FOLLOWERS_OF_INNER_FILE_MIN: usize = 2;
@@ -118,7 +118,8 @@ pub(super) struct BlockerSearch<'a> {
     files_below: HashMap<String, Option<FilesByClose>>,
     /// The changes of the files in each directory.
     changes_in_dir: HashMap<String, Vec<UnstoredChange>>,
-    is_rank_crowded: HashMap<(String, Rank), bool>,
+    /// The directory of each small file at the beginning of a queue, sorted.
+    dirs_of_small_files: HashMap<(String, Rank), Rc<[String]>>,
     /// A bucket's scopes that have unstored files and are no volumes, the oldest file first.
     bucket_scopes: HashMap<BucketId, Rc<[(UnixNanos, String)]>>,
     /// The refused file that keeps each file from the bucket: itself, or one that it waits for.
@@ -172,7 +173,7 @@ impl<'a> BlockerSearch<'a> {
             queues: HashMap::new(),
             files_below: HashMap::new(),
             changes_in_dir: HashMap::new(),
-            is_rank_crowded: HashMap::new(),
+            dirs_of_small_files: HashMap::new(),
             bucket_scopes: HashMap::new(),
             refused_causes: HashMap::new(),
             walks: OnceCell::new(),
@@ -258,11 +259,6 @@ impl<'a> BlockerSearch<'a> {
             return Ok(None);
         }
         let dir = dir_of(&change.s3_key);
-        if self.files_below.get(dir).is_some_and(Option::is_none)
-            || self.is_inside_unpacked_dir(file)?
-        {
-            return Ok(None);
-        }
         if !self.files_below.contains_key(dir) {
             let files = match r.has_more_small_files_beside(file.inode, ORDERED_SMALL_FILES_MAX)? {
                 true => None,
@@ -274,16 +270,24 @@ impl<'a> BlockerSearch<'a> {
         if self.may_walk_add_files(dir, change.last)? {
             return Ok(Some(None));
         }
+        let mut passes_rank = [None; Rank::ALL.len()];
         for &(_, inode) in files.iter().take_while(|(closed, _)| *closed < waiter.closed) {
             let Some(other) = self.candidate(inode)? else { continue };
             let its = &other.file.change;
             let is_in_reach = its.scope == change.scope
                 || !r.is_volume_path(&its.scope)
                     && BucketId::of_key(&its.s3_key) == BucketId::of_key(&change.s3_key);
-            let is_small_and_higher =
-                its.rank > change.rank && other.file.size <= SMALL_FILE_BYTES_MAX;
+            // Only these waits form long chains in a tree, so only they have exceptions.
+            let may_form_chain = its.rank == Rank::Marker
+                || other.file.size <= SMALL_FILE_BYTES_MAX && dir_of(&its.s3_key) == dir;
+            let passes = &mut passes_rank[its.rank as usize];
+            if may_form_chain && passes.is_none() {
+                let is_crowded =
+                    its.rank > change.rank && self.is_rank_crowded(change, its.rank)?;
+                *passes = Some(is_crowded || self.is_inside_unpacked_dir(file)?);
+            }
             if is_in_reach
-                && !(is_small_and_higher && self.is_rank_crowded(&its.scope, its.rank)?)
+                && !(may_form_chain && *passes == Some(true))
                 && let Verdict::Blocks = self.judge(waiter, inode, Closed::Earlier, refusals)?
             {
                 return Ok(Some(Some(inode)));
@@ -296,12 +300,12 @@ impl<'a> BlockerSearch<'a> {
         }
     }
 
-    /// Whether a file is in the midst of a directory of a large new tree. If such files waited,
-    /// the tree would be uploaded in chains of hundreds of files.
+    /// Whether a file is in the midst of a directory of a large new tree. If such files waited for
+    /// each other, the tree would be uploaded in chains of hundreds of files.
     fn is_inside_unpacked_dir(&mut self, file: &UnstoredFile) -> FsResult<bool> {
         let (change, dir) = (&file.change, dir_of(&file.change.s3_key));
-        let (new_files, _) = self.queue(&change.scope, Rank::New, UNPACKED_TREE_FILES_MIN)?;
-        if new_files.len() < UNPACKED_TREE_FILES_MIN || change.removed_at.is_some() {
+        let new_files = self.dirs_of_small_files(&change.scope, Rank::New)?.len();
+        if new_files < UNPACKED_TREE_FILES_MIN || change.removed_at.is_some() {
             return Ok(false);
         }
         if !self.changes_in_dir.contains_key(dir) {
@@ -324,24 +328,30 @@ impl<'a> BlockerSearch<'a> {
             || walks.get(WALKS_READ_MAX - 1).is_some_and(|last| last.first <= time))
     }
 
-    fn is_rank_crowded(&mut self, scope: &str, rank: Rank) -> FsResult<bool> {
-        let question = (scope.to_owned(), rank);
-        if let Some(is_crowded) = self.is_rank_crowded.get(&question) {
-            return Ok(*is_crowded);
+    /// Whether many directories outside of that of `change` have small files of `rank`.
+    fn is_rank_crowded(&mut self, change: &UnstoredChange, rank: Rank) -> FsResult<bool> {
+        let (own, dirs) = (dir_of(&change.s3_key), self.dirs_of_small_files(&change.scope, rank)?);
+        let mut outside = dirs.chunk_by(String::eq).filter(|same| !same[0].starts_with(own));
+        Ok(outside.nth(DIRS_WITH_AWAITED_RANK_MAX).is_some())
+    }
+
+    fn dirs_of_small_files(&mut self, scope: &str, rank: Rank) -> FsResult<Rc<[String]>> {
+        let name = (scope.to_owned(), rank);
+        if let Some(dirs) = self.dirs_of_small_files.get(&name) {
+            return Ok(Rc::clone(dirs));
         }
-        let mut dirs = BTreeSet::new();
-        for (_, id) in self.queue(scope, rank, SKIPPED_FILES_MAX)?.0.iter() {
+        let mut dirs = Vec::new();
+        for (_, id) in self.queue(scope, rank, SKIPPED_FILES_MAX)?.0.iter().take(SKIPPED_FILES_MAX)
+        {
             if let ChangeId::Store(inode) = id
-                && dirs.len() <= DIRS_WITH_AWAITED_RANK_MAX
                 && let Some(other) = self.candidate(*inode)?
                 && other.file.size <= SMALL_FILE_BYTES_MAX
             {
-                dirs.insert(dir_of(&other.file.change.s3_key).to_owned());
+                dirs.push(dir_of(&other.file.change.s3_key).to_owned());
             }
         }
-        let is_crowded = dirs.len() > DIRS_WITH_AWAITED_RANK_MAX;
-        self.is_rank_crowded.insert(question, is_crowded);
-        Ok(is_crowded)
+        dirs.sort_unstable();
+        Ok(Rc::clone(self.dirs_of_small_files.entry(name).or_insert(dirs.into())))
     }
 
     /// Returns the scopes of the volume or bucket of a change that have files up to `horizon`.

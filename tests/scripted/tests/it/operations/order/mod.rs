@@ -12,6 +12,7 @@ mod names;
 mod progress;
 mod ranks;
 mod refusals;
+mod trees;
 
 use super::client::Client;
 use super::rig::{MINUTE, Rig, only_if, plan_with_flushes_after, wait_for};
