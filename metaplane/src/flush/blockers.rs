@@ -501,6 +501,9 @@ impl<'a> BlockerSearch<'a> {
         if own.inode == inode || is_later != (closed == Closed::Later) {
             return Ok(Verdict::Passes);
         }
+        if is_later && self.is_no_late_close(waiter, &other.file)? {
+            return Ok(Verdict::Passes);
+        }
         if is_later && self.waits_for_earlier(&other.file)? {
             return Ok(Verdict::Skipped);
         }
@@ -510,6 +513,15 @@ impl<'a> BlockerSearch<'a> {
         refusals.first.get_or_insert(inode);
         refusals.is_attempt_due |= failure.last_failed_at.elapsed() < ATTEMPT_WINDOW;
         Ok(Verdict::Skipped)
+    }
+
+    /// Whether a later `file` has begun after the waiter, and is still open at the horizon, or the
+    /// waiter is busy. Otherwise a file that is saved without a pause would wait for each successor.
+    fn is_no_late_close(&self, waiter: Waiter<'_>, file: &UnstoredFile) -> FsResult<bool> {
+        let is_after_horizon = is_reached(waiter.horizon, now());
+        Ok(file.change.first.0 > waiter.horizon.0 - QUEUE_DELAY_NS
+            && (waiter.change.is_busy(now())
+                || is_after_horizon && self.r.is_open_for_writing(file.inode)?))
     }
 
     /// Follows the blockers of a file until one is refused, or waits for none.

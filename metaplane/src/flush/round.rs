@@ -51,6 +51,13 @@ pub(crate) fn why_flush_is_held_up(dirty: &DirtyInode) -> String {
     }
 }
 
+/// Whether a file was renamed over an unstored one. A release is logged some time after its close,
+/// so a name that is replaced quickly would always seem to be open.
+fn is_renamed_heir(r: StateReader<'_>, inode: InodeId) -> bool {
+    let change = r.unstored_change(&ChangeId::Store(inode)).ok().flatten();
+    change.is_some_and(|change| change.replaces_unstored_file && change.renamed_at.is_some())
+}
+
 /// A volume, or a top-level directory outside of volumes. The flush loop gives each such subtree a
 /// fair share of the uploads to S3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -333,7 +340,8 @@ impl Flusher {
         let mut is_reupload = false;
         if matches!(urgency, FlushUrgency::Usual(_)) {
             // An error means a damaged record. It is ignored, because the flush itself reports it.
-            let is_open = r.is_open_for_writing(inode).unwrap_or(false);
+            let is_open =
+                r.is_open_for_writing(inode).unwrap_or(false) && !is_renamed_heir(r, inode);
             is_reupload = r.has_s3_object_at_current_path(inode).unwrap_or(false)
                 && !self.is_flush_delay_suspended();
             let file = DirtyFile { inode, dirtied_at, is_open_for_writing: is_open, is_reupload };

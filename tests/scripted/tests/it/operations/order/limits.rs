@@ -379,6 +379,7 @@ mod long {
         run_for(HOUR, async |rig| {
             let client = start(rig, plan()).await;
             client.mkdir("other").await;
+            rig.make_volume("other").await;
             let rewrite_index = async {
                 loop {
                     write_and_rename(&client, "run/index", METADATA).await;
@@ -430,6 +431,7 @@ mod long {
         run_for(HOUR, async |rig| {
             let (client, other) = (start(rig, plan()).await, rig.library().await);
             client.mkdir("other").await;
+            rig.make_volume("other").await;
             let reopen = async {
                 let (mut holder, mut next) = (&client, &other);
                 let mut handle = holder.create("run/log").await;

@@ -35,7 +35,7 @@ async fn expect_age(rig: &Rig, age_max: Duration) {
 
 #[test]
 fn a_file_that_is_replaced_every_few_seconds_is_in_the_bucket_on_time() {
-    for (period, upload_ms) in [(2 * SECOND, 0), (SECOND / 5, 0), (2 * SECOND, 3_000)] {
+    for (period, upload_ms) in [(2 * SECOND, 0), (SECOND / 10, 0), (2 * SECOND, 3_000)] {
         run(async move |rig| {
             let client = start(rig, plan()).await;
             disturb(rig, "state", Delay { ms: upload_ms });
@@ -51,6 +51,27 @@ fn a_file_that_is_replaced_every_few_seconds_is_in_the_bucket_on_time() {
                 expect_age(rig, STORE_TIME_MAX + period + 2 * Duration::from_millis(upload_ms)),
             )
             .await;
+        });
+    }
+}
+
+#[test]
+fn a_file_that_is_replaced_without_a_pause_waits_for_no_successor() {
+    for save_time in [SECOND * 2 / 3, SECOND * 6 / 5, 3 * SECOND] {
+        run(async move |rig| {
+            let client = start(rig, plan()).await;
+            let save = async {
+                loop {
+                    let handle = client.create("run/tmp").await;
+                    // A small file would wait for its predecessor, and so block nothing.
+                    client.write_at(handle, 0, &stamped().repeat(25)).await;
+                    client.fsync(handle).await;
+                    sleep(save_time).await;
+                    client.close(handle).await;
+                    client.rename("run/tmp", "run/state").await;
+                }
+            };
+            beside(save, expect_age(rig, STORE_TIME_MAX + 2 * save_time)).await;
         });
     }
 }
