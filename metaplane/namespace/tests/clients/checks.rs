@@ -53,14 +53,17 @@ impl Sim {
     pub(super) fn check_result(&self, c: usize, call: &Call, follows: u64, result: FsResult<()>) {
         let (subject, tree) = (call.subject(), self.visible_tree(|_| true));
         let is_open = |client: &Client| client.files.contains_key(&subject);
+        let is_right_without_later_calls = || {
+            self.clients[c].queued.iter().all(|change| change.batch > follows)
+                && self.visible_tree(|other| other != c).result(call) == result
+        };
         let is_excused = match (&result, call) {
             (Err(FsError::ShuttingDown), _) => self.is_shutting_down,
             (Err(FsError::QuotaExceeded), _) => self.used()[1] >= self.limits[1],
             // The client's other program may have emptied the directory after this call began.
-            (Err(FsError::NotEmpty), _) => {
-                self.clients[c].queued.iter().all(|change| change.batch > follows)
-                    && self.visible_tree(|other| other != c).result(call) == Err(FsError::NotEmpty)
-            }
+            (Err(FsError::NotEmpty), _) => is_right_without_later_calls(),
+            // It may also have removed the inode since then.
+            (Ok(()), Call::Chmod(..)) if is_right_without_later_calls() => true,
             (Err(FsError::NameTooLong), _) => self.has_long_names,
             (Err(FsError::NotPermitted(_)), Call::Link(..)) if self.in_job.contains(&subject) => {
                 true
