@@ -92,6 +92,39 @@ def test_a_node_without_direct_io_uses_the_page_cache_and_says_so():
             subprocess.run(["umount", "--lazy", ramfs], check=True)
 
 
+# Answers as `zpl_getattr` in OpenZFS's zpl_inode.c does, for the default record size.
+STATX_OF_ZFS = """
+#define _GNU_SOURCE
+#include <linux/stat.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int statx(int dir, const char *path, int flags, unsigned mask, struct statx *found) {
+    long result = syscall(SYS_statx, dir, path, flags, mask, found);
+    if (result == 0 && mask & STATX_DIOALIGN) {
+        found->stx_mask |= STATX_DIOALIGN;
+        found->stx_dio_mem_align = 4096;
+        found->stx_dio_offset_align = 128 << 10;
+    }
+    return result;
+}
+"""
+
+
+@slow
+def test_a_node_uses_the_page_cache_where_direct_io_needs_large_blocks():
+    with cluster(start=False, nodes=1, size="256MiB") as c:
+        library = c.dir.parent / "zfs.so"
+        build = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", library]
+        subprocess.run(build, input=STATX_OF_ZFS, text=True, check=True)
+        c.up(inside=["env", f"LD_PRELOAD={library}"])
+        check("uses_page_cache" in fallbacks(c)[0], f"{fallbacks(c)}")
+        fds = Path(f"/proc/{c.pid('node-1')}/fd")
+        device = next(fd for fd in fds.iterdir() if fd.resolve().suffix == ".ebb")
+        flags = re.search(r"flags:\s*(\d+)", (fds.parent / "fdinfo" / device.name).read_text())[1]
+        check(not int(flags, 8) & os.O_DIRECT, "the device file still has O_DIRECT")
+        check_that_a_write_survives_a_kill(c)
+
+
 @slow
 def test_servers_without_a_controller_serve_a_put_and_a_get_on_threads():
     """scripts/arm64 runs this under qemu, where `ebb up` can't start programs."""

@@ -1,8 +1,8 @@
 //! Opens device files, and does the blocking work on them before a reactor runs.
 //!
 //! A device file is locked exclusively, so that two servers never share it. It is opened with
-//! O_DIRECT if its file system allows that. If not, it uses the page cache, and keeps the same
-//! alignment (ADR 0026).
+//! O_DIRECT if its file system allows that for blocks of 4 KiB. If not, it uses the page cache, and
+//! keeps the same alignment (ADR 0026).
 //!
 //! Preallocated space is also filled with zeros ([`ZeroFiller`]). Otherwise the file system must
 //! journal the first write to it, which costs 1.6 to 2.7 times as much as an overwrite.
@@ -16,7 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::errno::Errno;
-use nix::fcntl::{FallocateFlags, Flock, FlockArg, PosixFadviseAdvice, fallocate, posix_fadvise};
+use nix::fcntl::{FallocateFlags, FcntlArg, Flock, FlockArg, OFlag, PosixFadviseAdvice};
+use nix::fcntl::{fallocate, fcntl, posix_fadvise};
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use nix::unistd::{Whence, lseek};
 
@@ -147,6 +148,15 @@ impl DeviceFile {
         let reported = sys::direct_io_alignment(file.as_fd()).map_err(|e| os("statx", e.into()))?;
         // Some file systems accept O_DIRECT, and use the page cache all the same.
         is_direct &= !matches!(reported, Some((0, _) | (_, 0)));
+        // OpenZFS reports its record size, by default 128 KiB (`zfs_get_direct_alignment`).
+        let needs_more =
+            |(memory, offset): (u32, u32)| memory.max(offset) as usize > IO_BLOCK_BYTES;
+        if !is_block && reported.is_some_and(needs_more) {
+            // Clears O_DIRECT. Opening the file again would give up the lock.
+            let cleared = fcntl(file.as_fd(), FcntlArg::F_SETFL(OFlag::empty()));
+            cleared.map_err(|e| os("fcntl", e.into()))?;
+            is_direct = false;
+        }
         let align = match reported.filter(|_| is_direct) {
             Some((memory_align_bytes, offset_align_bytes)) => {
                 DirectIoAlignment { memory_align_bytes, offset_align_bytes }
