@@ -2,14 +2,18 @@
 
 import concurrent.futures
 import contextlib
+import datetime
+import functools
 import hashlib
 import http.client
 import json
 import os
 import random
+import re
 import subprocess
 import time
 import urllib.parse
+from typing import Any
 
 import harness
 from front import refuse
@@ -447,6 +451,148 @@ def test_an_upload_is_exactly_its_listed_parts():
             get(s3, "late") == b"complete" == (m / "late").read_bytes(),
             "a late part changes no published file",
         )
+
+
+def expect(found: dict[str, tuple[object, object]]) -> None:
+    """Checks pairs of a result and its wanted value, and names all that differ."""
+    wrong = [f"{what}: {got}, not {want}" for what, (got, want) in found.items() if got != want]
+    check(not wrong, "\n".join(wrong))
+
+
+def send(method: str, url: str, body: bytes = b"") -> str | int:
+    """Sends a presigned URL without headers. Returns the error's code, or else the status."""
+    parts = urllib.parse.urlsplit(url)
+    connection = http.client.HTTPConnection(parts.netloc, timeout=60)
+    connection.request(method, f"{parts.path}?{parts.query}", body)
+    reply = connection.getresponse()
+    code = re.search(rb"<Code>(.*?)</Code>", reply.read())
+    connection.close()
+    return code[1].decode() if code else reply.status
+
+
+def presigned(c: Any, method: str, key: str, query: dict[str, str], session: str = "") -> str:
+    """A URL of version 4 that has `query`. With a session token, a URL of version 2."""
+    from botocore.auth import HmacV1QueryAuth, S3SigV4QueryAuth
+    from botocore.awsrequest import AWSRequest
+    from botocore.credentials import Credentials
+
+    v = variables(c)
+    request = AWSRequest(method, f"{v['AWS_ENDPOINT_URL']}/ebb/{key}", params=query)
+    login = Credentials(v["AWS_ACCESS_KEY_ID"], v["AWS_SECRET_ACCESS_KEY"], session or None)
+    signer = HmacV1QueryAuth(login) if session else S3SigV4QueryAuth(login, "s3", "us-east-1")
+    signer.add_auth(request)
+    return request.url
+
+
+def test_the_parameters_of_a_presigned_url_count_as_headers() -> None:
+    """SDKs move `x-amz-` headers into the URL: see `moveHeadersToQuery` in @smithy/signature-v4,
+    and `HmacV1QueryAuth` in botocore. S3 ignores a checksum there (aws/aws-sdk-go-v2#2610)."""
+    with cluster(nodes=1) as c:
+        s3, found = client(c), {}
+
+        def metadata(key: str) -> object:
+            return code_of(s3.head_object, Key=key) or head(s3, key)["Metadata"]
+
+        query = {"x-amz-meta-own": "a b+c", "x-amz-checksum-crc32": "AAAAAA=="}
+        status = send("PUT", presigned(c, "PUT", "f", query), b"good")
+        found["version 4"] = (status, metadata("f")), (200, {"own": "a b+c"})
+        send("POST", presigned(c, "POST", "parts", {"uploads": "", "X-Amz-Meta-Own": "1"}))
+        names = {"Bucket": "ebb", "Key": "parts"}
+        names["UploadId"] = s3.list_multipart_uploads(Bucket="ebb")["Uploads"][0]["UploadId"]
+        part = {"uploadId": names["UploadId"], "partNumber": "1"}
+        etag = s3.upload_part(**names, PartNumber=1, Body=b"x")["ETag"]
+        url = presigned(c, "GET", "parts", part | {"part": ""})
+        found["GetPart"] = send("GET", url), "NotImplemented"
+        url = presigned(c, "PUT", "parts", part | {"partNumber": "2", "x-amz-copy-source": "ebb/f"})
+        found["the copy of a part"] = send("PUT", url), "NotImplemented"
+        parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
+        s3.complete_multipart_upload(**names, MultipartUpload=parts)
+        found["an upload"] = metadata("parts"), {"own": "1"}
+        for name, value in {
+            "x-amz-server-side-encryption": "aws:kms",
+            "x-amz-object-lock-legal-hold": "ON",
+            "x-amz-write-offset-bytes": "4",
+            "x-amz-copy-source": "ebb/parts",
+            "uploadId": names["UploadId"],
+            "partNumber": "1",
+        }.items():
+            found[name] = send("PUT", presigned(c, "PUT", "f", {name: value})), "NotImplemented"
+        url = presigned(c, "PUT", "f", {"x-amz-meta-own": "a\nb"})
+        found["a line break"] = send("PUT", url), "InvalidArgument"
+        found["the object after refusals"] = get(s3, "f"), b"good"
+
+        presign = client(c, signature_version="s3").generate_presigned_url
+        url = presign("put_object", {"Bucket": "ebb", "Key": "old", "Metadata": {"own": "a b+c"}})
+        found["version 2"] = (send("PUT", url), metadata("old")), (200, {"own": "a b+c"})
+        for added in "x-amz-meta-added=1", "X-Amz-Copy-Source=ebb/f":
+            found[f"an unsigned {added}"] = send("PUT", f"{url}&{added}"), "SignatureDoesNotMatch"
+        # After a login, an SDK has a session token.
+        found["a session token"] = send("GET", presigned(c, "GET", "f", {}, "5e55")), 200
+        expect(found)
+
+
+def test_a_call_succeeds_only_if_its_arguments_hold() -> None:
+    """The comments name entries of AWS's API reference, as in botocore's service-2.json."""
+    with cluster(nodes=1) as c:
+        s3, found = client(c), {}
+        # AWS's guide "How to perform conditional deletes". For a missing key S3 replies 404, as
+        # measured in ministackorg/ministack#1475.
+        etag = put(s3, "locks/a")
+        codes = at_once(lambda _: code_of(s3.delete_object, Key="locks/a", IfMatch=etag), range(16))
+        found["deletes with one etag"] = (codes.count(None), codes.count("NoSuchKey")), (1, 15)
+        found["a plain delete"] = code_of(s3.delete_object, Key="locks/a"), None
+        put(s3, "any")
+        objects = [{"Key": key, "ETag": "*"} for key in ("any", "missing")]
+        errors = s3.delete_objects(Bucket="ebb", Delete={"Objects": objects}).get("Errors", [])
+        errors = [(error["Key"], error["Code"]) for error in errors]
+        found["deletes of any etag"] = (errors, keys(s3)), ([("missing", "NoSuchKey")], [])
+
+        # ListObjectsV2Request.Delimiter and ListObjectsRequest.Delimiter
+        at_once(lambda key: put(s3, key), ["a/1", "a/2", "b/1"])
+        for call, name in (s3.list_objects_v2, "StartAfter"), (s3.list_objects, "Marker"):
+            for after in "a/", "a/1":
+                page = call(Bucket="ebb", Delimiter="/", **{name: after})
+                found[f"{name} {after}"] = page["CommonPrefixes"], [{"Prefix": "b/"}]
+        found["inside"] = keys(s3, Prefix="a/", Delimiter="/", StartAfter="a/1"), ["a/2"]
+
+        # CopyObjectRequest.MetadataDirective
+        code = code_of(s3.copy_object, Key="c", CopySource="ebb/a/1", MetadataDirective="replace")
+        found["an unknown directive"] = code, "InvalidArgument"
+        # CreateBucketRequest.ObjectLockEnabledForBucket
+        for is_locked, wanted in (True, "NotImplemented"), (False, None):
+            code = code_of(s3.create_bucket, Bucket="new", ObjectLockEnabledForBucket=is_locked)
+            found[f"a bucket with locks: {is_locked}"] = code, wanted
+        # HeadBucketOutput.BucketRegion
+        region = s3.head_bucket(Bucket="ebb").get("BucketRegion")
+        found["the region"] = region, variables(c)["AWS_REGION"]
+
+        # AbortMultipartUploadRequest.IfMatchInitiatedTime
+        abort = functools.partial(code_of, s3.abort_multipart_upload, **Upload(s3, "u").names)
+        begun = s3.list_multipart_uploads(Bucket="ebb")["Uploads"][0]["Initiated"]
+        codes = [abort(IfMatchInitiatedTime=begun - datetime.timedelta(days)) for days in (1, 0)]
+        found["aborts with a time"] = codes, ["PreconditionFailed", None]
+
+        def complete(upload: Upload, listed: dict[str, str], **more: str) -> str | None:
+            parts = {"Parts": [{"PartNumber": 1, "ETag": upload.etags[1]} | listed]}
+            call = s3.complete_multipart_upload
+            return code_of(call, **upload.names, MultipartUpload=parts, **more)
+
+        # CompletedPart.ChecksumSHA1 and CompleteMultipartUploadRequest.ChecksumType
+        for listed, more, wanted in [
+            ({"ChecksumSHA1": "A" * 27 + "="}, {}, "InvalidPart"),
+            ({}, {"ChecksumType": "FULL_OBJECT"}, "BadDigest"),
+            ({}, {"ChecksumType": "COMPOSITE"}, None),
+        ]:
+            upload = Upload(s3, "u", ChecksumAlgorithm="CRC32")
+            upload.part(1, b"x")
+            found[f"a Complete with {listed | more}"] = complete(upload, listed, **more), wanted
+        # CompleteMultipartUpload: the error NoSuchUpload
+        upload = Upload(s3, "u")
+        upload.part(1, bytes(5 * MIB))
+        upload.part(2, b"end")
+        upload.complete()
+        found["a second Complete with other parts"] = complete(upload, {}), "NoSuchUpload"
+        expect(found)
 
 
 def test_a_put_in_a_write_through_directory_returns_when_the_bucket_has_it():

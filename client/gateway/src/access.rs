@@ -5,9 +5,9 @@
 
 use crate::error::from_client_error;
 use crate::front::RequestContext;
-use crate::lock;
 use crate::server::{Gateway, client_config};
 use crate::tree::S3RequestHandler;
+use crate::{lock, query};
 use ebb_client::{Attr, ClientError, FileSystem, UserWriteBudget};
 use ebb_dataplane_protocol::VolumeId;
 use ebb_dataplane_protocol::auth::ClusterKey;
@@ -395,6 +395,7 @@ impl S3Access for S3AuthHooks {
                 .map_err(from_client_error)?;
             self.0.access.new_caller(&user, Some((claims, cached_rights)))
         };
+        query::check_operation(cx.s3_op().name(), cx.uri())?;
         if !matches!(cx.s3_op().name(), "PutObject" | "UploadPart") {
             context.set_xml_parse_semaphore(Arc::clone(&caller.limits.xml_parse_permits));
         }

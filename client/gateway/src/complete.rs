@@ -33,8 +33,21 @@ const KEEP_ALIVE_START_DELAY: Duration = Duration::from_secs(10);
 struct UploadCompletionRequest {
     parts: Vec<CompletedPart>,
     checksum: Option<ObjectChecksum>,
+    checksum_type: Option<ChecksumType>,
     object_size_bytes: Option<i64>,
     preconditions: WritePreconditions,
+}
+
+impl UploadCompletionRequest {
+    /// Whether this request lists the parts of `completed`. Only then it repeats the request that
+    /// has completed the upload, and may get the same reply.
+    fn lists_parts_of(&self, completed: &CompletedUpload) -> bool {
+        let attempts = self.parts.chunk_by(|a, b| a.part_number == b.part_number);
+        let md5 = attempts.filter_map(<[_]>::last).try_fold(Md5::new(), |md5, part| {
+            Some(md5.chain_update(hex::decode(part.e_tag.as_ref()?.value()).ok()?))
+        });
+        md5.is_some_and(|md5| <[u8; 16]>::from(md5.finalize()) == completed.etag.hash)
+    }
 }
 
 /// Validates the client's list of parts. Returns these parts, and the etag and checksum of the
@@ -61,10 +74,13 @@ fn validate_parts(
         let part = u16::try_from(number).ok().and_then(|number| state.parts.get(&number));
         let is_same = |part: &&UploadedPart| {
             let UploadedPart { size_and_checksums, .. } = part;
-            let is_other = |sum: &ObjectChecksum| {
-                field!(listed, sum.algorithm).as_ref().is_some_and(|text| *text != sum.base64_value)
+            let is_other = |algorithm| {
+                let own = size_and_checksums.checksum.as_ref();
+                let own = own.filter(|sum| sum.algorithm == algorithm).map(|sum| &sum.base64_value);
+                let claimed = field!(listed, algorithm).as_ref().filter(|text| !text.is_empty());
+                claimed.is_some() && claimed != own
             };
-            !size_and_checksums.checksum.iter().any(is_other)
+            !ChecksumAlgorithm::ALL.into_iter().any(is_other)
                 && listed
                     .e_tag
                     .as_ref()
@@ -104,6 +120,11 @@ fn validate_parts(
         .is_some_and(|claimed| Some(bare(claimed)) != sum.as_ref().map(bare))
     {
         return Err(s3_error!(BadDigest, "the parts do not match the object's checksum"));
+    }
+    if let (Some(claimed), Some(sum)) = (&declared.checksum_type, &sum)
+        && claimed.as_str() != sum.checksum_type_name()
+    {
+        return Err(s3_error!(BadDigest, "the upload's checksum is {}", sum.checksum_type_name()));
     }
     let md5 =
         parts.iter().fold(Md5::new(), |md5, part| md5.chain_update(part.size_and_checksums.md5));
@@ -171,7 +192,8 @@ impl S3RequestHandler {
         let uploads = &self.gateway.uploads;
         let mut assembled_file = upload.completion_result_and_file.lock().await;
         if uploads.get(&id, &upload.target).is_err() {
-            return uploads.find_completed_upload(&id, &upload.target).ok_or_else(no_such_upload);
+            let completed = uploads.find_completed_upload(&id, &upload.target);
+            return completed.filter(|c| declared.lists_parts_of(c)).ok_or_else(no_such_upload);
         }
         // An error up to and including the validation of the parts leaves the upload open and
         // unchanged.
@@ -245,6 +267,7 @@ impl S3RequestHandler {
         let declared = UploadCompletionRequest {
             parts,
             checksum: sum,
+            checksum_type: input.checksum_type,
             object_size_bytes: input.mpu_object_size,
             preconditions,
         };
@@ -267,12 +290,8 @@ impl S3RequestHandler {
             Ok(upload) => upload,
             Err(e) if *e.code() != s3s::S3ErrorCode::NoSuchUpload => return Err(e),
             Err(e) => {
-                return self
-                    .gateway
-                    .uploads
-                    .find_completed_upload(&id, &target)
-                    .map(reply)
-                    .ok_or(e);
+                let completed = self.gateway.uploads.find_completed_upload(&id, &target);
+                return completed.filter(|c| declared.lists_parts_of(c)).map(reply).ok_or(e);
             }
         };
         // Complete the upload in a separate task, so that the work finishes even if the client

@@ -30,8 +30,8 @@ struct DeletePreconditions {
 }
 
 impl S3RequestHandler {
-    /// Deletes the object at `path` if it meets `conditions`. As in S3, a missing object is no
-    /// error.
+    /// Deletes the object at `path` if it meets `conditions`. As in S3, a missing object is an
+    /// error only if the conditions have an etag. So of several such deletes only one succeeds.
     async fn delete_object_at(
         &self,
         path: &ObjectPath,
@@ -42,8 +42,9 @@ impl S3RequestHandler {
         for attempt in 0..KEY_CONTENTION_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
             let (folders, found) = self.resolve_object_path(path, AccessRight::Write).await?;
+            let current = found.as_ref().map(|attr| etag_of(attr).to_string());
+            check_write_preconditions(current.as_deref(), etag.as_ref(), None)?;
             let Some(attr) = found else { return Ok(()) };
-            check_write_preconditions(Some(&etag_of(&attr).to_string()), etag.as_ref(), None)?;
             if size.is_some_and(|size| size != saturating_i64(object_size_bytes(&attr)))
                 || time.as_ref().is_some_and(|time| *time != timestamp(attr.mtime))
             {
@@ -74,6 +75,8 @@ impl S3RequestHandler {
                     FsError::Exists | FsError::IsDirectory | FsError::NotEmpty,
                 )) => {}
                 Err(e) if !is_not_found(&e) => return Err(from_client_error(e)),
+                // Another request has deleted the object first.
+                Err(_) if etag.is_some() => {}
                 _ => {
                     self.remove_empty_parent_folders(path).await;
                     return Ok(());
@@ -108,7 +111,10 @@ impl S3RequestHandler {
             let removed = async {
                 check_version_id_is_null(version_id.as_deref())?;
                 let conditions = DeletePreconditions {
-                    etag: e_tag.map(ETagCondition::ETag),
+                    etag: e_tag.map(|etag| match etag.value() {
+                        "*" => ETagCondition::Any,
+                        _ => ETagCondition::ETag(etag),
+                    }),
                     size,
                     last_modified: last_modified_time,
                 };

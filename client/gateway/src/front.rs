@@ -8,7 +8,7 @@ use crate::access::{Caller, S3AuthHooks};
 use crate::server::Gateway;
 use crate::service::S3OperationDispatcher;
 use crate::shares::FairShareReservation;
-use crate::{lock, peers, sts, upload_lists};
+use crate::{lock, peers, query, sts, upload_lists};
 use bytes::Bytes;
 use ebb_http::access::{OnAuthenticated, is_form_upload};
 use ebb_http::port::RequestHandler;
@@ -393,12 +393,15 @@ impl HttpFrontend {
             return Ok(page);
         }
         lock(&context.0).client_address = from;
+        let prepared = query::add_amz_parameters_if_signed_with_v2(&mut request);
         let source = request.headers().get("x-amz-copy-source").cloned();
         let owner = can_forward_to_peer
             .then(|| peers::remote_upload_gateway_and_user(&self.gateway, request.uri()))
             .flatten();
         let mut reply = if is_form_upload(request.method(), request.headers()) {
             error_response(s3_error!(NotImplemented, "forms can't upload: use a presigned PUT"))?
+        } else if let Err(error) = prepared {
+            error_response(error)?
         } else if let Some((owner, user)) = owner {
             // A valid upload id counts as authentication of the connection, because only a signed
             // request can have obtained the id.

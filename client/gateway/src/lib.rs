@@ -7,7 +7,7 @@
 //! The path of a PUT:
 //!
 //! 1. `server` accepts the connection, with the TLS `certificate` of its `config`.
-//! 2. `front` limits the request's body. The library s3s parses the request.
+//! 2. `front` limits the request's body. The library s3s parses the request, helped by `query`.
 //! 3. `access` checks signature and token, and counts the request against its user's `shares`.
 //! 4. `service` dispatches to the handler, `put`.
 //! 5. `keys` turns bucket and key into a path, and `tree` looks its folders up in the cluster.
@@ -40,6 +40,7 @@ mod metrics;
 mod multipart;
 mod peers;
 mod put;
+mod query;
 mod read;
 mod receive;
 mod server;

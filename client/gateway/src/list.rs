@@ -61,11 +61,14 @@ impl ListQuery<'_> {
         key.get(..self.prefix.len() + rest.find(self.delimiter)? + self.delimiter.len())
     }
 
-    /// Returns the `start_after` with which a listing continues after `entry`, the last entry of
-    /// the previous page. If `entry` is a common prefix, the value skips all keys with that prefix.
+    /// Returns the `start_after` with which a listing continues after `entry`: the last entry of
+    /// the previous page, or a client's marker. If `entry` has a common prefix, the value skips all
+    /// keys with that prefix, because S3 lists only common prefixes that sort after `entry`.
     pub(crate) fn next_start_after(&self, entry: &str) -> Vec<u8> {
-        let is_common_prefix = self.common_prefix_of(entry) == Some(entry);
-        entry.bytes().chain(is_common_prefix.then_some(BYTE_AFTER_ALL_UTF8)).collect()
+        match self.common_prefix_of(entry) {
+            Some(common_prefix) => common_prefix.bytes().chain([BYTE_AFTER_ALL_UTF8]).collect(),
+            None => entry.into(),
+        }
     }
 }
 

@@ -221,7 +221,7 @@ impl S3RequestHandler {
                         || s3_error!(InvalidArgument, "not a continuation token of a gateway");
                     query.next_start_after(&last.ok_or_else(why)?)
                 }
-                None => input.start_after.clone().unwrap_or_default().into_bytes(),
+                None => query.next_start_after(input.start_after.as_deref().unwrap_or_default()),
             };
         let (max, encoder) =
             (query.max_keys as i32, OptionalUrlEncoder::new(input.encoding_type.as_ref()));

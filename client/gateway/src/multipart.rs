@@ -11,7 +11,7 @@ use crate::sums::{ChecksumAlgorithm, with_checksum};
 use crate::tree::{OpenFile, S3RequestHandler};
 use crate::upload_lists::{ListedUpload, MergedUploadListCursor, UploadPageRequest};
 use crate::uploads::{Upload, UploadTarget, UploadedPart, no_such_upload};
-use crate::{lock, peers};
+use crate::{lock, peers, query};
 use ebb_bucket::{PART_BYTES_MIN, PART_NUMBER_MAX};
 use ebb_metaplane_protocol::object::Etag;
 use s3s::dto::{self, *};
@@ -107,8 +107,9 @@ impl S3RequestHandler {
 
     pub(crate) async fn create_upload(
         &self,
-        request: S3Request<CreateMultipartUploadInput>,
+        mut request: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<CreateMultipartUploadOutput> {
+        query::add_amz_parameters(&request.uri, &mut request.headers)?;
         let (headers, input) = (headers::headers_to_store(&request.headers)?, request.input);
         let path = self.key_to_path(&input.bucket, &input.key)?;
         self.gateway.check_encryption(&request.headers, &path).await?;
@@ -259,6 +260,11 @@ impl S3RequestHandler {
 
     pub(crate) async fn abort_upload(&self, input: AbortMultipartUploadInput) -> S3Result<()> {
         let upload = self.find_upload(&input.upload_id, &input.bucket, &input.key).await?;
+        let begun_s = time::OffsetDateTime::from(upload.initiated_at).unix_timestamp();
+        let wanted = input.if_match_initiated_time.map(time::OffsetDateTime::from);
+        if wanted.is_some_and(|wanted| wanted.unix_timestamp() != begun_s) {
+            return Err(s3_error!(PreconditionFailed, "the upload has begun at another time"));
+        }
         // Taking this lock waits for a CompleteMultipartUpload of the same upload that is still
         // running.
         let _guard = upload.completion_result_and_file.lock().await;

@@ -27,6 +27,7 @@ use crate::headers::{
     self, build_object_metadata, etag_of, saturating_i64, stored_checksum, timestamp, to_s3_etag,
 };
 use crate::keys::ObjectPath;
+use crate::query;
 use crate::receive::{IncomingContent, source_conditions};
 use crate::sums::{ChecksumAlgorithm, ObjectChecksum, with_checksum};
 use crate::tree::{
@@ -254,6 +255,9 @@ impl S3RequestHandler {
     ) -> S3Result<PutObjectOutput> {
         let body = request.input.body.take();
         let source = IncomingContent::from_request_body(&request, body)?;
+        // `source` must not see the query: as in S3, a checksum there counts for nothing. The SDK
+        // for JavaScript presigns each PUT with the checksum of an empty body.
+        query::add_amz_parameters(&request.uri, &mut request.headers)?;
         let headers = headers::headers_to_store(&request.headers)?;
         let PutObjectInput { bucket, key, if_match, if_none_match, .. } = request.input;
         let (path, conditions) =
@@ -283,6 +287,12 @@ impl S3RequestHandler {
         self.gateway.check_encryption(&request.headers, &path).await?;
         let headers = match input.metadata_directive.as_ref().map(MetadataDirective::as_str) {
             Some(MetadataDirective::REPLACE) => asked,
+            Some(other) if other != MetadataDirective::COPY => {
+                return Err(s3_error!(
+                    InvalidArgument,
+                    "the metadata directive is COPY or REPLACE"
+                ));
+            }
             _ if from.components == path.components => {
                 return Err(s3_error!(
                     InvalidRequest,

@@ -31,6 +31,9 @@ impl S3 for S3OperationDispatcher {
         request: S3Request<CreateBucketInput>,
     ) -> Reply<CreateBucketOutput> {
         let handler = S3RequestHandler::from_request(&self.0, &request).await?;
+        if request.input.object_lock_enabled_for_bucket == Some(true) {
+            return Err(s3s::s3_error!(NotImplemented, "the gateway has no object locks"));
+        }
         let bucket = request.input.bucket;
         let location = Some(format!("/{bucket}"));
         // As in the AWS region us-east-1, creating a bucket that the caller already has is no
@@ -51,7 +54,10 @@ impl S3 for S3OperationDispatcher {
 
     async fn head_bucket(&self, request: S3Request<HeadBucketInput>) -> Reply<HeadBucketOutput> {
         let handler = S3RequestHandler::from_request(&self.0, &request).await?;
-        handler.check_bucket_accessible(&request.input.bucket).await.map(empty_response)
+        handler.check_bucket_accessible(&request.input.bucket).await?;
+        // GetBucketLocation's empty reply means this region, too.
+        let bucket_region = Some("us-east-1".into());
+        Ok(S3Response::new(HeadBucketOutput { bucket_region, ..Default::default() }))
     }
 
     async fn get_bucket_location(

@@ -18,7 +18,8 @@ pub(crate) enum ChecksumAlgorithm {
 }
 
 impl ChecksumAlgorithm {
-    const ALL: [Self; 5] = [Self::Crc32, Self::Crc32c, Self::Crc64Nvme, Self::Sha1, Self::Sha256];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Crc32, Self::Crc32c, Self::Crc64Nvme, Self::Sha1, Self::Sha256];
 
     pub(crate) fn header_name(self) -> &'static str {
         match self {
