@@ -127,7 +127,7 @@ def test_duckdb():
             found = next(pathlib.Path(importlib.util.find_spec("duckdb_extension_httpfs").origin).parent.rglob("httpfs.duckdb_extension"))
             duckdb.sql(f"LOAD '{found}'")
             duckdb.sql("COPY (SELECT range AS n, range % 3 AS p FROM range(100000)) TO 's3://ebb/t' (FORMAT parquet, PARTITION_BY p)")
-            print(*duckdb.sql("SELECT sum(n) FROM 's3://ebb/t/*/*.parquet'").fetchone())""",
+            print(*duckdb.sql("SELECT sum(n) FROM 's3://ebb/t/*/*.parquet'").fetchall()[0])""",
         )
         check(
             int(said) == sum(range(100_000))
