@@ -36,7 +36,13 @@ class _File(Writer):
 
     def __init__(self, state: WriteState, autocommit: bool) -> None:
         super().__init__(state)
-        self.autocommit = autocommit
+        self.autocommit, self._old_bytes = autocommit, state.size
+
+    def write(self, data: Buffer, /) -> int:
+        if self._state.at < self._old_bytes:
+            why = "mode a can't overwrite the file's old bytes: seek to its end"
+            raise OSError(errno.ESPIPE, f"{self.path}: {why}")
+        return super().write(data)
 
     def close(self) -> None:
         super().close() if self.autocommit else super(Writer, self).close()
@@ -75,6 +81,17 @@ def _skip_if_unreadable(error: OSError) -> None:
 def _ancestors(path: str) -> Iterator[str]:
     while path := posixpath.dirname(path):
         yield path
+
+
+def _is_create(mode: str) -> bool:
+    if mode not in ("create", "overwrite"):
+        raise ValueError(f'the mode is "create" or "overwrite", and not {mode!r}')
+    return mode == "create"
+
+
+def _check_depth(maxdepth: int | None) -> None:
+    if maxdepth is not None and maxdepth < 1:
+        raise ValueError("maxdepth must be at least 1")
 
 
 def _check_target(source: str, target: str, sources: set[str]) -> None:
@@ -172,7 +189,8 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> Any:
         # Links can form circles.
         more.setdefault("into_links", maxdepth is not None)
-        return super().walk(path, maxdepth, topdown, on_error, **more)
+        # fsspec's wrapper for asyncio needs a generator function here.
+        yield from super().walk(path, maxdepth, topdown, on_error, **more)
 
     def find(
         self,
@@ -240,18 +258,27 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **more: Any) -> Any:
         paths = self.expand_path(path, recursive=recursive)
-        if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
+        is_single = not isinstance(path, list) and paths == [self._strip_protocol(path)]
+        if is_single and not (recursive and self.isdir(path)):
             return self.cat_file(paths[0], **more)
-        how = "raise" if on_error == "raise" else "return"
-        results = zip(paths, self.cat_ranges(paths, more.get("start"), more.get("end"), None, how))
-        return {p: r for p, r in results if on_error != "omit" or not isinstance(r, Exception)}
+        found: dict[str, bytes | Exception] = {}
+        for name, result in zip(paths, self.cat_ranges(paths, more.get("start"), more.get("end"))):
+            if recursive and isinstance(result, IsADirectoryError):
+                continue
+            if isinstance(result, Exception) and on_error == "raise":
+                raise result
+            if not isinstance(result, Exception) or on_error != "omit":
+                found[name] = result
+        return found
 
     def pipe_file(self, path: Path, value: Buffer, mode: str = "overwrite", **_: Any) -> None:
         if self._intrans:
-            super().pipe_file(path, value, mode=mode)
+            # The base class checks "create" only now, and would replace a file at the commit.
+            with self.open(path, "xb" if _is_create(mode) else "wb") as file:
+                file.write(value)
         else:
             path = self._strip_protocol(path)
-            self._client.put(path, value, if_absent=mode == "create", progress=False)
+            self._client.put(path, value, if_absent=_is_create(mode), progress=False)
 
     def pipe(self, path: Any, value: Buffer | None = None, **more: Any) -> None:
         if isinstance(path, dict) and not more and not self._intrans:
@@ -261,7 +288,7 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
             super().pipe(path, value, **more)
 
     def get_file(
-        self, rpath: Path, lpath: Any, callback: Any = DEFAULT_CALLBACK, **more: Any
+        self, rpath: Path, lpath: Any = None, callback: Any = DEFAULT_CALLBACK, **more: Any
     ) -> None:
         if isfilelike(lpath) or more.get("outfile") or self.isdir(rpath):
             super().get_file(rpath, lpath, callback, **more)
@@ -276,12 +303,19 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
         mode: str = "overwrite",
         **more: Any,
     ) -> None:
-        if os.path.isdir(lpath) or self._intrans:
+        if os.path.isdir(lpath):
             super().put_file(lpath, rpath, callback, mode=mode, **more)
+            return
+        if self._intrans:
+            how = "xb" if _is_create(mode) else "wb"
+            with open(lpath, "rb") as local, self.open(rpath, how) as file:
+                callback.set_size(os.path.getsize(lpath))
+                while piece := local.read(_steps.PIECE_BYTES):
+                    callback.relative_update(file.write(piece))
             return
         connection, rpath = self._client._resolve(self._strip_protocol(rpath))
         meter = _steps.Meter(rpath, _progress(callback))
-        options = PutOptions(if_absent=mode == "create")
+        options = PutOptions(if_absent=_is_create(mode))
         _steps.run(_steps.upload(connection, lpath, rpath, options, meter), meter)
 
     def cp_file(self, path1: Path, path2: Path, **_: Any) -> None:
@@ -314,6 +348,7 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> None:
         """Each file or whole directory is renamed in one step, where that is possible. Without
         `recursive`, a pattern means only files."""
+        _check_depth(maxdepth)
         moves = self._moves(path1, path2, recursive, maxdepth)
         sources = {source for source, _, _ in moves}
         if len({target for _, target, _ in moves}) < len(moves):
@@ -408,6 +443,7 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     # The `rm` of the base class would also remove the files to which a symbolic link leads.
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        _check_depth(maxdepth)
         names = self._strip_protocol(path)
         depths: dict[str, int | None] = {}
         for name in names if isinstance(names, list) else [names]:
@@ -416,19 +452,21 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
             else:
                 depths[name] = maxdepth
         for name in sorted(depths, reverse=True):
-            self._remove(name, depths[name] if recursive else 0)
+            self._remove(name, depths[name]) if recursive else self._client.delete(name)
 
     def _remove(self, path: str, depth: int | None) -> None:
+        """Removes `path` and `depth` levels below it. A directory with deeper entries stays."""
         if depth is None and self.isdir(path):
             return self._client.delete_all(path)
         try:
             self._client.delete(path)
         except OSError as e:
-            if e.errno != errno.ENOTEMPTY or not depth:
+            if e.errno != errno.ENOTEMPTY or depth is None:
                 raise
-            for entry in self._client.list(path):
-                self._remove(entry.path, depth - 1)
-            self._client.delete(path)
+            if depth:
+                for entry in self._client.list(path):
+                    self._remove(entry.path, depth - 1)
+                self._remove(path, 0)
 
     def touch(self, path: Path, truncate: bool = True, **_: Any) -> None:
         if truncate or not self.exists(path):

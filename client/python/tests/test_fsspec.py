@@ -1,8 +1,11 @@
 """`ebb://`: fsspec's own tests, and the libraries that use it."""
 
+import asyncio
 import contextlib
 import errno
+import io
 import subprocess
+from pathlib import Path
 
 import fsspec
 import numpy as np
@@ -12,9 +15,11 @@ import pyarrow.dataset
 import pyarrow.parquet
 import pytest
 import zarr
+from fsspec.implementations.asyn_wrapper import AsyncFileSystemWrapper
 from fsspec.tests import abstract
 
 import ebbtide
+from ebbtide.fs import EbbFileSystem
 
 
 class Fixtures(abstract.AbstractFixtures):
@@ -230,6 +235,84 @@ def test_files_of_a_transaction_appear_only_at_its_end(fs, top):
             file.write("1")
         assert fs.find(top) == []
     assert fs.find(top) == [f"{top}/yes"]
+
+
+@pytest.mark.parametrize("call", ["pipe_file", "put_file"])
+def test_only_the_mode_overwrite_replaces_a_file(
+    fs: EbbFileSystem, client: ebbtide.Client, top: str, tmp_path: Path, call: str
+) -> None:
+    """`AbstractFileSystem.pipe_file` has the modes "overwrite" and "create"."""
+    path, local = f"{top}/lock", tmp_path / "local"
+    local.write_bytes(b"mine")
+    arguments = (path, b"mine") if call == "pipe_file" else (local, path)
+    with pytest.raises(FileExistsError), fs.transaction:
+        getattr(fs, call)(*arguments, mode="create")
+        client.put(path, b"theirs")
+    with pytest.raises(ValueError, match="append"):
+        getattr(fs, call)(*arguments, mode="append")
+    assert fs.cat(path) == b"theirs"
+    with fs.transaction:
+        getattr(fs, call)(*arguments)
+        assert fs.cat(path) == b"theirs"
+    assert fs.cat(path) == b"mine"
+
+
+def test_a_recursive_cat_returns_the_files(fs: EbbFileSystem, top: str) -> None:
+    """`AbstractFileSystem.cat`: "get all the contained files"."""
+    files = {f"{top}/a": b"1", f"{top}/d/b": b"2"}
+    fs.pipe(files)
+    fs.mkdir(f"{top}/empty")
+    for on_error in "raise", "return", "omit":
+        assert fs.cat(top, recursive=True, on_error=on_error) == files
+    assert fs.cat(f"{top}/empty", recursive=True) == {}
+    assert fs.cat(f"{top}/a", recursive=True) == b"1"
+    with pytest.raises(FileNotFoundError):
+        fs.cat(f"{top}/no", recursive=True)
+
+
+@pytest.mark.parametrize(
+    ("maxdepth", "gone"), [(1, ["a", "b1", "b[1]"]), (2, ["a", "b1", "b[1]", "d/x", "e/x"])]
+)
+def test_a_removal_leaves_only_the_files_below_its_depth(
+    fs: EbbFileSystem, top: str, maxdepth: int, gone: list[str]
+) -> None:
+    """As `LocalFileSystem.rm` does."""
+    fs.pipe({below(top, name): text.encode() for name, text in TREE.items()})
+    fs.rm(top, recursive=True, maxdepth=maxdepth)
+    assert tree(fs, top).keys() == TREE.keys() - gone
+
+
+def test_a_depth_of_zero_is_refused(fs: EbbFileSystem, top: str) -> None:
+    """As in `AbstractFileSystem.expand_path`."""
+    fs.pipe(f"{top}/d/a", b"1")
+    with pytest.raises(ValueError, match="maxdepth"):
+        fs.mv(f"{top}/d", f"{top}/n", recursive=True, maxdepth=0)
+    with pytest.raises(ValueError, match="maxdepth"):
+        fs.rm(f"{top}/d/a", recursive=True, maxdepth=0)
+
+
+def test_an_append_changes_no_old_byte(fs: EbbFileSystem, top: str) -> None:
+    """A local file appends after a seek, and `AbstractBufferedFile.seek` fails with ESPIPE."""
+    fs.pipe(f"{top}/log", b"old")
+    with fs.open(f"{top}/log", "ab") as file:
+        file.seek(0)
+        with pytest.raises(OSError) as error:
+            file.write(b"new")
+        file.seek(0, io.SEEK_END)
+        file.write(b"new")
+    assert error.value.errno == errno.ESPIPE and fs.cat(f"{top}/log") == b"oldnew"
+
+
+def test_get_file_and_walk_have_the_forms_of_the_base_class(fs: EbbFileSystem, top: str) -> None:
+    """`AsyncFileSystemWrapper` takes a `walk` that is no generator for a plain call."""
+
+    async def walk() -> list[object]:
+        return [level async for level in AsyncFileSystemWrapper(fs)._walk(top)]
+
+    fs.pipe(f"{top}/a", b"1")
+    assert asyncio.run(walk()) == [(top, [], ["a"])]
+    fs.get_file(f"{top}/a", outfile=(file := io.BytesIO()))
+    assert file.getvalue() == b"1"
 
 
 def test_a_wrong_option_is_refused():
