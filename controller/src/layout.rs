@@ -36,6 +36,9 @@ pub struct ClusterConfig {
     pub bucket: String,
     /// The URL of an external S3 server. If `None`, the bucket from `--bucket` is on AWS.
     pub endpoint: Option<String>,
+    /// How the servers find the bucket, and who pays for their requests.
+    #[serde(default, skip_serializing_if = "BucketAccess::is_default")]
+    pub access: BucketAccess,
     /// The cluster uses the embedded S3 server.
     pub embedded_s3: bool,
     /// The access key for the embedded S3 server, which the cluster runs when it has no external
@@ -99,6 +102,24 @@ pub struct ClusterConfig {
     /// The voters, read from `voters.json`; empty: one voter, at `meta_port`.
     #[serde(skip)]
     pub voters: Vec<LocalVoter>,
+}
+
+/// How the servers find a bucket on S3. A field that is `None` means that of their environment.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BucketAccess {
+    /// The region to try first.
+    pub region: Option<String>,
+    /// The name of the AWS profile.
+    pub profile: Option<String>,
+    /// The user has agreed to pay for the requests to a bucket with Requester Pays.
+    pub requester_pays: bool,
+}
+
+impl BucketAccess {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The encryption and storage class of objects that the cluster uploads. A field that is `None`
@@ -404,6 +425,7 @@ mod tests {
             cluster: ClusterIdHex(ClusterId(0xfeed)),
             bucket: "s3://ebb".into(),
             endpoint: None,
+            access: BucketAccess { profile: Some("work".into()), ..BucketAccess::default() },
             embedded_s3: true,
             embedded_access_key: "a".into(),
             embedded_secret_key: "s".into(),

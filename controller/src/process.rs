@@ -18,6 +18,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A process that ran for this long counts as stable: its next restart has the shortest backoff.
 const UPTIME_TO_RESET_BACKOFF: Duration = Duration::from_secs(5);
+/// After this many crashes in a row, each soon after a start, a server counts as failed.
+const EARLY_CRASHES_TO_FAIL: u32 = 3;
 /// The folder, within the cluster's `run`, with the pid files of processes that were released
 /// ([`SupervisedProcess::release_if_ports_closed`]).
 const RELEASED_PROCESSES_DIR: &str = "released";
@@ -43,6 +45,8 @@ pub struct SupervisedProcess {
     backoff: Duration,
     next_start_at: Option<Instant>,
     restart_count: u64,
+    /// How many processes in a row have ended soon after their start, and how the last one did.
+    early_ends: Option<(u32, WaitStatus)>,
 }
 
 /// Start time of a process in clock ticks since boot; `None` if it has ended. Two processes with
@@ -69,11 +73,19 @@ pub fn running_pid(layout: &ClusterDir, name: &str) -> Option<Pid> {
     (process_start_time_ticks(pid)? == ticks.parse::<u64>().ok()?).then_some(pid)
 }
 
-/// The last line of a process's log, for an error message.
+/// The last line of a process's log, for an error message. If the log ends with a panic, that is
+/// the panic's place and message.
 pub fn last_log_line(layout: &ClusterDir, name: &str) -> String {
     let text = std::fs::read(layout.log_path(name)).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
-    text.lines().rfind(|l| !l.trim().is_empty()).unwrap_or("its log is empty").to_owned()
+    let mut lines = text.lines().filter(|line| !line.trim().is_empty());
+    let last = lines.next_back().unwrap_or("its log is empty");
+    match text.rsplit_once("panicked at ").filter(|_| last.contains("RUST_BACKTRACE")) {
+        Some((_, panic)) => {
+            format!("a panic at {}", Vec::from_iter(panic.lines().take(2)).join(" "))
+        }
+        None => last.to_owned(),
+    }
 }
 
 /// Writes a pid file for a process.
@@ -99,6 +111,7 @@ impl SupervisedProcess {
             backoff: BACKOFF_MIN,
             next_start_at: None,
             restart_count: 0,
+            early_ends: None,
         }
     }
 
@@ -143,23 +156,38 @@ impl SupervisedProcess {
     /// Returns whether the process is running. If it has died, schedules its restart.
     pub fn poll_is_running(&mut self) -> bool {
         let Some(pid) = self.pid else { return false };
+        let is_young = self.started_at.is_some_and(|s| s.elapsed() < UPTIME_TO_RESET_BACKOFF);
         // A child of this controller has to be reaped here. Init reaps an adopted process.
         let dead = match waitpid(pid, Some(WaitPidFlag::WNOHANG)) {
             Ok(WaitStatus::StillAlive) => false,
             Ok(status) => {
                 tracing::warn!(name = self.name, ?status, "server process ended");
+                let count = self.early_ends.map_or(0, |(count, _)| count);
+                self.early_ends = is_young.then_some((count + 1, status));
                 true
             }
             Err(_) => process_start_time_ticks(pid).is_none(),
         };
         if dead {
-            let died_early = self.started_at.is_some_and(|s| s.elapsed() < UPTIME_TO_RESET_BACKOFF);
-            let pause = if died_early { self.backoff } else { BACKOFF_MIN };
+            let pause = if is_young { self.backoff } else { BACKOFF_MIN };
             self.backoff = (pause * 2).min(BACKOFF_MAX);
             self.next_start_at = Some(Instant::now() + pause);
             self.pid = None;
         }
         !dead
+    }
+
+    /// Writes the error of a server that keeps crashing, because it can't do that itself. A server
+    /// that was killed while it served has not crashed.
+    fn report_crashes(&mut self, layout: &ClusterDir) {
+        let Some((count, WaitStatus::Signaled(_, signal, _))) = self.early_ends else { return };
+        if signal == Signal::SIGKILL && self.ready_file_path(layout).exists() {
+            self.early_ends = None;
+        } else if count >= EARLY_CRASHES_TO_FAIL {
+            let last = last_log_line(layout, &self.name);
+            let report = format!("1\nit has died {count} times, of {signal}. Its log ends: {last}");
+            let _ = write_atomically(&self.exit_error_file_path(layout), report.as_bytes());
+        }
     }
 
     /// Starts the process, unless it is running or in its backoff. Returns whether it was started
@@ -172,6 +200,7 @@ impl SupervisedProcess {
         if self.poll_is_running() || self.next_start_at.is_some_and(|t| Instant::now() < t) {
             return Ok(false);
         }
+        self.report_crashes(layout);
         let ready = self.ready_file_path(layout);
         let _ = std::fs::remove_file(&ready);
         // The new process may get the pid that an earlier one wrote there.
@@ -292,7 +321,7 @@ impl SupervisedProcess {
         let _ = std::fs::remove_file(self.ready_file_path(layout));
         let _ = std::fs::remove_file(self.exit_error_file_path(layout));
         // This end was no crash, so a new start needs no pause.
-        self.next_start_at = None;
+        (self.next_start_at, self.early_ends) = (None, None);
     }
 }
 
@@ -353,6 +382,23 @@ ctypes.CDLL(None).pthread_exit(0)";
         assert_eq!(p.restart_count(), 1);
         p.stop(&layout, Duration::from_secs(5)).await;
         assert!(running_pid(&layout, "x").is_none());
+    }
+
+    #[tokio::test]
+    async fn a_server_that_panics_at_each_start_has_an_error() {
+        let (_dir, layout) = layout();
+        let script =
+            r"printf 'thread panicked at a.rs:7:\nno key\nset RUST_BACKTRACE\n'; kill -ABRT $$";
+        let args = vec!["-c".into(), format!("ulimit -c 0; {script}").into()];
+        let spec = CommandSpec { program: "/bin/sh".into(), args, env: vec![] };
+        let mut p = SupervisedProcess::adopt(&layout, "x");
+        while p.last_exit_error(&layout).is_none() {
+            assert!(p.restart_count() < EARLY_CRASHES_TO_FAIL.into(), "no error is reported");
+            p.ensure_running(&layout, &spec).expect("starts");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        let wanted = "it has died 3 times, of SIGABRT. Its log ends: a panic at a.rs:7: no key";
+        assert_eq!(p.last_exit_error(&layout).as_deref(), Some(wanted));
     }
 
     #[tokio::test]

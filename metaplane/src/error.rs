@@ -54,7 +54,8 @@ pub enum MetaError {
     /// S3 refuses this server's credentials.
     #[error(
         "the store at {endpoint} refuses access to the bucket '{bucket}': {why}; check {} and the \
-         bucket's policy. A public bucket needs no key with `ebb up --read-only`",
+         bucket's policy. A public bucket needs no key with `ebb up --read-only`. One with \
+         Requester Pays needs --requester-pays",
         store.sources_of_credentials()
     )]
     Denied {
@@ -184,6 +185,10 @@ impl MetaError {
         match e.kind {
             ErrorKind::NoSuchBucket => Some(Self::NoBucket { bucket, endpoint }),
             ErrorKind::Invalid => Some(Self::Refused { bucket, endpoint, why: e.to_string() }),
+            // A setting is bad, so neither the store nor a source of credentials was asked.
+            ErrorKind::Credentials if e.http_status.is_none() && !e.is_login_failure => {
+                Some(Self::Refused { bucket, endpoint, why: e.message.clone() })
+            }
             ErrorKind::Denied | ErrorKind::Credentials => {
                 Some(Self::Denied { bucket, endpoint, why: e.to_string(), store })
             }
@@ -201,6 +206,7 @@ impl MetaError {
                  policy demands encryption or a storage class, use --sse or --storage-class"
             }
             (ErrorKind::Denied, false) => "docs/run/BUCKETS.md has the rights that a cluster needs",
+            _ if bucket.store != StoreKind::S3 => "docs/run/BUCKETS.md says what a cluster needs",
             _ => "Check --sse, --sse-kms-key-id and --storage-class",
         };
         let why = format!("{e}. {advice}");

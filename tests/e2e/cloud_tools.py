@@ -10,7 +10,8 @@ import stat
 import subprocess
 
 from emulators import Azure, Google, cloud_cluster
-from harness import check, slow, wait_for
+from front import refuse
+from harness import HANG_SECONDS, check, slow, wait_for
 
 MIB = 1 << 20
 FOLDER = {"hdi_isfolder": "true"}
@@ -288,8 +289,10 @@ def check_kind_of_blob_stays(kind, reason):
         flush_and_expect(c, reason, 3)
         append(m / "both")
         (m / "both").rename(m / "block blob")
-        said = c.ebb("flush", "--wait").stdout
-        check("/block blob becomes a block blob" in said, f"the flush says: {said}")
+        # The leader may store the file before this flush, which then has nothing to report.
+        c.ebb("flush", "--wait")
+        said = str(c.status()["warnings"])
+        check("/block blob becomes a block blob" in said, f"the status says: {said}")
         check(store.get("block blob") == data + b"ours", "a renamed and written file is lost")
         check_saved_beside(store, "written", data + b"ours")
         check_saved_beside(store, "replaced", b"ours")
@@ -314,6 +317,22 @@ def test_a_page_blob_never_silently_becomes_a_block_blob():
 @slow
 def test_an_append_blob_never_silently_becomes_a_block_blob():
     check_kind_of_blob_stays("AppendBlob", "it is an append blob")
+
+
+@slow
+def test_a_page_blob_gets_a_new_mode_on_a_server_that_copies_no_blocks():
+    """Azurite's change log: before release 3.37, Put Block From URL gets 501. The probe then finds
+    no condition for a copy."""
+    with cloud_cluster(Azure, start=False, nodes=1) as (c, store):
+        store.put("disk", data := random.randbytes(1024), blob_type="PageBlob")
+        refusal = refuse(501, "APINotImplemented")
+        store.fault = lambda request: refusal if "x-ms-copy-source" in request.headers else None
+        c.up()
+        (c.mount() / "disk").chmod(0o600)
+        c.ebb("flush", "--wait", "--timeout", HANG_SECONDS)
+        c.forget_all_but_the_bucket()
+        check(mode_owner_and_time(c.mount() / "disk")[0] == 0o600, "the chmod is lost")
+        check((kind_of(store, "disk"), store.get("disk")) == ("PageBlob", data), "it has changed")
 
 
 @slow

@@ -7,6 +7,7 @@ import json
 import os
 import random
 import re
+import shutil
 import threading
 
 from emulators import (
@@ -17,14 +18,16 @@ from emulators import (
     method_and_path,
     new_rsa_key,
     pose_as,
+    serve_with_tls,
 )
-from front import LOSE_REPLY, LOSE_REQUEST, reply
+from front import LOSE_REPLY, LOSE_REQUEST, refuse, reply
 from guest import check_name_is_refused
 from harness import Skipped, check, cluster, digest, same, slow, wait_for
 from suites import check_both_suites
 
 MIB = 1 << 20
 NAMES = ["a b", " ", "a+b%2F&c=d?#", "é😀", "éＡ", "<x>'\""]
+NO_UTF_8 = os.fsdecode(b"hidden\xff")
 
 
 def once(store, key, action):
@@ -555,6 +558,90 @@ def test_each_kind_of_key_for_azure_works():
             {"AZURE_STORAGE_SAS_TOKEN": store.signature},
         ):
             check("all conditions hold" in (said := doctor(c, store, **env)), f"{env}: {said}")
+
+
+def check_variables(c, store, good, bad):
+    """Each login in `good` works. Each value in `bad` is refused by its variable's name, before any
+    request, and isn't shown."""
+    others = without_logins(c) | {"ANY": NO_UTF_8, NO_UTF_8: "any", "SSL_CERT_DIR": NO_UTF_8}
+    others |= dict.fromkeys(["SSL_CERT_FILE", "HTTPS_PROXY", "NO_PROXY"], NO_UTF_8)
+    for login in good:
+        check("all conditions hold" in (said := doctor(c, store, **others | login)), said)
+    store.front.forget()
+    for name, value in bad:
+        said = doctor(c, store, **others | good[0] | {name: value})
+        check(f"{name} must be" in said and "hidden" not in said, f"{name}={value!a}: {said}")
+    # A read-only cluster must not go on without a login.
+    said = c.up(ok=False, read_only=True)
+    check(said.returncode != 0 and f"{name} must be" in said.stderr, said)
+    check(not store.front.requests, f"the store got {store.front.requests}")
+
+    # These variables name no certificate, so TLS fails.
+    store.options["s3_endpoint"], *_ = serve_with_tls(store)
+    said = doctor(c, store, **others | good[0])
+    check("SSL_CERT_FILE" in said and "panicked" not in said, said)
+
+
+@slow
+def test_googles_variables_lose_their_white_space_and_bad_ones_are_named():
+    with cloud_cluster(Google, start=False) as (c, store):
+        good = [{"GCE_METADATA_HOST": f" {store.env['GCE_METADATA_HOST']}\n"}]
+        bad = [
+            ("GOOGLE_APPLICATION_CREDENTIALS", '{"private_key": "hidden"}'),
+            ("GOOGLE_APPLICATION_CREDENTIALS", NO_UTF_8),
+            ("GOOGLE_CLOUD_QUOTA_PROJECT", "hidden\nproject"),
+        ]
+        check_variables(c, store, good, bad)
+
+
+@slow
+def test_azures_variables_lose_their_white_space_and_bad_ones_are_named():
+    with cloud_cluster(Azure, start=False) as (c, store):
+        principal = {"AZURE_TENANT_ID": "tenant", "AZURE_CLIENT_ID": "client"}
+        principal |= {"AZURE_AUTHORITY_HOST": store.front.url}
+        principal |= {"AZURE_CLIENT_SECRET": store.CLIENT_SECRET}
+        connection = f"AccountName={store.ACCOUNT} ;\nAccountKey= {store.KEY};"
+        logins = principal, store.env, {"AZURE_STORAGE_CONNECTION_STRING": connection}
+        good = [{name: f" {value}\r\n" for name, value in login.items()} for login in logins]
+        bad = [
+            ("AZURE_STORAGE_KEY", '"hiddenAA"'),
+            ("AZURE_STORAGE_KEY", NO_UTF_8),
+            ("AZURE_STORAGE_SAS_TOKEN", f"{store.front.url}/ebb?sig=hidden"),
+            ("AZURE_STORAGE_CONNECTION_STRING", "hiddenA="),
+            ("AZURE_STORAGE_CONNECTION_STRING", "AccountName=tide;AccountKey=hidden!"),
+            ("AZURE_CLIENT_SECRET", "hidden\nsecret"),
+        ]
+        check_variables(c, store, good, bad)
+
+
+@slow
+def test_a_hierarchical_namespace_is_refused_with_a_role_that_may_not_ask_for_it():
+    """Microsoft's page "Authorize with Microsoft Entra ID": Get Account Information needs
+    `blobServices/getInfo/action`, which Storage Blob Data Contributor lacks. Its page "Get Blob
+    Properties": only an account with a hierarchical namespace sends `x-ms-resource-type`."""
+    with cloud_cluster(Azure, start=False, nodes=1) as (c, store):
+        header = b""
+
+        def play_role_and_account(request):
+            if request.query.get("restype") == "account":
+                return refuse(403, "AuthorizationPermissionMismatch")
+            status, head, body = store.carry_out(request)
+            is_of_blob = request.op in ("GET", "HEAD") and status < 300
+            return status, head[:-2] + header * is_of_blob + b"\r\n", body
+
+        def check_refusal(**options):
+            said = c.up(ok=False, **options)
+            check(said.returncode != 0 and "hierarchical namespace" in said.stderr, said)
+            check("--sse" not in said.stderr, said.stderr)
+            shutil.rmtree(c.dir, ignore_errors=True)
+
+        store.fault, header = play_role_and_account, b"x-ms-resource-type: file\r\n"
+        check_refusal()
+        store.put("file", b"theirs")
+        check_refusal(read_only=True)
+        header = b""
+        c.up()
+        check(c.ebb("cat", "/file").stdout == "theirs", "a flat account doesn't work")
 
 
 def test_a_wrong_url_or_option_for_a_cloud_is_refused_with_advice():

@@ -194,7 +194,7 @@ def test_each_action_sends_the_requests_that_the_page_counts():
             # The page names the directory's marker and the cluster's own objects apart.
             seen = c.s3.front.seen() + c.s3.front.seen(under=".ebb/sums/")
             ops = [r.op for r in seen if r.key != "d/" and r.op != "DELETE"]
-            cheap = ops.count("GET") + ops.count("HEAD")
+            cheap = sum(op in ("GET", "HEAD", "TAGS") for op in ops)
             sent[action] = (len(ops) - cheap, cheap)
     differ = {a: (on_page.get(a), n) for a, n in sent.items() if on_page.get(a) != n}
     check(sent == on_page, f"on the page, and sent: {differ}")

@@ -12,6 +12,7 @@ import contextlib
 import datetime
 import http.client
 import importlib
+import ipaddress
 import json
 import re
 import shutil
@@ -292,18 +293,32 @@ def new_rsa_key():
     return key, text.decode()
 
 
-def pose_as(store, host):
-    """Starts a proxy through which the store's front answers as https://`host`. Returns the
-    variables that make a program use the proxy, and trust it."""
+def serve_each(listener, serve):
+    """Calls `serve` with each connection, on a thread of its own. Returns the listener's port."""
+
+    def serve_one(client):
+        with client, contextlib.suppress(OSError, EOFError):
+            serve(client)
+
+    def accept():
+        while True:
+            threading.Thread(target=serve_one, args=(listener.accept()[0],), daemon=True).start()
+
+    threading.Thread(target=accept, daemon=True).start()
+    return listener.getsockname()[1]
+
+
+def tls_of_server(store, host):
+    """Returns the TLS settings of a server `host`, and the variable that makes a program trust
+    it."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
 
     (key, key_text), name = new_rsa_key(), x509.Name.from_rfc4514_string(f"CN={host}")
     valid = datetime.datetime(2020, 1, 1), datetime.datetime(2999, 1, 1)
     certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, *valid)
-    certificate = certificate.add_extension(
-        x509.SubjectAlternativeName([x509.DNSName(host)]), False
-    )
+    names = [x509.DNSName(host), x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]
+    certificate = certificate.add_extension(x509.SubjectAlternativeName(names), False)
     public, private = store.dir / "certificate.pem", store.dir / "key.pem"
     public.write_bytes(
         certificate.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
@@ -311,24 +326,41 @@ def pose_as(store, host):
     private.write_text(key_text)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(public, private)
-    listener = socket.create_server(("127.0.0.1", 0))
+    return tls, {"SSL_CERT_FILE": str(public)}
+
+
+def serve_with_tls(store):
+    """Gives the store's front a port with TLS, which offers HTTP/2 as Google does. Returns that
+    endpoint, the variable that makes a program trust it, and each connection's protocol."""
+    (tls, trust), protocols = tls_of_server(store, "localhost"), []
+    tls.set_alpn_protocols(["h2", "http/1.1"])
 
     def serve(client):
-        with client, contextlib.suppress(OSError, EOFError):
-            with client.makefile("rb") as stream:
-                read_head(stream)
-            client.sendall(b"HTTP/1.1 200 Connected\r\n\r\n")
-            store.front.serve(tls.wrap_socket(client, server_side=True))
+        with tls.wrap_socket(client, server_side=True) as secured:
+            protocols.append(protocol := secured.selected_alpn_protocol())
+            if protocol != "h2":
+                store.front.serve(secured)
 
-    def accept():
-        while True:
-            threading.Thread(target=serve, args=(listener.accept()[0],), daemon=True).start()
+    port = serve_each(socket.create_server(("127.0.0.1", 0)), serve)
+    endpoint = store.options["s3_endpoint"].replace(store.front.url, f"https://127.0.0.1:{port}")
+    return endpoint, trust, protocols
 
-    threading.Thread(target=accept, daemon=True).start()
-    proxy = f"http://127.0.0.1:{listener.getsockname()[1]}"
+
+def pose_as(store, host):
+    """Starts a proxy through which the store's front answers as https://`host`. Returns the
+    variables that make a program use the proxy, and trust it."""
+    tls, trust = tls_of_server(store, host)
+
+    def serve(client):
+        with client.makefile("rb") as stream:
+            read_head(stream)
+        client.sendall(b"HTTP/1.1 200 Connected\r\n\r\n")
+        store.front.serve(tls.wrap_socket(client, server_side=True))
+
+    proxy = f"http://127.0.0.1:{serve_each(socket.create_server(('127.0.0.1', 0)), serve)}"
     variables = {"HTTPS_PROXY": proxy, "ALL_PROXY": "", "NO_PROXY": ""}
     lower_case = {name.lower(): value for name, value in variables.items()}
-    return variables | lower_case | {"SSL_CERT_FILE": str(public)}
+    return variables | lower_case | trust
 
 
 @contextlib.contextmanager

@@ -30,12 +30,11 @@ def check_no_bucket_was_added(c, store):
     check(store.keys() == [], f"the bucket has {store.keys()}")
 
 
-def play_region(request):
-    """MinIO takes any region. This is AWS's reply for a bucket in eu-west-1."""
-    if "/eu-west-1/" not in request.headers["authorization"]:
-        text = "The bucket you are attempting to access must be addressed using another endpoint"
-        error = f"<Error><Code>PermanentRedirect</Code><Message>{text}</Message></Error>"
-        return reply(301, error.encode(), {"x-amz-bucket-region": "eu-west-1"})
+def play_other_region(_):
+    """This is the reply of another region's endpoint at AWS, for a bucket in eu-west-1."""
+    text = "The bucket you are attempting to access must be addressed using another endpoint"
+    error = f"<Error><Code>PermanentRedirect</Code><Message>{text}</Message></Error>"
+    return reply(301, error.encode(), {"x-amz-bucket-region": "eu-west-1"})
 
 
 @slow
@@ -68,12 +67,11 @@ def test_a_wrong_url_key_or_region_adds_no_bucket():
             refused(said, code, *words)
             check("ebb up" not in said.stderr, f"the advice is for another command: {said.stderr}")
             check("old-key" not in said.stderr, f"the error has the secret: {said.stderr}")
-        data.front.rule = play_region
+        data.front.rule = play_other_region
         in_wrong_region = add(c, "/data", data, ok=False)
         check_no_bucket_was_added(c, data)
         check(c.ebb("ls", "/").stdout.strip() == "", "a directory is left")
-        add(c, "/data", data, "--region", "eu-west-1")
-        refused(in_wrong_region, 1, "--region")
+        refused(in_wrong_region, 1, "in the region eu-west-1", "--endpoint")
         data.front.rule = None
         data.put("images/a")
         for prefix in "images", "imagse":

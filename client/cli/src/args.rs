@@ -59,7 +59,7 @@ impl Cli {
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     /// Start a cluster on this machine, or take over a running one
-    #[command(after_help = format!("{HIDDEN_OPTIONS_HINT}; docs/run/USERS.md has --trust-users"))]
+    #[command(after_help = format!("{HIDDEN_OPTIONS_HINT}; USERS.md has --trust-users"))]
     Up(Box<cluster::up::UpArgs>),
     /// Flush everything to S3, then stop; refuses to drop dirty data
     Down(cluster::down::DownArgs),

@@ -7,7 +7,7 @@ use crate::tree::S3RequestHandler;
 use ebb_client::{Attr, FileKind, InodeId, UnixNanos};
 use ebb_metaplane_protocol::object::{
     CHECKSUM_HEADER, Etag, GatewayPutMetadata, HEADERS_XATTR, KMS_ENCRYPTION_HEADER,
-    PART_SIZES_AND_CHECKSUMS_HEADER, S3ObjectHeaders, STORED_HTTP_HEADERS,
+    KMS_KEY_HEADER, PART_SIZES_AND_CHECKSUMS_HEADER, S3ObjectHeaders, STORED_HTTP_HEADERS,
 };
 use ebb_metaplane_protocol::xattr::{ENCODED_XATTRS_BYTES_MAX, encoded_xattrs_len};
 use hyper::HeaderMap;
@@ -172,6 +172,10 @@ pub(crate) fn to_reply_headers(headers: &S3ObjectHeaders, key: &str) -> HeaderMa
     let encryption = headers.0.get(KMS_ENCRYPTION_HEADER);
     if let Some(kind) = encryption.and_then(|kind| HeaderValue::from_str(kind).ok()) {
         reply.insert("x-amz-server-side-encryption", kind);
+        // The AWS SDK for Java 1 looks only whether there is a key's id.
+        let id = headers.0.get(KMS_KEY_HEADER).and_then(|id| HeaderValue::from_str(id).ok());
+        let id = id.unwrap_or(HeaderValue::from_static("unknown"));
+        reply.insert("x-amz-server-side-encryption-aws-kms-key-id", id);
     }
     reply
 }

@@ -46,7 +46,9 @@ impl BucketPathMapper {
         let config = ebb_bucket::BucketConfig::from_url(url)?;
         let prefix = config.prefix.trim_matches('/');
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        Some(Self { backing_bucket_name: config.bucket, backing_key_prefix: prefix })
+        // An access point has the last part of its ARN as its name.
+        let name = config.bucket.rsplit(['/', ':']).next()?.to_owned();
+        Some(Self { backing_bucket_name: name, backing_key_prefix: prefix })
     }
 
     /// Returns the path components of the folder that `bucket` maps to, and the prefix that all

@@ -116,10 +116,18 @@ pub struct BucketConfig {
     pub prefix: String,
     #[serde(default)]
     pub endpoint: Option<String>,
+    /// The region to try first. If the store names another one, that one counts.
     #[serde(default)]
     pub region: Option<String>,
-    /// Use `http://host/bucket/key`, not `http://bucket.host/key`. Default: true if an endpoint is
-    /// given, here or in the environment.
+    /// The AWS profile, in place of `AWS_PROFILE` and of the keys in variables. Each process reads
+    /// it from its own files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub profile: Option<String>,
+    /// Agrees to pay for the requests to a bucket with Requester Pays.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub requester_pays: bool,
+    /// Use `http://host/bucket/key`, not `http://bucket.host/key`. Default: as the profile says,
+    /// else true if an endpoint is given, here or in the environment.
     #[serde(default)]
     pub path_style: Option<bool>,
     /// An access key to use in place of the credentials from the environment. On Azure,
@@ -292,6 +300,8 @@ impl BucketConfig {
             prefix: String::new(),
             endpoint: None,
             region: None,
+            profile: None,
+            requester_pays: false,
             path_style: None,
             credentials: None,
             credentials_name: None,
@@ -340,6 +350,17 @@ impl BucketConfig {
                 self.bucket
             ));
         }
+        // The ARN of such an access point has no region.
+        if self.bucket.starts_with("arn:") && self.bucket.split(':').nth(3) == Some("") {
+            return Err(format!(
+                "{} is no access point of one region: use one of those, or a bucket's name",
+                self.bucket
+            ));
+        }
+        if self.profile.is_some() && (self.credentials.is_some() || self.credentials_name.is_some())
+        {
+            return Err("give either a profile or credentials".into());
+        }
         let sse = self.sse.as_deref();
         if let Some(sse) = sse.filter(|sse| !SERVER_SIDE_ENCRYPTION_MODES.contains(sse)) {
             return Err(format!(
@@ -362,10 +383,12 @@ impl BucketConfig {
         // sent without that header.
         let is_bad =
             |text: &&String| text.is_empty() || !text.bytes().all(|b| b.is_ascii_graphic());
-        if let Some(bad) =
-            [&self.sse_kms_key_id, &self.storage_class].into_iter().flatten().find(is_bad)
+        if let Some(bad) = [&self.region, &self.sse_kms_key_id, &self.storage_class]
+            .into_iter()
+            .flatten()
+            .find(is_bad)
         {
-            return Err(format!("{bad:?} is no name of a KMS key or a storage class"));
+            return Err(format!("{bad:?} is no name of a region, a KMS key or a storage class"));
         }
         match [self.file_mode, self.dir_mode].into_iter().find(|mode| *mode > 0o7777) {
             Some(mode) => Err(format!("the mode {mode:o} has more than permission bits")),
@@ -406,6 +429,9 @@ impl BucketConfig {
                         Azure, set them as defaults of the bucket or the account"
                 .into());
         }
+        if self.profile.is_some() || self.requester_pays {
+            return Err("a profile and Requester Pays are options only for S3".into());
+        }
         if self.store == StoreKind::Google && self.credentials.is_some() {
             return Err("Google takes no access key: set GOOGLE_APPLICATION_CREDENTIALS".into());
         }
@@ -420,7 +446,8 @@ impl BucketConfig {
         PosixAttributes { permissions, uid: self.uid, gid: self.gid, ..plain }
     }
 
-    /// Parses a URL; `None` if it has none of the [`BUCKET_URL_FORMS`].
+    /// Parses a URL; `None` if it has none of the [`BUCKET_URL_FORMS`]. On S3, the ARN of an access
+    /// point may stand for the bucket.
     pub fn from_url(url: &str) -> Option<Self> {
         let (scheme, rest) = url.split_once("://")?;
         let stores = [StoreKind::S3, StoreKind::Google, StoreKind::Azure];
@@ -431,7 +458,12 @@ impl BucketConfig {
             }
             _ => (None, rest),
         };
-        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+        let name_at = match rest.split_once("accesspoint/") {
+            Some((_, name)) if rest.starts_with("arn:") => rest.len() - name.len(),
+            _ => 0,
+        };
+        let end = rest[name_at..].find('/').map_or(rest.len(), |slash| name_at + slash);
+        let (bucket, prefix) = (&rest[..end], rest.get(end + 1..).unwrap_or_default());
         if bucket.is_empty() {
             return None;
         }
@@ -485,6 +517,10 @@ mod tests {
         assert_eq!((plain.bucket.as_str(), plain.key_prefix().as_str()), ("b", ""));
         let deep = BucketConfig::from_url("s3://b/x/y/").expect("a bucket and prefix");
         assert_eq!((deep.bucket.as_str(), deep.key_prefix().as_str()), ("b", "x/y/"));
+        let arn = "arn:aws:s3:eu-west-1:123456789012:accesspoint/point";
+        let point = BucketConfig::from_url(&format!("s3://{arn}/x")).expect("an access point");
+        assert_eq!((&*point.bucket, &*point.prefix, point.validate()), (arn, "x", Ok(())));
+        assert!(BucketConfig::new(arn.replace("eu-west-1", "")).validate().is_err());
         assert!(BucketConfig::from_url("s3://").is_none());
         assert!(BucketConfig::from_url("http://b").is_none());
         assert!(BucketConfig::from_url("az://account").is_none());

@@ -214,11 +214,6 @@ fn was_request_access_denied(reply: Result<(), S3Error>) -> Result<bool, S3Error
     }
 }
 
-/// An etag that no test object has.
-fn mismatching_etag() -> Etag {
-    Etag::new("00000000000000000000000000000000")
-}
-
 /// Whether the server refused a test request because of its condition. Errors that are unrelated to
 /// the condition are returned.
 fn was_precondition_enforced<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
@@ -355,7 +350,7 @@ impl S3CapabilityProbe<'_> {
         let (from, to) = (self.key("copy-source"), self.key("copied"));
         was_precondition_enforced(
             self.bucket
-                .copy(&from, Some(&mismatching_etag()), &to, None, &WritePrecondition::None)
+                .copy(&from, Some(&Etag::mismatching()), &to, None, &WritePrecondition::None)
                 .await,
         )
     }
@@ -376,6 +371,7 @@ impl S3CapabilityProbe<'_> {
     /// shared source of copies.
     async fn detect_capabilities(&self) -> Result<S3Capabilities, S3Error> {
         let source = &self.put_test_object("copy-source").await?;
+        let source_key = self.key("copy-source");
         let tests: [BoxFuture<'_, Result<bool, S3Error>>; 16] = [
             Box::pin(self.supports_conditional_put(
                 "put-absent",
@@ -384,7 +380,7 @@ impl S3CapabilityProbe<'_> {
             )),
             Box::pin(self.supports_conditional_put(
                 "put-match",
-                WritePrecondition::IfMatch(mismatching_etag()),
+                WritePrecondition::IfMatch(Etag::mismatching()),
                 true,
             )),
             Box::pin(self.supports_get_if_match()),
@@ -398,7 +394,7 @@ impl S3CapabilityProbe<'_> {
             )),
             Box::pin(self.supports_conditional_complete(
                 "complete-match",
-                WritePrecondition::IfMatch(mismatching_etag()),
+                WritePrecondition::IfMatch(Etag::mismatching()),
                 true,
             )),
             Box::pin(self.supports_copy_source_if_match()),
@@ -410,12 +406,12 @@ impl S3CapabilityProbe<'_> {
             Box::pin(self.supports_conditional_copy(
                 "copy-match",
                 source,
-                WritePrecondition::IfMatch(mismatching_etag()),
+                WritePrecondition::IfMatch(Etag::mismatching()),
             )),
             Box::pin(self.supports_part_copy()),
             Box::pin(self.supports_part_copy_if_match(source)),
             Box::pin(self.supports_short_lived_signatures()),
-            Box::pin(async { self.bucket.are_tags_denied(&self.key("copy-source")).await }),
+            Box::pin(self.bucket.are_tags_denied(&source_key)),
             Box::pin(self.server_drops_dir_marker_metadata()),
             Box::pin(async {
                 Ok(!self.is_delete_denied && self.supports_delete_many_if_match().await?)
@@ -424,7 +420,10 @@ impl S3CapabilityProbe<'_> {
         ];
         // Each test runs to its end even if another fails, so that no test leaves a multipart
         // upload behind.
-        let mut found = join_all(tests).await.into_iter();
+        let (found, learned) =
+            tokio::join!(join_all(tests), self.bucket.learn_default_encryption(&source_key));
+        learned?;
+        let mut found = found.into_iter();
         let mut next = || found.next().unwrap_or(Ok(false));
         let (put_if_absent, put_if_match) = (next()?, next()?);
         let (get_if_match, delete_if_match) = (next()?, next()?);
@@ -457,7 +456,7 @@ impl S3CapabilityProbe<'_> {
     async fn supports_get_if_match(&self) -> Result<bool, S3Error> {
         let etag = self.put_test_object("get").await?;
         let key = self.key("get");
-        let bad = self.bucket.get(&key, Some(&mismatching_etag()), None).await;
+        let bad = self.bucket.get(&key, Some(&Etag::mismatching()), None).await;
         if bad.as_ref().is_err_and(|e| e.kind == ErrorKind::Integrity) {
             // The GET had a wrong etag in If-Match, yet the server sent the object. So the server
             // ignores If-Match. The `Integrity` error comes from this client, which has noticed
@@ -472,7 +471,7 @@ impl S3CapabilityProbe<'_> {
         let etag = self.put_test_object("delete").await?;
         let key = self.key("delete");
         let is_refused =
-            was_precondition_enforced(self.bucket.delete(&key, Some(&mismatching_etag())).await)?;
+            was_precondition_enforced(self.bucket.delete(&key, Some(&Etag::mismatching())).await)?;
         if !is_refused || !self.still_has_etag("delete", &etag).await? {
             return Ok(false);
         }
@@ -484,7 +483,7 @@ impl S3CapabilityProbe<'_> {
     async fn supports_delete_many_if_match(&self) -> Result<bool, S3Error> {
         let name = "delete-many";
         let (etag, key) = (self.put_test_object(name).await?, self.key(name));
-        let wrong = self.bucket.delete_many(&[(key.as_str(), mismatching_etag())]).await;
+        let wrong = self.bucket.delete_many(&[(key.as_str(), Etag::mismatching())]).await;
         let is_refused =
             matches!(wrong.as_deref(), Ok([Err(e)]) if e.kind == ErrorKind::PreconditionFailed);
         if !is_refused || !self.still_has_etag(name, &etag).await? {
@@ -554,7 +553,7 @@ impl S3CapabilityProbe<'_> {
 
     async fn supports_part_copy_if_match(&self, source: &Etag) -> Result<bool, S3Error> {
         Ok(was_precondition_enforced(
-            self.copy_part("parts-match", Some(&mismatching_etag())).await?,
+            self.copy_part("parts-match", Some(&Etag::mismatching())).await?,
         )? && was_request_accepted(self.copy_part("parts-match", Some(source)).await?)?)
     }
 
@@ -576,6 +575,8 @@ impl S3CapabilityProbe<'_> {
         };
         let is_refused = match copy(expired).await {
             Ok(_) => false,
+            // A PUT has taken the copy's place, and no such signature is enough for a PUT.
+            Err(e) if e.kind == ErrorKind::Late => return Ok(false),
             Err(e) if e.kind == ErrorKind::Timeout || e.is_permanent() => true,
             Err(e) => return Err(e),
         };

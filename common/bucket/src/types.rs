@@ -32,6 +32,13 @@ pub const METADATA_BYTES_MAX: usize = 2048;
 
 /// The name in [`Metadata`] of the MD5 that a writer has stored with a large blob on Azure.
 pub const CONTENT_MD5_HEADER: &str = ":content-md5";
+/// The name in [`Metadata`] of an S3 object's kind of encryption.
+pub const SSE_HEADER: &str = ":x-amz-server-side-encryption";
+/// The name in [`Metadata`] of an S3 object's KMS key.
+pub const SSE_KMS_KEY_HEADER: &str = ":x-amz-server-side-encryption-aws-kms-key-id";
+pub(crate) const BUCKET_KEY_HEADER: &str = ":x-amz-server-side-encryption-bucket-key-enabled";
+/// The name in [`Metadata`] of an S3 object's tags.
+pub const TAGGING_HEADER: &str = ":x-amz-tagging";
 
 /// Returns the size of the user metadata in bytes, counted as the strictest servers count it
 /// against [`METADATA_BYTES_MAX`].
@@ -74,6 +81,11 @@ impl Etag {
     /// 16 MiB.
     pub fn is_multipart(&self) -> bool {
         self.0.contains('-')
+    }
+
+    /// An etag that no object has.
+    pub(crate) fn mismatching() -> Self {
+        Self::new("00000000000000000000000000000000")
     }
 
     pub(crate) fn of_folder_blob(self) -> Self {

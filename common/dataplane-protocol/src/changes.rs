@@ -57,6 +57,8 @@ pub enum ProtocolChange {
     /// A listed prefix takes the name of another tool's empty object, and clients may ask for the
     /// keys that no path shows (R77).
     FolderWinsOverEmptyObject,
+    /// The configuration of an added bucket may have a profile, and Requester Pays.
+    BucketHasProfile,
 }
 
 impl ProtocolChange {
@@ -84,6 +86,7 @@ impl ProtocolChange {
             | Self::OrderFollowsCloses
             | Self::NewClusterHasSameTree
             | Self::AbandonAdoptsObjectAtKey
+            | Self::BucketHasProfile
             | Self::FolderWinsOverEmptyObject => ProtocolVersion(3),
         }
     }

@@ -28,13 +28,16 @@ pub const PART_SIZES_AND_CHECKSUMS_HEADER: &str = "ebb-parts";
 /// Header with the kind of KMS encryption of the bucket's object, if the file has that object's
 /// etag. Such an etag looks like an MD5, and is none.
 pub const KMS_ENCRYPTION_HEADER: &str = "ebb-kms";
+/// Header with the id of the key for [`KMS_ENCRYPTION_HEADER`]. Releases up to 0.2 don't write it.
+pub const KMS_KEY_HEADER: &str = "ebb-kms-key";
 /// The stored S3 headers that are dropped when a file's content changes, because they hold
 /// checksums or modification times, describe the etag, or mark a symbolic link. Ebbtide writes the
-/// first three, and other tools write the rest.
-pub const CONTENT_DEPENDENT_HEADERS: [&str; 12] = [
+/// first four, and other tools write the rest.
+pub const CONTENT_DEPENDENT_HEADERS: [&str; 13] = [
     CHECKSUM_HEADER,
     PART_SIZES_AND_CHECKSUMS_HEADER,
     KMS_ENCRYPTION_HEADER,
+    KMS_KEY_HEADER,
     "md5chksum",
     "mtime",
     "s3cmd-attrs",

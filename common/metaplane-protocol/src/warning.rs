@@ -88,7 +88,7 @@ impl Warning {
     pub fn bucket_unreachable(servers: &str, url: &str) -> Self {
         let error = format!(
             "no answer comes from {url}. Check the route, firewall and proxy between that machine \
-             and the store"
+             and the store, and the machine's credentials"
         );
         Self::bucket_fails(servers, &error)
     }

@@ -14,7 +14,7 @@ use crate::flush::Flusher;
 use crate::nodes::DataNodeManager;
 use crate::users::table::UserTableAdmin;
 use ebb_bucket::{BucketConfig, StoreKind};
-use ebb_dataplane_protocol::{BucketId, VolumeId};
+use ebb_dataplane_protocol::{BucketId, ProtocolChange, VolumeId};
 use ebb_metaplane_protocol::buckets::{
     AddedBucket, BucketCall, BucketCommand, BucketPhase, BucketState, BucketStatus,
 };
@@ -325,6 +325,15 @@ impl BucketAdmin {
     ) -> FsResult<AddedBucket> {
         let (manager, table) = (&self.bucket_manager, self.context.user_table()?);
         let mut config = self.with_limits_of_servers(config);
+        let may_have_profile =
+            |r: ebb_namespace::StateReader<'_>| Ok(r.has_change(ProtocolChange::BucketHasProfile));
+        if (config.profile.is_some() || config.requester_pays)
+            && !self.context.read_state(may_have_profile)?
+        {
+            return invalid(
+                "--profile and --requester-pays need `ebb upgrade finish` first".into(),
+            );
+        }
         let known = self.context.read_state(|r| r.bucket_record_of_directory(directory))?;
         // Without --uid or --gid, a repeated addition keeps the owner, and a new one gets that of
         // the first bucket's objects.
@@ -348,7 +357,9 @@ impl BucketAdmin {
             Some(record) => {
                 let has = parse_bucket_config(&record.entry.config_json)?;
                 let as_asked = self.with_limits_of_servers(has.clone());
-                if as_asked != (BucketConfig { etag_form: has.etag_form, ..config.clone() }) {
+                // The store has decided these, whatever the options said.
+                let BucketConfig { etag_form, region, path_style, .. } = has.clone();
+                if as_asked != (BucketConfig { etag_form, region, path_style, ..config.clone() }) {
                     return invalid(format!(
                         "/{directory} has {} already, with other options: use another directory, \
                          or `ebb bucket remove /{directory}` first",
@@ -364,7 +375,7 @@ impl BucketAdmin {
             manager.new_open_bucket(manager.first_bucket.open_other(id, config.clone()), None);
         manager.test_new_bucket(&new, &table, steals).await?;
         config.etag_form = new.if_match_etag_form().unwrap_or_default();
-        let entry = new_entry(id, directory, &config)?;
+        let entry = new_entry(id, directory, &new.with_found_location(config))?;
         self.submit_bucket_command(BucketCommand::Reserve(entry.clone())).await?;
         if let Some(found) = new.capabilities.get() {
             let _ = manager.bucket_by_id(id).capabilities.set(*found);

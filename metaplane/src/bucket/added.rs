@@ -87,7 +87,7 @@ fn error_of_new_bucket(e: &S3Error, config: &BucketConfig) -> FsError {
         }
         ErrorKind::Denied | ErrorKind::Credentials => format!(
             "the store at {endpoint} refuses access to the bucket: {e}; check the bucket's policy \
-             and {credentials}"
+             and {credentials}. A bucket with Requester Pays needs --requester-pays"
         ),
         ErrorKind::Invalid if e.op.is_mutation() => {
             format!("{e}. Check --sse, --sse-kms-key-id and --storage-class")

@@ -6,7 +6,7 @@ use ebb_bucket::attributes::{
 };
 use ebb_bucket::{
     Bucket, BucketConfig, CONTENT_MD5_HEADER, ListedObject, Metadata, ObjectInfo, ObjectWriterTag,
-    PosixAttributes, TimestampNanos, content_type, foreign_attributes,
+    PosixAttributes, SSE_HEADER, TimestampNanos, content_type, foreign_attributes,
 };
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, InodeId};
@@ -180,9 +180,8 @@ fn is_default_s3_header_for_object(key: &str, name: &str, value: &str) -> bool {
         CONTENT_TYPE_METADATA_KEY => {
             value.ends_with("/octet-stream") || Some(value) == content_type(key)
         }
-        // S3 reports `AES256` encryption for every object by default, so this header needn't be
-        // preserved.
-        ":x-amz-server-side-encryption" => value == "AES256",
+        // AWS reports `AES256` for each object without a KMS key.
+        SSE_HEADER => value == "AES256",
         _ => false,
     }
 }

@@ -2,11 +2,11 @@
 //! the extended attribute in which a file stores them, as [`S3ObjectHeaders`] (R128).
 
 use ebb_bucket::attributes::{EBBTIDE_METADATA_KEYS, XATTRS_METADATA_KEY};
-use ebb_bucket::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
+use ebb_bucket::{METADATA_BYTES_MAX, Metadata, SSE_HEADER, SSE_KMS_KEY_HEADER, metadata_bytes};
 use ebb_metaplane_protocol::flush::ObjectUploadPlan;
 use ebb_metaplane_protocol::object::{
-    Etag, HEADERS_XATTR, KMS_ENCRYPTION_HEADER, OBJECT_SETTINGS_XATTR, S3ObjectHeaders,
-    STORED_HTTP_HEADERS, is_object_setting,
+    Etag, HEADERS_XATTR, KMS_ENCRYPTION_HEADER, KMS_KEY_HEADER, OBJECT_SETTINGS_XATTR,
+    S3ObjectHeaders, STORED_HTTP_HEADERS, is_object_setting,
 };
 use ebb_metaplane_protocol::xattr::{self, SetXattrCondition, Xattrs};
 
@@ -55,11 +55,16 @@ pub(super) fn import_headers_into_xattrs<'a>(
 /// with this `metadata` is encrypted with KMS.
 pub(super) fn import_kms_encryption(metadata: &Metadata, etag: &str, xattrs: &mut Xattrs) {
     let etag = Etag::from_s3_etag(etag);
-    let kind = metadata.get(":x-amz-server-side-encryption");
+    let kind = metadata.get(SSE_HEADER);
     if let Some(kind) = kind.filter(|kind| kind.starts_with("aws:kms") && etag.is_md5()) {
         let mut headers = S3ObjectHeaders::from_xattrs(xattrs, etag);
         headers.0.insert(KMS_ENCRYPTION_HEADER.to_owned(), kind.clone());
         try_store_headers_in_xattrs(xattrs, &headers, etag);
+        // The key's id comes second, because it may have no room.
+        if let Some(id) = metadata.get(SSE_KMS_KEY_HEADER) {
+            headers.0.insert(KMS_KEY_HEADER.to_owned(), id.clone());
+            try_store_headers_in_xattrs(xattrs, &headers, etag);
+        }
     }
 }
 
@@ -85,7 +90,8 @@ pub(super) fn add_xattrs_to_s3_metadata(
     };
     let headers = S3ObjectHeaders::from_xattrs(&plan.xattrs, plan.attr.etag).0.into_iter();
     // The new object has an etag and an encryption of its own.
-    let headers = headers.filter(|(name, _)| name != KMS_ENCRYPTION_HEADER);
+    let headers =
+        headers.filter(|(name, _)| name != KMS_ENCRYPTION_HEADER && name != KMS_KEY_HEADER);
     let (sent, kept): (Metadata, Metadata) = headers.partition(|(n, v)| is_allowed_header(n, v));
     let mut xattrs = plan.xattrs.clone();
     try_store_headers_in_xattrs(&mut xattrs, &S3ObjectHeaders(kept), plan.attr.etag);

@@ -139,7 +139,7 @@ impl BucketManager {
 
     /// The bucket's configuration for data nodes, as JSON.
     pub(crate) fn bucket_config_json_for_nodes(&self) -> FsResult<String> {
-        let mut config = self.config.bucket.clone();
+        let mut config = self.first_bucket.with_found_location(self.config.bucket.clone());
         if !config.read_only {
             config.etag_form = self.first_bucket.if_match_etag_form().unwrap_or(EtagForm::Untested);
         }

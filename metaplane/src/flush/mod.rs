@@ -10,7 +10,7 @@
 //!    flush, and gets an upload plan from the state machine.
 //! 3. `lanes.rs` classifies the upload by size, and `group.rs` runs the uploads of one class.
 //! 4. `store.rs` writes the object. A large object goes through `uploads.rs` and `parts.rs`, and
-//!    `checksums.rs` stores its checksums.
+//!    `checksums.rs` stores its checksums. `settings.rs` has what it keeps of the old object.
 //! 5. `group.rs` commits the outcome. `keys.rs` has old objects deleted (`deletes.rs`,
 //!    `waiting_deletes.rs`), and looks up the outcome of requests that got no reply.
 //! 6. `result.rs` says how the flush has ended. After a failure, `failures.rs` decides by its cause
@@ -46,6 +46,7 @@ mod removals;
 mod rescue;
 pub(crate) mod result;
 pub(crate) mod round;
+mod settings;
 mod spill;
 mod store;
 pub(crate) mod stuck;
@@ -74,6 +75,7 @@ pub(crate) struct Flusher {
     node_manager: Arc<DataNodeManager>,
     pub(crate) flush_tracker: FlushTracker,
     pub(crate) departures: departures::Departures,
+    left_out_settings: settings::LeftOutSettings,
 }
 
 impl std::ops::Deref for Flusher {
@@ -96,6 +98,7 @@ impl Flusher {
             node_manager,
             flush_tracker: FlushTracker::new(),
             departures: Default::default(),
+            left_out_settings: Default::default(),
         }
     }
 

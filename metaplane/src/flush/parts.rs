@@ -24,7 +24,7 @@ use super::store::object_length_of;
 use super::uploads::{OpenMultipartUpload, TEMPORARY_OBJECT_PREFIX};
 use crate::nodes::cores;
 use crate::nodes::seal::SealedGenerationRanges;
-use ebb_bucket::{ErrorKind, Etag, Metadata, Part, WritePrecondition};
+use ebb_bucket::{ErrorKind, Etag, Metadata, Part, SSE_HEADER, WritePrecondition};
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, S3UploadOutcome, UploadPart};
 use ebb_dataplane_protocol::{BackingObject, ClusterMap, CoreRef, STRIPE_BYTES, StripeIndex};
 use ebb_metaplane_protocol::flush::ObjectUploadPlan;
@@ -69,6 +69,8 @@ pub(super) struct MultipartUploadSource<'a> {
     map: &'a ClusterMap,
     /// The indexes of the file's 16 MiB stripes that have unflushed writes.
     dirty_stripes: BTreeSet<u32>,
+    /// The headers that give a temporary object the encryption of the file's object.
+    encryption: Metadata,
 }
 
 impl<'a> MultipartUploadSource<'a> {
@@ -80,7 +82,12 @@ impl<'a> MultipartUploadSource<'a> {
         let extents = sealed.dirty_byte_ranges.iter().filter(|e| e.start < e.end);
         let dirty = extents
             .flat_map(|e| (e.start / STRIPE_BYTES) as u32..StripeIndex::count_for_bytes(e.end));
-        Self { plan, map, dirty_stripes: dirty.collect() }
+        Self { plan, map, dirty_stripes: dirty.collect(), encryption: Metadata::new() }
+    }
+
+    pub(super) fn with_encryption_of(self, mut metadata: Metadata) -> Self {
+        metadata.retain(|name, _| name.starts_with(SSE_HEADER));
+        Self { encryption: metadata, ..self }
     }
 
     fn byte_range_of(&self, stripes: &Range<u32>) -> Range<u64> {
@@ -256,7 +263,7 @@ impl Flusher {
         let key = format!("{TEMPORARY_OBJECT_PREFIX}{:032x}", ebb_voter::random_u128());
         let bucket = self.bucket_of(&source.plan.key);
         let key = bucket.id().qualify_key(&key);
-        let upload = self.begin_multipart_upload(&key, &Metadata::new()).await?;
+        let upload = self.begin_multipart_upload(&key, &source.encryption).await?;
         let fill = async {
             let (parts, sums): (Vec<Part>, Vec<StripeChecksums>) =
                 futures::stream::iter(Vec::from_iter(stripes.into_iter().zip(1..)))

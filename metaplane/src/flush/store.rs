@@ -47,6 +47,8 @@ const INLINE_DATA_CACHE_WARMING_TIMEOUT: Duration = Duration::from_millis(500);
 /// High concurrency is cheap, because a node stores the files that arrive together with a single
 /// sync.
 const CONCURRENT_CACHE_WARM_RPCS_MAX: usize = 64;
+/// Maximum number of a batch's refused PUTs that are repeated at once, each in a call of its own.
+const REFUSED_PUT_RETRIES_IN_FLIGHT_MAX: usize = 8;
 
 /// Whether the S3 server enforces `condition` (If-Match or If-None-Match) for this kind of request.
 /// If so, the request does no harm if S3 executes it late. `method` is `None` for a delete.
@@ -172,62 +174,6 @@ impl Flusher {
         }
     }
 
-    /// Reads the metadata of `base`, the file's existing S3 object that the upload builds on. Also
-    /// reads its tags and ACL, if another program has set metadata on it. `None`: the object was
-    /// replaced or removed.
-    async fn read_backing_object_info(
-        &self,
-        plan: &ObjectUploadPlan,
-        base: &BackingObject,
-    ) -> Result<Option<ObjectInfo>, S3UploadOutcome> {
-        let more = async {
-            match plan.has_foreign_metadata {
-                true => self.bucket_of(&base.key).tags_and_acl_as_headers(&base.key).await,
-                false => Ok(Metadata::new()),
-            }
-        };
-        let (info, more) =
-            tokio::join!(self.bucket_manager.head_object_confirming_404(&base.key), more);
-        let failed = |e: S3Error| e.to_outcome_before_upload_sent();
-        let (info, more) = (info.map_err(failed)?, more.map_err(failed)?);
-        Ok(info.filter(|info| info.etag.as_str() == base.etag).map(|mut info| {
-            info.metadata.extend(more);
-            info
-        }))
-    }
-
-    /// Builds the S3 metadata for a file's upload. Keeps the entries that other programs have set
-    /// on the file's previous object.
-    async fn build_upload_metadata(
-        &self,
-        plan: &ObjectUploadPlan,
-    ) -> Result<Metadata, S3UploadOutcome> {
-        let ours = attributes::s3_metadata_for_upload(self.cluster_id, &self.cluster_key, plan);
-        let Some(base) =
-            plan.layout_before_flush.backing_object.as_ref().filter(|_| plan.has_foreign_metadata)
-        else {
-            return Ok(ours);
-        };
-        Ok(match self.read_backing_object_info(plan, base).await? {
-            Some(info) => self.add_foreign_metadata(plan, ours, &info).await?,
-            // The file's previous S3 object is gone, so other programs' metadata can't be carried
-            // over. No error is needed here, because the upload itself detects and reports the
-            // missing object.
-            None => ours,
-        })
-    }
-
-    async fn add_foreign_metadata(
-        &self,
-        plan: &ObjectUploadPlan,
-        ours: Metadata,
-        base: &ObjectInfo,
-    ) -> Result<Metadata, S3UploadOutcome> {
-        let all = attributes::merge_with_foreign_s3_metadata(&base.metadata, ours, plan);
-        let fitted = self.bucket_manager.store_overflow(&plan.key, object_length_of(plan), all);
-        Box::pin(fitted).await.map_err(|e| e.to_outcome_before_upload_sent())
-    }
-
     /// Uploads an object directly from the leader, without a data node. Used when the metadata
     /// server holds the whole content: for a directory, a link, or a small file with inline data.
     pub(crate) async fn put_object_from_leader(&self, plan: &ObjectUploadPlan) -> S3UploadOutcome {
@@ -242,9 +188,13 @@ impl Flusher {
         };
         let bucket =
             self.bucket_of(&plan.key).with_signature_expiry(plan.put_signature_expires_at_unix_s);
-        let put =
-            bucket.put(&plan.key, body, &metadata, &WritePrecondition::from(&precondition)).await;
-        to_upload_outcome(put)
+        let (bucket, body, condition) = (&bucket, &body, &WritePrecondition::from(&precondition));
+        let put = |metadata| async move {
+            let put = bucket.put(&plan.key, body.clone(), &metadata, condition).await;
+            put.map_err(|e| e.to_upload_outcome())
+        };
+        let put = self.send_with_allowed_settings(&plan.key, &metadata, put).await;
+        put.map_or_else(|outcome| outcome, |etag| to_upload_outcome(Ok(etag)))
     }
 
     /// Asks the data nodes to cache the small files that the leader is about to upload, so that
@@ -319,14 +269,10 @@ impl Flusher {
             Ok(None) => return S3UploadOutcome::BaseGone,
             Err(outcome) => return outcome,
         };
-        let mut metadata =
-            attributes::s3_metadata_for_upload(self.cluster_id, &self.cluster_key, plan);
-        if plan.has_foreign_metadata {
-            metadata = match self.add_foreign_metadata(plan, metadata, &base).await {
-                Ok(metadata) => metadata,
-                Err(outcome) => return outcome,
-            };
-        }
+        let mut metadata = match self.metadata_for_successor_of(Some(&base), plan).await {
+            Ok(metadata) => metadata,
+            Err(outcome) => return outcome,
+        };
         // The copy has the same bytes as the source object, so it inherits the source's checksums.
         if let Some(known) = Checksums::from_metadata(&base.metadata, base.size) {
             known.write_to_metadata(&mut metadata);
@@ -348,19 +294,24 @@ impl Flusher {
                 }
             }
         };
-        let copied =
-            bucket.copy(&backing.key, Some(&etag), &plan.key, Some(&metadata), &precondition).await;
-        match copied {
+        let (bucket, source_etag, condition) = (&bucket, Some(&etag), &precondition);
+        let copy = |metadata| async move {
+            let copy =
+                bucket.copy(&backing.key, source_etag, &plan.key, Some(&metadata), condition);
+            copy.await.map_err(|e| e.to_upload_outcome())
+        };
+        match self.send_with_allowed_settings(&plan.key, &metadata, copy).await {
             // S3 doesn't say whether the condition on the source or on the destination failed. A
             // HEAD of the source tells.
-            Err(e) if matches!(e.to_upload_outcome(), S3UploadOutcome::ConditionFailed) => {
+            Err(S3UploadOutcome::ConditionFailed) => {
                 match self.bucket_manager.head_object(&backing.key).await {
                     Ok(Some(info)) if info.etag == etag => S3UploadOutcome::ConditionFailed,
                     Ok(_) => S3UploadOutcome::BaseGone,
                     Err(e) => e.to_outcome_before_upload_sent(),
                 }
             }
-            result => to_upload_outcome(result),
+            Err(outcome) => outcome,
+            Ok(etag) => to_upload_outcome(Ok(etag)),
         }
     }
 
@@ -395,6 +346,31 @@ impl Flusher {
     /// outcome per item. `None`: no valid reply arrived, so any of the files may or may not have
     /// been uploaded.
     pub(crate) async fn send_put_objects_rpc(
+        &self,
+        map: &ClusterMap,
+        core: CoreRef,
+        items: Vec<PutObject>,
+    ) -> Option<Vec<S3UploadOutcome>> {
+        let outcomes = self.send_put_objects_once(map, core, items.clone()).await?;
+        let retries = items.into_iter().zip(outcomes).map(|(item, outcome)| async move {
+            let S3UploadOutcome::Refused(why) = outcome else { return outcome };
+            let (item, all) = (&item, Metadata::from_iter(item.metadata.clone()));
+            let put = |less: Metadata| async move {
+                let again = PutObject { metadata: less.into_iter().collect(), ..item.clone() };
+                let outcomes = self.send_put_objects_once(map, core, vec![again]).await;
+                match outcomes.and_then(|mut outcomes| outcomes.pop()) {
+                    Some(stored @ S3UploadOutcome::Stored { .. }) => Ok(stored),
+                    other => Err(other.unwrap_or(S3UploadOutcome::Ambiguous)),
+                }
+            };
+            let retry = self.retry_with_fewer_settings(&item.s3_key, &all, why, put);
+            Box::pin(retry).await.unwrap_or_else(|outcome| outcome)
+        });
+        let retries = futures::stream::iter(Vec::from_iter(retries));
+        Some(retries.buffered(REFUSED_PUT_RETRIES_IN_FLIGHT_MAX).collect().await)
+    }
+
+    async fn send_put_objects_once(
         &self,
         map: &ClusterMap,
         core: CoreRef,
@@ -443,10 +419,11 @@ impl Flusher {
         };
         let copied_stripes = StripeIndex::count_for_bytes(copied_bytes);
         let _permits = bucket.copied_stripe_permits.acquire_many(copied_stripes).await;
-        let upload = async {
-            self.begin_multipart_upload(&plan.key, &self.build_upload_metadata(plan).await?).await
+        let metadata = match self.build_upload_metadata(plan).await {
+            Ok(metadata) => metadata,
+            Err(outcome) => return outcome,
         };
-        let upload = match upload.await {
+        let upload = match self.begin_multipart_upload(&plan.key, &metadata).await {
             Ok(upload) => upload,
             Err(outcome) => return outcome,
         };
@@ -457,7 +434,7 @@ impl Flusher {
             self.confirm_s3_request_still_in_flight(&plan.key, plan.request_nonce)
                 .await
                 .map_err(S3UploadOutcome::Failed)?;
-            let source = MultipartUploadSource::new(plan, sealed, map);
+            let source = MultipartUploadSource::new(plan, sealed, map).with_encryption_of(metadata);
             let wait = async {
                 self.wait_for_late_checksum_delete(plan).await;
                 Ok::<(), S3UploadOutcome>(())

@@ -68,8 +68,11 @@ impl Flusher {
         key: &str,
         metadata: &Metadata,
     ) -> Result<OpenMultipartUpload<'_>, S3UploadOutcome> {
-        let created = self.bucket_of(key).create_multipart(key, metadata).await;
-        let id = created.map_err(|e| e.to_outcome_before_upload_sent())?;
+        let create = |metadata| async move {
+            let created = self.bucket_of(key).create_multipart(key, &metadata).await;
+            created.map_err(|e| e.to_outcome_before_upload_sent())
+        };
+        let id = self.send_with_allowed_settings(key, metadata, create).await?;
         let logged = MultipartUploadRef { key: key.to_owned(), upload_id: id.as_str().to_owned() };
         self.flush_tracker.multipart_uploads.lock_uploads().insert(logged.clone());
         let begun = OpenMultipartUpload {

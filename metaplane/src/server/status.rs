@@ -198,6 +198,7 @@ impl MetadataShardService {
         warnings.extend(self.low_disk_space_warning());
         warnings.extend(self.users.limiter.inline_data_warning()?);
         warnings.extend(self.flusher.full_share_warnings());
+        warnings.extend(self.flusher.left_out_settings_warning());
         warnings.extend(self.users.tokens.followed_user_table_warning()?);
         warnings.extend(self.bucket_manager.inode_warnings()?);
         warnings.extend(others.iter().flat_map(|other| other.warnings.clone()));

@@ -63,6 +63,7 @@ impl MetadataShardService {
                     .inline_data_warning()?
                     .into_iter()
                     .chain(self.flusher.full_share_warnings())
+                    .chain(self.flusher.left_out_settings_warning())
                     .chain(self.bucket_manager.inode_warnings()?),
             ),
             voters: self.voter.voters(),

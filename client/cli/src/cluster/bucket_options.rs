@@ -15,8 +15,8 @@ const SSE_NONE: &str = "none";
 
 /// The last line of `ebb up --help`. It names the options that are hidden, so that the help fits on
 /// a screen.
-pub(crate) const HIDDEN_OPTIONS_HINT: &str = "docs/run/BUCKETS.md has --sse, --sse-kms-key-id, --storage-class, --uid, \
-    --gid, --file-mode, --dir-mode; docs/use/UNDO.md has --at TIME";
+pub(crate) const HIDDEN_OPTIONS_HINT: &str = "BUCKETS.md has --region, --profile, --requester-pays, --sse, \
+    --sse-kms-key-id, --storage-class, --uid, --gid, --file-mode, --dir-mode; UNDO.md has --at TIME";
 
 /// How the cluster uses its bucket.
 #[derive(Args, Debug)]
@@ -28,6 +28,15 @@ pub(crate) struct BucketOptions {
     #[arg(long, hide = true, value_name = "TIME", conflicts_with = "steal_bucket")]
     #[arg(value_parser = ebb_cli::clock::parse_time_ms)]
     at: Option<i64>,
+    /// The region to try first; default: AWS_REGION, else the profile's. The store may name another
+    #[arg(long, hide = true, value_parser = parse_name)]
+    region: Option<String>,
+    /// The servers' AWS profile; default: their AWS_ variables
+    #[arg(long, hide = true, value_name = "NAME", value_parser = parse_name)]
+    profile: Option<String>,
+    /// Pay for the requests to a bucket with Requester Pays
+    #[arg(long, hide = true)]
+    requester_pays: bool,
     /// Encryption of new objects: AES256 (SSE-S3), aws:kms, aws:kms:dsse, or none (use the bucket's
     /// default)
     #[arg(long, hide = true, value_name = "KIND")]
@@ -52,6 +61,10 @@ pub(crate) struct BucketOptions {
     /// Permissions (octal) for directories whose S3 objects record none; default: 755
     #[arg(long, hide = true, value_name = "MODE", value_parser = parse_mode)]
     dir_mode: Option<u32>,
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    Some(text.trim().to_owned()).filter(|name| !name.is_empty()).ok_or_else(|| "give a name".into())
 }
 
 fn parse_mode(text: &str) -> Result<u32, String> {
@@ -86,6 +99,9 @@ impl BucketOptions {
         BucketConfig {
             read_only: self.is_read_only(),
             at_unix_ms: self.at,
+            region: self.region.clone(),
+            profile: self.profile.clone(),
+            requester_pays: self.requester_pays,
             sse: self.sse.clone().filter(|sse| sse != SSE_NONE),
             sse_kms_key_id: self.sse_kms_key_id.clone(),
             storage_class: self.storage_class.as_ref().map(|class| class.to_ascii_uppercase()),
@@ -104,7 +120,7 @@ impl BucketOptions {
     /// - another time than the one that the cluster shows,
     /// - other default owners or modes before `ebb down` has removed the cluster's metadata, which
     ///   has the old ones,
-    /// - another encryption or storage class while servers are running.
+    /// - another encryption, storage class, region, profile or payer while servers are running.
     pub(crate) fn apply_to_existing_cluster(
         &self,
         config: &mut ClusterConfig,
@@ -116,6 +132,10 @@ impl BucketOptions {
         let is_running = || {
             let mut names = servers.chain(["controller".to_owned()]);
             names.any(|name| process::running_pid(cluster_dir, &name).is_some())
+        };
+        let changed = match config.new_objects != before.new_objects {
+            true => Some("encryption or storage class"),
+            false => (config.access != before.access).then_some("region, profile or payer"),
         };
         let why = if self.read_only && !before.read_only {
             format!(
@@ -130,10 +150,10 @@ impl BucketOptions {
             )
         } else if config.foreign_objects != before.foreign_objects && cluster_dir.has_metadata() {
             "the cluster knows its files with other owners or modes: run `ebb down` first".into()
-        } else if config.new_objects != before.new_objects && is_running() {
-            "the servers run with another encryption or storage class: run `ebb down` or `ebb down \
-             --keep` first"
-                .into()
+        } else if let Some(what) = changed.filter(|_| is_running()) {
+            format!(
+                "the servers run with another {what}: run `ebb down` or `ebb down --keep` first"
+            )
         } else {
             return Ok(());
         };
@@ -153,6 +173,13 @@ impl BucketOptions {
             return Err(CliError::usage(
                 "the embedded S3 server has no encryption and no storage classes: give --bucket",
             ));
+        }
+        let access = &mut config.access;
+        access.region = self.region.clone().or(access.region.take());
+        access.profile = self.profile.clone().or(access.profile.take());
+        access.requester_pays |= self.requester_pays;
+        if config.embedded_s3 && *access != Default::default() {
+            return Err(CliError::usage("--region, --profile and --requester-pays need --bucket"));
         }
         let foreign = &mut config.foreign_objects;
         foreign.uid = self.uid.unwrap_or(foreign.uid);

@@ -48,9 +48,6 @@ pub(crate) struct AddArgs {
     /// --s3-endpoint of `ebb up` is not inherited
     #[arg(long, alias = "s3-endpoint", value_name = "URL")]
     endpoint: Option<String>,
-    /// The bucket's region on S3; default: that of the servers' environment
-    #[arg(long)]
-    region: Option<String>,
     /// A file in the servers' directory of credentials; default: the servers' own identity
     #[arg(long, value_name = "NAME")]
     credentials: Option<String>,
@@ -133,7 +130,6 @@ async fn add_bucket(
     let config = args.options.apply_to_added_bucket(BucketConfig {
         prefix: config.key_prefix(),
         endpoint: args.endpoint.clone(),
-        region: args.region.clone(),
         credentials_name: args.credentials.clone(),
         ..config
     });

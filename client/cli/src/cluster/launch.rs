@@ -2,8 +2,8 @@
 
 use ebb_cli::exit::CliError;
 use ebb_controller::layout::{
-    ClusterConfig, ClusterDir, ForeignObjectDefaultAttrs, S3UploadSettings, medium_of_node_name,
-    write_atomically,
+    BucketAccess, ClusterConfig, ClusterDir, ForeignObjectDefaultAttrs, S3UploadSettings,
+    medium_of_node_name, write_atomically,
 };
 use ebb_controller::local::NodeRegistration;
 use ebb_controller::process::CommandSpec;
@@ -42,7 +42,11 @@ pub(crate) fn bucket_config(config: &ClusterConfig) -> Result<ebb_bucket::Bucket
         .ok_or_else(|| format!("{:?} is not {}", config.bucket, ebb_bucket::BUCKET_URL_FORMS))?;
     let S3UploadSettings { sse, sse_kms_key_id, storage_class } = config.new_objects.clone();
     let ForeignObjectDefaultAttrs { uid, gid, file_mode, dir_mode } = config.foreign_objects;
+    let BucketAccess { region, profile, requester_pays } = config.access.clone();
     let bucket = ebb_bucket::BucketConfig {
+        region,
+        profile,
+        requester_pays,
         read_only: config.read_only,
         at_unix_ms: config.at_unix_ms,
         sse,

@@ -6,7 +6,7 @@
 //! and waits until each placement group has a node. The controller starts each server with the
 //! configuration file and the command line that `launch.rs` writes. Without `--detach`,
 //! `foreground.rs` then waits for a signal, or runs the user's command. `permissions.rs` closes a
-//! server's files to other users.
+//! server's files to other users. `credentials.rs` compares the shell's keys with the servers'.
 //!
 //! While the cluster runs, `scale.rs` sets the number of data nodes, `node.rs` drains or abandons
 //! one, and `meta.rs` adds and removes metadata servers. `dump.rs` saves and loads the namespace.
@@ -19,6 +19,7 @@
 
 pub(crate) mod bucket_options;
 pub(crate) mod buckets;
+mod credentials;
 pub(crate) mod down;
 pub(crate) mod dump;
 mod foreground;

@@ -1,5 +1,6 @@
 //! `ebb up`: starts a whole cluster on this machine, or moves a running one to this program.
 
+use super::credentials::{ensure_aws_env_not_for_gateway, warn_if_servers_have_others};
 use super::foreground;
 use super::local::check_machine_capacity;
 use super::orderly;
@@ -18,7 +19,6 @@ use ebb_controller::voters::{LocalVoters, process_name};
 use ebb_controller::{ControllerError, process, program};
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{ClusterId, StorageMedium};
-use ebb_gateway::is_gateway_access_key;
 use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
@@ -146,12 +146,13 @@ pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(),
 pub(super) async fn start_cluster(cli: &GlobalOptions, args: &UpArgs) -> Result<bool, CliError> {
     let cluster_dir = find::local_cluster_dir(cli)?;
     wait_for_end_of_orderly_shutdown(&cluster_dir).await?;
-    ensure_aws_env_not_for_gateway(args, &cluster_dir)?;
+    ensure_aws_env_not_for_gateway(args.bucket.as_deref(), &cluster_dir)?;
     check_cluster_version(&cluster_dir)?;
     let (config, is_new) = load_or_create_config(args, &cluster_dir)?;
     if config.read_only && is_new {
         super::read_only::SavedUpgradeState::OF_NEW_CLUSTER.save(&cluster_dir)?;
     }
+    warn_if_servers_have_others(&cluster_dir, &config);
     let spinner = output::spinner("starting", cli.json);
     let progress = |what: &str| spinner.set_message(what);
     let rolled =
@@ -381,6 +382,7 @@ fn create_cluster_dir(
         cluster: ClusterIdHex(ClusterId(u128::from_le_bytes(id))),
         bucket,
         endpoint: args.s3_endpoint.clone(),
+        access: Default::default(),
         embedded_s3: args.bucket.is_none(),
         embedded_access_key: format!("EBB{}", hex::encode_upper(random(8)?)),
         embedded_secret_key: hex::encode(random(20)?),
@@ -721,21 +723,6 @@ fn print_startup_summary(
         output::print_line(&format!(
             "next: `ebb{dir} mount DIR`, `ebb{dir} cp -r SRC ebb:/`, `ebb{dir} status`"
         ))?;
-    }
-    Ok(())
-}
-
-/// Refuses to start servers in a shell whose AWS variables come from `ebb env`. Those credentials
-/// are for the gateway, but the servers would use them for the S3 bucket.
-fn ensure_aws_env_not_for_gateway(args: &UpArgs, cluster_dir: &ClusterDir) -> Result<(), CliError> {
-    let configured = || cluster_dir.load_config().ok().filter(|c| !c.embedded_s3).map(|c| c.bucket);
-    if args.bucket.clone().or_else(configured).is_some_and(|url| url.starts_with("s3://"))
-        && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_access_key(&key))
-        && process::running_pid(cluster_dir, "controller").is_none()
-    {
-        return Err(CliError::usage(
-            "the AWS_ variables are those of `ebb env`, but the servers need those of the bucket: run `ebb up` in another shell",
-        ));
     }
     Ok(())
 }

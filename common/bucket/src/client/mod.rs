@@ -8,11 +8,13 @@
 //! 3. The driver signs and sends. The transport counts the attempt.
 //! 4. The driver turns a failure into an error kind, which decides about a retry.
 //!
-//! `read.rs`, `pieces.rs`, `multipart.rs` and `versions.rs` have the other requests.
+//! `read.rs`, `pieces.rs`, `multipart.rs` and `versions.rs` have the other requests. `policy.rs`
+//! adapts mutations to the bucket's rules.
 
 mod body;
 mod multipart;
 mod pieces;
+mod policy;
 mod read;
 mod route;
 mod sums;
@@ -207,6 +209,20 @@ impl Bucket {
 
     pub fn config(&self) -> &BucketConfig {
         self.transport.config()
+    }
+
+    /// Returns `config` with the region and the addressing style with which this client's requests
+    /// have succeeded, so that another process needn't find them.
+    pub fn with_found_location(&self, config: BucketConfig) -> BucketConfig {
+        let found = self.transport.location().lock();
+        match found.is_confirmed {
+            true => BucketConfig {
+                region: found.region.clone(),
+                path_style: found.path_style,
+                ..config
+            },
+            false => config,
+        }
     }
 
     /// Checks that the bucket exists and the credentials may use it. Lists the prefix, because

@@ -126,9 +126,12 @@ impl Bucket {
         for part in parts {
             checked_part_number(Operation::CompleteMultipart, key, part.number)?;
         }
-        let (driver, key) = self.route(Operation::CompleteMultipart, key).await?;
-        let complete = driver.complete_multipart(&self.transport, key, upload, parts, condition);
-        self.accept_reply(Operation::CompleteMultipart, key, complete.await)
+        let (driver, name) = self.route(Operation::CompleteMultipart, key).await?;
+        let send = |condition| async move {
+            driver.complete_multipart(&self.transport, name, upload, parts, &condition).await
+        };
+        let complete = self.send_with_demanded_condition(key, condition, send);
+        self.accept_reply(Operation::CompleteMultipart, name, complete.await)
     }
 
     /// Aborts a multipart upload. Also succeeds if the upload no longer exists.

@@ -4,7 +4,7 @@
 use ebb_dataplane_protocol::{BucketId, bucket_key::split_key};
 use tokio::sync::OnceCell;
 
-use super::Bucket;
+use super::{Bucket, policy::BucketPolicy};
 use crate::{
     HttpClient,
     config::StoreKind,
@@ -33,6 +33,7 @@ pub(super) struct LazyDriver {
     refusal: Option<String>,
     /// Set when the driver of an added bucket has seen whether the bucket has versions.
     has_looked_for_versions: OnceCell<()>,
+    pub(super) policy: BucketPolicy,
 }
 
 impl LazyDriver {
@@ -42,6 +43,7 @@ impl LazyDriver {
             http_client,
             refusal,
             has_looked_for_versions: OnceCell::new(),
+            policy: BucketPolicy::default(),
         }
     }
 
@@ -68,9 +70,9 @@ impl LazyDriver {
                 (ErrorKind::Credentials, format!("{}: {e}; {advice}", path.display()))
             })?),
         };
-        let (config, clock) = (&config, transport.server_clock().clone());
+        let config = &config;
         Ok(match config.store {
-            StoreKind::S3 => Box::new(S3Driver::connect(config, http_client, clock).await),
+            StoreKind::S3 => Box::new(S3Driver::connect(config, http_client, transport).await?),
             StoreKind::Google => Box::new(GoogleDriver::new(config, http_client)),
             StoreKind::Azure => {
                 Box::new(AzureDriver::new(config, http_client, credentials.as_deref()))

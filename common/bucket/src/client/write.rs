@@ -10,7 +10,7 @@ use async_recursion::async_recursion as boxed;
 use super::{Bucket, UploadBody};
 use crate::{
     driver::{CopySource, bounds::within_bounds, ignore_not_found},
-    error::S3Error,
+    error::{ErrorKind, S3Error},
     operation::Operation,
     types::{Etag, Metadata, Protection, WritePrecondition},
 };
@@ -49,9 +49,13 @@ impl Bucket {
         if let Some(checksums) = &checksums {
             checksums.write_to_metadata(&mut metadata);
         }
-        let (driver, key) = self.route(Operation::Put, key).await?;
-        let put = driver.put(&self.transport, key, body, checksums.as_ref(), &metadata, condition);
-        self.accept_reply(Operation::Put, key, put.await)
+        let (driver, name) = self.route(Operation::Put, key).await?;
+        let (body, checksums, metadata) = (&body, checksums.as_ref(), &metadata);
+        let send = |condition| async move {
+            driver.put(&self.transport, name, body.clone(), checksums, metadata, &condition).await
+        };
+        let put = self.send_with_demanded_condition(key, condition, send);
+        self.accept_reply(Operation::Put, name, put.await)
     }
 
     /// Copies an object of at most 5 GiB within the bucket; larger objects must be copied in parts.
@@ -67,18 +71,37 @@ impl Bucket {
         metadata: Option<&Metadata>,
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
-        let (driver, key) = self.route(Operation::Copy, key).await?;
-        let source =
-            CopySource { key: self.object_key(Operation::Copy, source)?, etag: source_etag };
-        let copy = driver.copy(&self.transport, source, key, metadata, condition);
-        self.accept_reply(Operation::Copy, key, copy.await)
+        let (driver, name) = self.route(Operation::Copy, key).await?;
+        let from = CopySource { key: self.object_key(Operation::Copy, source)?, etag: source_etag };
+        let send = |condition| async move {
+            match driver.copy(&self.transport, from, name, metadata, &condition).await {
+                Err(e)
+                    if condition != WritePrecondition::None && self.is_copy_forbidden(key, &e) =>
+                {
+                    self.copy_through_memory(source, source_etag, key, metadata, &condition).await
+                }
+                result => result,
+            }
+        };
+        let copy = self.send_with_demanded_condition(key, condition, send);
+        self.accept_reply(Operation::Copy, name, copy.await)
     }
 
     /// Deletes an object. Also succeeds if the key doesn't exist, even with a condition.
     #[boxed]
     pub async fn delete(&self, key: &str, if_match: Option<&Etag>) -> Result<(), S3Error> {
-        let (driver, key) = self.route(Operation::Delete, key).await?;
-        self.record_outcome(ignore_not_found(driver.delete(&self.transport, key, if_match).await))
+        let (driver, name) = self.route(Operation::Delete, key).await?;
+        let send = |condition: WritePrecondition| async move {
+            // The key is free. The request is still sent, so that the probe learns of the right.
+            let no_object = (condition == WritePrecondition::IfAbsent).then(Etag::mismatching);
+            let etag = condition.etag().or(no_object.as_ref());
+            match driver.delete(&self.transport, name, etag).await {
+                Err(e) if no_object.is_some() && e.kind == ErrorKind::PreconditionFailed => Ok(()),
+                result => ignore_not_found(result),
+            }
+        };
+        let condition = if_match.cloned().map(WritePrecondition::IfMatch).unwrap_or_default();
+        self.record_outcome(self.send_with_demanded_condition(key, &condition, send).await)
     }
 
     /// Deletes up to 1,000 objects, given by key and expected etag. Returns a result for each, in
@@ -104,6 +127,12 @@ impl Bucket {
         let (driver, key) = self.route(Operation::Get, key).await?;
         let headers = driver.tags_and_acl_as_headers(&self.transport, key).await;
         within_bounds(Operation::Get, key, headers)
+    }
+
+    /// Like [`Self::tags_and_acl_as_headers`], but may leave out what [`Self::copy`] keeps anyway.
+    pub async fn headers_lost_by_copy(&self, key: &str) -> Result<Metadata, S3Error> {
+        let (driver, key) = self.route(Operation::Get, key).await?;
+        within_bounds(Operation::Get, key, driver.headers_lost_by_copy(&self.transport, key).await)
     }
 
     /// Returns what keeps Ebbtide from replacing the object `key`, or with `is_moved` from moving

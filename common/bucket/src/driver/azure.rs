@@ -10,7 +10,7 @@
 //! "List Blobs", "Naming and referencing containers, blobs, and metadata" and "Blob Storage error
 //! codes".
 
-use std::{collections::HashMap, ops::Range, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use async_trait::async_trait;
 use aws_smithy_types::{base64, date_time::Format};
@@ -22,14 +22,17 @@ use reqsign_core::time::Timestamp;
 
 use super::{
     CopySource, Driver, GetReply, PartChecksum, PartTarget,
-    azure_foreign::{Blob, blob_name, is_folder_blob},
+    azure_foreign::{Blob, blob_name, is_folder_blob, refuse_hierarchical_namespace},
     azure_headers::{
         ENCRYPTION_SCOPE_HEADER, FOLDER_METADATA_KEY, describe_blob, quoted_version,
         tags_as_header, user_metadata,
     },
     azure_listing::parse_listing,
-    complete_time_allowance, copy_time_allowance, env_variable,
+    complete_time_allowance, copy_time_allowance,
     login::{Login, RingCrypto},
+    login_variables::{
+        Form, Variables, connection_settings, variables_of_file, variables_of_process,
+    },
     pages::start_after_param,
     percent_encode_except, range_header,
     rest::{
@@ -146,49 +149,29 @@ fn is_altered_by_azure(key: &str) -> bool {
     key.contains('\\') || key.split('/').any(|name| name.ends_with('.'))
 }
 
-/// The variables of a file of credentials. `None`: those of the process count.
-type NamedVariables<'a> = Option<&'a HashMap<String, String>>;
-
-fn variable(named: NamedVariables<'_>, name: &str) -> Option<String> {
-    named.map_or_else(|| env_variable(name), |named| named.get(name).cloned())
-}
-
-fn connection_field(
-    config: &BucketConfig,
-    named: NamedVariables<'_>,
-    name: &str,
-) -> Option<String> {
-    let connection = variable(named, "AZURE_STORAGE_CONNECTION_STRING")?;
-    let field = |name: &str| {
-        let mut fields = connection.split(';').filter_map(|field| field.split_once('='));
-        fields.find(|field| field.0.trim() == name).map(|field| field.1.to_owned())
-    };
+fn connection_field(config: &BucketConfig, variables: &Variables, name: &str) -> Option<String> {
+    let connection = variables.get("AZURE_STORAGE_CONNECTION_STRING")?;
+    let field =
+        |name: &str| connection_settings(connection).flatten().find(|field| field.0 == name);
     let account = config.account.as_deref().unwrap_or_default();
-    let is_ours = field("AccountName").is_none_or(|name| name == account);
-    field(name).filter(|_| is_ours)
+    let is_ours = field("AccountName").is_none_or(|field| field.1 == account);
+    // The login refuses a bad value.
+    field(name).filter(|field| is_ours && Form::Word.fits(field.1)).map(|field| field.1.to_owned())
 }
 
 fn key_or_signature(
     config: &BucketConfig,
-    named: NamedVariables<'_>,
+    variables: &Variables,
 ) -> Option<StaticCredentialProvider> {
     let account = config.account.as_deref().unwrap_or_default();
-    let field = |name: &str| connection_field(config, named, name);
+    let variable = |name: &str| variables.get(name).cloned();
+    let field = |name: &str| connection_field(config, variables, name);
     let key = config.credentials.as_ref().map(|keys| keys.secret_key.clone());
-    let key = key.or(variable(named, "AZURE_STORAGE_KEY")).or(field("AccountKey"));
-    let key = key.or(variable(named, "AZURE_STORAGE_ACCOUNT_KEY"));
-    let signature = variable(named, "AZURE_STORAGE_SAS_TOKEN").or(field("SharedAccessSignature"));
+    let key = key.or(variable("AZURE_STORAGE_KEY")).or(field("AccountKey"));
+    let key = key.or(variable("AZURE_STORAGE_ACCOUNT_KEY"));
+    let signature = variable("AZURE_STORAGE_SAS_TOKEN").or(field("SharedAccessSignature"));
     key.map(|key| StaticCredentialProvider::new_shared_key(account, &key))
         .or(signature.map(|token| StaticCredentialProvider::new_sas_token(&token)))
-}
-
-/// Reads lines of the form `NAME=VALUE`, as a shell's file of variables has them.
-fn parse_variables(text: &str) -> HashMap<String, String> {
-    let variable = |line: &str| {
-        let (name, value) = line.trim().trim_start_matches("export ").split_once('=')?;
-        Some((name.to_owned(), value.trim_matches(['"', '\'']).to_owned()))
-    };
-    text.lines().filter_map(variable).collect()
 }
 
 impl AzureDriver {
@@ -200,10 +183,10 @@ impl AzureDriver {
         http_client: Option<HttpClient>,
         named_credentials: Option<&str>,
     ) -> Self {
-        let named = named_credentials.map(parse_variables);
+        let variables = named_credentials.map_or_else(variables_of_process, variables_of_file);
         let account = config.account.as_deref().unwrap_or_default();
-        let field = |name: &str| connection_field(config, named.as_ref(), name);
-        let fixed = key_or_signature(config, named.as_ref());
+        let field = |name: &str| connection_field(config, &variables, name);
+        let fixed = key_or_signature(config, &variables);
         let endpoint = config.endpoint.clone().or(field("BlobEndpoint")).unwrap_or_else(|| {
             let suffix = field("EndpointSuffix").unwrap_or_else(|| "core.windows.net".into());
             format!("https://{account}.blob.{suffix}")
@@ -211,7 +194,8 @@ impl AzureDriver {
         // With another HTTP client, nothing of this machine is read.
         let named_file = config.credentials_file().filter(|_| http_client.is_none());
         let connectors = Connectors::new(config, http_client);
-        let login = Login::azure(&connectors, fixed, named, config.read_only);
+        let is_named = named_credentials.is_some();
+        let login = Login::azure(&connectors, fixed, variables, is_named, config.read_only);
         let format = ReplyFormat {
             classify: classify_reply,
             version_header: "etag",
@@ -221,9 +205,9 @@ impl AzureDriver {
         let endpoint = endpoint.trim_end_matches('/').to_owned();
         let (own_config, own_connectors) = (config.clone(), connectors.clone());
         let login = login.following_named_file(named_file, move |text: &str| {
-            let named = Some(parse_variables(text));
-            let fixed = key_or_signature(&own_config, named.as_ref());
-            Login::azure(&own_connectors, fixed, named, own_config.read_only)
+            let variables = variables_of_file(text);
+            let fixed = key_or_signature(&own_config, &variables);
+            Login::azure(&own_connectors, fixed, variables, true, own_config.read_only)
         });
         Self { endpoint, client: RestClient { connectors, login, format } }
     }
@@ -502,7 +486,9 @@ impl Driver for AzureDriver {
         let blob = self.head_source(transport, source).await?;
         let info = &blob.info;
         let mut metadata = metadata.unwrap_or(&info.metadata).clone();
-        if blob.other_kind.is_some() && source.key == key && condition.etag() == Some(&info.etag) {
+        // The leader sends no condition if the probe has found that a copy doesn't enforce one.
+        let holds = *condition == WritePrecondition::None || condition.etag() == Some(&info.etag);
+        if blob.other_kind.is_some() && source.key == key && holds {
             return self.set_blob_metadata(transport, key, &blob, &metadata).await;
         }
         if blob.has_tags {
@@ -682,7 +668,8 @@ impl Driver for AzureDriver {
         Ok(())
     }
 
-    /// An account with a hierarchical namespace has real directories, and another order of keys.
+    /// The usual roles may not ask about the account. Then the HEAD of any blob tells its kind. In
+    /// an empty container, that is the first HEAD of the probe.
     async fn check_kind_of_bucket(&self, transport: &Transport) -> Result<(), S3Error> {
         let op = Operation::HeadBucket;
         let request = self
@@ -690,17 +677,18 @@ impl Driver for AzureDriver {
             .query("restype", Some("account"))
             .query("comp", Some("properties"));
         match self.client.send(transport, &request).await {
-            Ok(reply) if reply.headers.get("x-ms-is-hns-enabled") == Some("true") => {
-                let text = "the account has a hierarchical namespace (Data Lake Storage), which \
-                            Ebbtide doesn't support: use an account without one";
-                Err(S3Error::new(ErrorKind::Invalid, op, "", text))
-            }
-            // Not each login may ask this.
-            Err(error) if error.is_transient() && error.kind != ErrorKind::Credentials => {
-                Err(error)
-            }
-            _ => Ok(()),
+            Ok(reply) => return refuse_hierarchical_namespace(&reply.headers),
+            Err(e) if e.is_transient() && e.kind != ErrorKind::Credentials => return Err(e),
+            Err(_) => {}
         }
+        let first = ListRequest { max_keys: Some(1), ..ListRequest::default() };
+        let Some(blob) = self.list(transport, &first).await?.objects.pop() else { return Ok(()) };
+        let Ok(head) = self.blob_request(transport, Operation::Head, Method::HEAD, &blob.key)
+        else {
+            return Ok(());
+        };
+        let reply = none_unless_transient(self.client.send(transport, &head).await)?;
+        reply.map_or(Ok(()), |reply| refuse_hierarchical_namespace(&reply.headers))
     }
 }
 

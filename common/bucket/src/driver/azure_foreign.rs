@@ -21,7 +21,7 @@ use super::{
     rest::{failed_before_change, unreadable_reply},
 };
 use crate::{
-    error::S3Error,
+    error::{ErrorKind, S3Error},
     operation::Operation,
     transport::Transport,
     types::{Etag, ListedObject, Metadata, ObjectInfo, Protection, WritePrecondition},
@@ -59,6 +59,19 @@ fn other_kind_of_blob(headers: &Headers) -> Option<Protection> {
     }
 }
 
+/// An account with a hierarchical namespace has real directories, and another order of keys. The
+/// first header is in the reply to Get Account Information, the second in that to a blob's HEAD.
+pub(super) fn refuse_hierarchical_namespace(headers: &Headers) -> Result<(), S3Error> {
+    if headers.get("x-ms-is-hns-enabled") == Some("true")
+        || headers.contains_key("x-ms-resource-type")
+    {
+        let text = "the account has a hierarchical namespace (Data Lake Storage), which Ebbtide \
+                    doesn't support: use an account without one";
+        return Err(S3Error::new(ErrorKind::Invalid, Operation::HeadBucket, "", text));
+    }
+    Ok(())
+}
+
 impl AzureDriver {
     /// A HEAD of exactly this name, which also finds a folder blob.
     pub(super) async fn head_blob(
@@ -68,6 +81,7 @@ impl AzureDriver {
     ) -> Result<Blob, S3Error> {
         let request = self.blob_request(transport, Operation::Head, Method::HEAD, name)?;
         let headers = self.client.send(transport, &request).await?.headers;
+        refuse_hierarchical_namespace(&headers)?;
         let size = headers.get("content-length").and_then(|text| text.parse().ok());
         let size = size.ok_or_else(|| unreadable_reply(Operation::Head, name, "no length"))?;
         let mut info = self.client.object_info(&request, &headers, size)?;

@@ -24,8 +24,9 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::{
-    CopySource, Driver, GetReply, PartChecksum, PartTarget, env_variable, ignore_not_found,
+    CopySource, Driver, GetReply, PartChecksum, PartTarget, ignore_not_found,
     login::Login,
+    login_variables::{Form, variables_of_process},
     pages::{LIST_PAGES_MAX, list_until_entry, start_after_param},
     percent_encode_except,
     rest::{
@@ -237,16 +238,18 @@ impl Component {
 impl GoogleDriver {
     /// For `http_client`, see [`crate::Bucket::connect_through`].
     pub(crate) fn new(config: &BucketConfig, http_client: Option<HttpClient>) -> Self {
-        let uses_environment = http_client.is_none();
+        let variables = http_client.is_none().then(variables_of_process);
         let connectors = Connectors::new(config, http_client);
-        // Google's libraries send no login to the emulator that this variable names.
-        let emulator = uses_environment
-            .then(|| env_variable("STORAGE_EMULATOR_HOST"))
-            .flatten()
+        // Google's libraries send no login to the emulator that this variable names. The login
+        // refuses a bad value.
+        let emulator = variables
+            .as_ref()
+            .and_then(|variables| variables.get("STORAGE_EMULATOR_HOST").cloned())
+            .filter(|host| Form::Word.fits(host))
             .filter(|_| config.endpoint.is_none() && config.credentials_name.is_none());
-        let login = match uses_environment && emulator.is_none() {
-            true => Login::google(&connectors, config),
-            false => Login::none(),
+        let login = match variables {
+            Some(variables) if emulator.is_none() => Login::google(&connectors, config, variables),
+            _ => Login::none(),
         };
         let with_scheme = |host: String| match host.contains("://") {
             true => host,

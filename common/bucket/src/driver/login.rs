@@ -1,10 +1,10 @@
 //! Logins to Google Cloud Storage and Azure Blob Storage, with the library reqsign.
 //!
 //! reqsign finds credentials, renews tokens and signs requests. `login_sources.rs` chooses where it
-//! looks. This file gives it files, programs, HTTP and ring's cryptography.
+//! looks, and `login_variables.rs` checks its variables. This file gives it files, programs, HTTP
+//! and ring's cryptography.
 
 use std::{
-    collections::HashMap,
     path::PathBuf,
     process::Stdio,
     sync::{Arc, Mutex, PoisonError},
@@ -15,8 +15,8 @@ use bytes::Bytes;
 use hyper::http;
 use reqsign_azure_storage as azure;
 use reqsign_core::{
-    CommandExecute, CommandOutput, Context, Error, FileRead, HttpSend, OsEnv, Result, Signer,
-    StaticEnv, crypto::CryptoProvider, time::Timestamp,
+    CommandExecute, CommandOutput, Context, Error, FileRead, HttpSend, Result, Signer, StaticEnv,
+    crypto::CryptoProvider, time::Timestamp,
 };
 use reqsign_google as google;
 use ring::{digest, hmac, rand::SystemRandom, signature};
@@ -24,10 +24,10 @@ use rustls::pki_types::{PrivateKeyDer, pem::PemObject};
 
 use super::{
     azure_key::sign_with_account_key,
-    env_variable,
     login_sources::{
         azure_sources, azure_sources_from_variables, describe_login_error, google_sources,
     },
+    login_variables::{AZURE_FORMS, GOOGLE_FORMS, Variables, find_bad_variable},
     rest::{Connectors, read_whole_body},
 };
 use crate::config::BucketConfig;
@@ -66,6 +66,8 @@ struct NamedFile {
 enum CloudSigner {
     /// For an emulator.
     None,
+    /// A variable has a bad value. Each request fails with this text.
+    Refusing(String),
     Google(Signer<google::Credential>),
     Azure(Signer<azure::Credential>),
 }
@@ -123,11 +125,21 @@ impl Login {
     /// Uses the configuration's file of credentials, or that in GOOGLE_APPLICATION_CREDENTIALS.
     /// Without one, tries gcloud's application default credentials, the machine's or pod's
     /// identity, and gcloud's own account.
-    pub(super) fn google(connectors: &Connectors, config: &BucketConfig) -> Self {
-        let context = context(connectors);
+    pub(super) fn google(
+        connectors: &Connectors,
+        config: &BucketConfig,
+        variables: Variables,
+    ) -> Self {
         let named = config.credentials_file().map(|path| path.to_string_lossy().into_owned());
+        if named.is_none()
+            && let Some(why) = find_bad_variable(&variables, GOOGLE_FORMS)
+        {
+            return Self::new(CloudSigner::Refusing(why), false);
+        }
+        let path = named.or_else(|| variables.get("GOOGLE_APPLICATION_CREDENTIALS").cloned());
+        let context = context(connectors, variables);
         // A chain would pass over a broken file, and use another identity.
-        if let Some(path) = named.or_else(|| env_variable("GOOGLE_APPLICATION_CREDENTIALS")) {
+        if let Some(path) = path {
             let log_in = move |_: &str| {
                 let file = google::FileCredentialProvider::new(path.clone());
                 let requests = google::RequestSigner::new("storage");
@@ -140,23 +152,24 @@ impl Login {
     }
 
     /// Uses `fixed`, if given. Otherwise tries `az`, a service principal, the pod's workload
-    /// identity, and the machine's managed identity. With `named_variables`, those replace the
-    /// environment, and only the sources that they set up are tried (R244).
+    /// identity, and the machine's managed identity. If `variables` are those of a named file, only
+    /// the sources that they set up are tried (R244).
     pub(super) fn azure(
         connectors: &Connectors,
         fixed: Option<azure::StaticCredentialProvider>,
-        named_variables: Option<HashMap<String, String>>,
+        variables: Variables,
+        is_named_file: bool,
         is_read_only: bool,
     ) -> Self {
-        let (context, requests) = (context(connectors), azure::RequestSigner::new());
-        let may_be_anonymous = is_read_only && fixed.is_none() && named_variables.is_none();
-        let signer = match (fixed, named_variables) {
-            (Some(fixed), _) => Signer::new(context, fixed, requests),
-            (None, Some(envs)) => {
-                let context = context.with_env(StaticEnv { home_dir: None, envs });
-                Signer::new(context, azure_sources_from_variables(), requests)
-            }
-            (None, None) => Signer::new(context, azure_sources(), requests),
+        if let Some(why) = find_bad_variable(&variables, AZURE_FORMS) {
+            return Self::new(CloudSigner::Refusing(why), false);
+        }
+        let (context, requests) = (context(connectors, variables), azure::RequestSigner::new());
+        let may_be_anonymous = is_read_only && fixed.is_none() && !is_named_file;
+        let signer = match fixed {
+            Some(fixed) => Signer::new(context, fixed, requests),
+            None if is_named_file => Signer::new(context, azure_sources_from_variables(), requests),
+            None => Signer::new(context, azure_sources(), requests),
         };
         Self::new(CloudSigner::Azure(signer), may_be_anonymous)
     }
@@ -173,6 +186,7 @@ impl Login {
         let signer = self.current_signer().await;
         let (signed, advice) = match &*signer {
             CloudSigner::None => return Ok(()),
+            CloudSigner::Refusing(why) => return Err(format!("no login: {why}")),
             CloudSigner::Google(signer) => (signer.sign(request, None).await, GOOGLE_ADVICE),
             CloudSigner::Azure(signer) => (sign_for_azure(signer, request).await, AZURE_ADVICE),
         };
@@ -212,9 +226,9 @@ async fn sign_for_azure(
     sign_with_account_key(request, account_name, account_key, &Timestamp::now().format_http_date())
 }
 
-fn context(connectors: &Connectors) -> Context {
+fn context(connectors: &Connectors, variables: Variables) -> Context {
     Context::new()
-        .with_env(OsEnv)
+        .with_env(StaticEnv { home_dir: variables.get("HOME").map(PathBuf::from), envs: variables })
         .with_file_read(ThisMachine)
         .with_command_execute(ThisMachine)
         .with_http_send(connectors.clone())

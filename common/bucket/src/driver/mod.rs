@@ -14,11 +14,14 @@ mod azure_key;
 mod azure_listing;
 pub(super) mod bounds;
 pub(super) mod google;
+mod http;
 mod login;
 mod login_sources;
+mod login_variables;
 pub(super) mod pages;
 mod rest;
 pub(super) mod s3;
+mod tls;
 
 use std::{ops::Range, time::Duration};
 
@@ -235,6 +238,15 @@ pub(super) trait Driver: Send + Sync {
         Ok(Metadata::new())
     }
 
+    /// See [`crate::Bucket::headers_lost_by_copy`].
+    async fn headers_lost_by_copy(
+        &self,
+        transport: &Transport,
+        key: &str,
+    ) -> Result<Metadata, S3Error> {
+        self.tags_and_acl_as_headers(transport, key).await
+    }
+
     async fn protection(
         &self,
         _: &Transport,
@@ -275,7 +287,7 @@ fn unsupported(op: Operation) -> S3Error {
 
 /// Returns the value of an environment variable, unless it is unset or empty.
 fn env_variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
+    std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
 /// Encodes a value that isn't ASCII as in RFC 2047, because servers differ in how they return raw

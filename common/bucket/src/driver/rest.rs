@@ -1,19 +1,14 @@
-//! Plain HTTP requests, for the drivers that have no SDK. They use the HTTP connector of S3's SDK.
+//! Plain HTTP requests, for the drivers that have no SDK. They use the same HTTP client as S3.
 
 use std::{
     ops::Range,
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
-use aws_smithy_http_client::{
-    Connector,
-    proxy::ProxyConfig,
-    tls::{Provider, rustls_provider::CryptoMode},
-};
 use aws_smithy_runtime_api::{
     client::{
-        http::{HttpConnector, HttpConnectorSettings},
+        http::HttpConnector,
         orchestrator::{HttpRequest, HttpResponse},
         result::ConnectorError,
     },
@@ -27,7 +22,10 @@ use ebb_dataplane_protocol::grant::UNIQUE_VERSION_ETAG_PREFIX;
 use hyper::http::{self, Method};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{GetReply, login::Login, percent_encode_except, range_and_size_of_reply, range_header};
+use super::{
+    GetReply, http::build_http_client, login::Login, percent_encode_except,
+    range_and_size_of_reply, range_header, tls::tls_config,
+};
 use crate::{
     HttpClient,
     checksums::CHECKSUMMED_PART_BYTES,
@@ -156,25 +154,21 @@ async fn read_listing(body: SdkBody, long_listings: &Arc<Semaphore>) -> Result<B
     at_most(Bytes::from_owner(Listing { bytes, _permit: permit }), LISTING_BYTES_MAX)
 }
 
-/// A pool of connections for each of HTTP and HTTPS.
+/// The connections to one store, and to the services that give its tokens.
 #[derive(Clone, Debug)]
 pub(super) struct Connectors {
-    settings: HttpConnectorSettings,
-    /// Ignores the proxy settings: it reaches emulators, and the machine's metadata service.
-    plain: Arc<OnceLock<Connector>>,
-    /// Made at its first use, because it needs the machine's root certificates.
-    tls: Arc<OnceLock<Connector>>,
-    /// If set, it carries all requests in place of the two pools.
-    http_client: Option<HttpClient>,
+    http_client: HttpClient,
     long_listings: Arc<Semaphore>,
 }
 
 impl Connectors {
+    /// If `http_client` is given, it carries all requests.
     pub(super) fn new(config: &BucketConfig, http_client: Option<HttpClient>) -> Self {
-        let timeout = config.timeouts.connect_timeout();
-        let settings = HttpConnectorSettings::builder().connect_timeout(timeout).build();
-        let long_listings = Arc::new(Semaphore::new(LONG_LISTINGS_MAX));
-        Self { settings, plain: Arc::default(), tls: Arc::default(), http_client, long_listings }
+        let http_client = http_client.unwrap_or_else(|| {
+            // A login may need TLS, also if the store's endpoint is plain.
+            build_http_client(tls_config(Vec::new(), false), config.timeouts.connect_timeout())
+        });
+        Self { http_client, long_listings: Arc::new(Semaphore::new(LONG_LISTINGS_MAX)) }
     }
 
     /// Reads as much of a successful reply as a driver needs.
@@ -191,21 +185,9 @@ impl Connectors {
         &self,
         request: http::Request<SdkBody>,
     ) -> Result<HttpResponse, ConnectorError> {
-        let is_plain = request.uri().scheme_str() == Some("http");
         let request =
             HttpRequest::try_from(request).map_err(|e| ConnectorError::user(Box::new(e)))?;
-        if let Some(http_client) = &self.http_client {
-            return http_client.call(request).await;
-        }
-        let builder = || Connector::builder().connector_settings(self.settings.clone());
-        let connector = match is_plain {
-            true => self.plain.get_or_init(|| builder().build_http()),
-            false => self.tls.get_or_init(|| {
-                let tls = Provider::Rustls(CryptoMode::Ring);
-                builder().proxy_config(ProxyConfig::from_env()).tls_provider(tls).build()
-            }),
-        };
-        connector.call(request).await
+        self.http_client.call(request).await
     }
 }
 

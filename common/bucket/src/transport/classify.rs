@@ -37,7 +37,13 @@ where
             // Code and text are empty if the reply is a HEAD's, or cannot be parsed.
             has_no_reason = code.trim().is_empty() && text.trim().is_empty();
             http_status = Some(status);
-            let message = format!("HTTP {status} {code} {text}").trim_end().to_owned();
+            let mut message = format!("HTTP {status} {code} {text}").trim_end().to_owned();
+            if let Some(region) = region_in_refusal(reply.raw()).filter(|_| status != 400) {
+                message.insert_str(
+                    0,
+                    &format!("the bucket is in the region {region}, so check the endpoint: "),
+                );
+            }
             (kind_of_reply(op, status, code), message)
         }
         SdkError::ResponseError(reply) => {
@@ -93,6 +99,21 @@ where
     }
     let is_login_failure = kind == ErrorKind::Credentials && error.raw_response().is_none();
     S3Error { is_login_failure, http_status, detail, ..S3Error::new(kind, op, key, message) }
+}
+
+/// Returns the bucket's region, if a reply may refuse a request for another one. It is a part of a
+/// host's name, so it must not be more than one label.
+pub(crate) fn region_in_refusal(reply: &HttpResponse) -> Option<&str> {
+    let in_body = || {
+        let body = str::from_utf8(reply.body().bytes()?).ok()?;
+        Some(body.split_once("<Region>")?.1.split_once("</Region>")?.0)
+    };
+    if !matches!(reply.status().as_u16(), 301 | 307 | 400) {
+        return None;
+    }
+    let region = reply.headers().get("x-amz-bucket-region").or_else(in_body)?;
+    let is_label = region.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
+    (is_label && (1..64).contains(&region.len())).then_some(region)
 }
 
 /// Converts the error for one key in the reply to a DeleteObjects. Such an error has no HTTP status

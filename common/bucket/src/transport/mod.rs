@@ -6,6 +6,8 @@
 //!   never retried (I3, I7): only the owner of the key's state may retry, after it has looked at
 //!   the object. After a SlowDown S3 did nothing, so every request is repeated, for up to
 //!   `throttled_ms` (`throttle.rs`).
+//! - A refused request is repeated at once if the bucket's region or addressing style has been
+//!   corrected meanwhile (`location.rs`).
 //! - Hedges: a request that may be repeated is sent again while its reply is overdue (`hedge.rs`).
 //!   Those are all reads, and the small conditional PUTs of Ebbtide's own objects.
 //! - Bounded (I9): at most `concurrency` requests are in flight, plus a few hedges and GETs of
@@ -19,6 +21,7 @@ pub(crate) mod classify;
 mod counts;
 mod hedge;
 mod link;
+mod location;
 mod short_lived;
 mod throttle;
 
@@ -34,6 +37,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use body::{SOCKET_BUFFER_BYTES_MIN, UploadBody};
 pub use breaker::CircuitBreaker;
+pub(crate) use location::{Location, SharedLocation};
 pub use short_lived::SHORT_LIVED_SIGNATURE_TTL;
 pub(crate) use short_lived::ServerClock;
 
@@ -48,6 +52,8 @@ use crate::{
 /// The pause doubles with each retry, up to `RETRY_DELAY_MAX`.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
+/// A request follows this many corrections: one of the region, and one of the addressing style.
+const REDIRECTS_MAX: u32 = 2;
 
 /// The way to one bucket and key prefix. Clones are cheap, and share their limits.
 #[derive(Clone)]
@@ -89,6 +95,7 @@ struct SharedS3EndpointState {
     slowdown_throttle: throttle::SlowDownThrottle,
     upload_limiter: link::UploadLimiter,
     server_clock: short_lived::ServerClock,
+    location: SharedLocation,
     /// Held while a request asks S3 for its time, so that concurrent uploads share that request.
     server_clock_request: tokio::sync::Mutex<()>,
     /// Shared by all buckets of a process.
@@ -165,6 +172,10 @@ impl Transport {
 
     pub(crate) fn server_clock(&self) -> &ServerClock {
         &self.inner.endpoint_state.server_clock
+    }
+
+    pub(crate) fn location(&self) -> &SharedLocation {
+        &self.inner.endpoint_state.location
     }
 
     pub(crate) fn upload_progress_count(&self) -> u64 {
@@ -316,9 +327,10 @@ impl Transport {
         let permit = self.acquire_request_permit(op, key).await?;
         let attempts = if op.is_mutation() { 1 } else { config.read_attempts.clamp(1, 16) };
         let timeout = config.timeouts.request_timeout() + extra_timeout;
-        let (begun, mut attempt) = (Instant::now(), 1);
+        let (begun, mut attempt, mut redirects) = (Instant::now(), 1, 0);
         loop {
             let turn = throttle.wait_for_turn().await;
+            let correction_count = self.location().lock().correction_count;
             if op == Operation::Put && self.is_signature_about_to_expire() {
                 return Err(S3Error::new(ErrorKind::Late, op, key, "it waited for other requests"));
             }
@@ -345,6 +357,11 @@ impl Transport {
                 }
                 Err(error) => error,
             };
+            let has_moved = self.location().lock().correction_count != correction_count;
+            if has_moved && !error.is_ambiguous() && redirects < REDIRECTS_MAX {
+                redirects += 1;
+                continue;
+            }
             let throttled = error.kind == ErrorKind::Throttled;
             let waits = throttled && begun.elapsed() < config.timeouts.slowdown_retry_timeout();
             let repeats = error.is_transient() && attempt < attempts;
@@ -402,8 +419,15 @@ impl Transport {
             error.message +=
                 "; the request was under way too long, or this machine's clock is wrong";
         } else if error.detail == Some(ErrorDetail::ExpiredToken) {
-            error.message += "; renew the credentials. New AWS_ variables take effect only after \
-                              `ebb down --keep` and `ebb up`";
+            error.message += "; renew the credentials";
+        }
+        let BucketConfig { credentials, credentials_name, .. } = self.config();
+        if error.kind == ErrorKind::Credentials
+            && credentials.is_none()
+            && credentials_name.is_none()
+        {
+            error.message +=
+                ". Running servers get new variables only by `ebb down --keep` and `ebb up`";
         }
         error
     }

@@ -292,9 +292,16 @@ fn with_access_of_server(named: BucketConfig, of_server: BucketConfig) -> Bucket
     if has_own_key || !is_same {
         return named;
     }
-    let BucketConfig { endpoint, region, path_style, credentials, credentials_name, .. } =
-        of_server;
-    BucketConfig { endpoint, region, path_style, credentials, credentials_name, ..named }
+    BucketConfig {
+        endpoint: of_server.endpoint,
+        region: of_server.region,
+        profile: of_server.profile,
+        requester_pays: of_server.requester_pays,
+        path_style: of_server.path_style,
+        credentials: of_server.credentials,
+        credentials_name: of_server.credentials_name,
+        ..named
+    }
 }
 
 /// Runs the command `ebb doctor`. Exits with 1 if any check has found an error.

@@ -85,7 +85,6 @@ impl ScratchCluster {
         }
         // The configuration of `ebb up` has no place for what a server's file may have given.
         let config = self.bucket.config();
-        command.envs(config.region.iter().map(|region| ("AWS_REGION", region)));
         if let Some(key) =
             config.credentials.as_ref().filter(|_| config.store == ebb_bucket::StoreKind::S3)
         {
@@ -113,9 +112,15 @@ impl ScratchCluster {
         let (tuning, url) = (tuning.display().to_string(), config.url());
         let mut arguments = vec!["up", "--detach", "--nodes", "1", "--size", "512MiB"];
         arguments.extend(["--config", tuning.as_str(), "--bucket", url.as_str()]);
-        if let Some(endpoint) = &config.endpoint {
-            arguments.extend(["--s3-endpoint", endpoint.as_str()]);
+        let options = [
+            ("--s3-endpoint", &config.endpoint),
+            ("--region", &config.region),
+            ("--profile", &config.profile),
+        ];
+        for (option, value) in options {
+            arguments.extend(value.iter().flat_map(|value| [option, value]));
         }
+        arguments.extend(config.requester_pays.then_some("--requester-pays"));
         self.run(&arguments).await
     }
 

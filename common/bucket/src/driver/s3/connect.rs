@@ -4,12 +4,7 @@
 //! know trailing checksums. TLS is rustls on ring. A plain-http endpoint needs no root certificates
 //! on the machine.
 
-use aws_config::{
-    BehaviorVersion, Region,
-    environment::EnvironmentVariableRegionProvider,
-    meta::region::RegionProviderChain,
-    profile::{ProfileFileRegionProvider, ProfileSet},
-};
+use aws_config::{BehaviorVersion, Region, profile::ProfileSet};
 use aws_sdk_s3::{
     Client,
     config::{
@@ -25,7 +20,10 @@ use aws_smithy_http_client::{
     tls::{Provider, TlsContext, TrustStore, rustls_provider::CryptoMode},
 };
 use aws_smithy_runtime_api::client::{
-    http::http_client_fn, interceptors::context::BeforeSerializationInterceptorContextRef,
+    http::http_client_fn,
+    interceptors::context::{
+        BeforeSerializationInterceptorContextRef, BeforeTransmitInterceptorContextMut,
+    },
     orchestrator::Metadata,
 };
 use aws_smithy_types::{
@@ -35,10 +33,16 @@ use aws_smithy_types::{
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use super::{
-    blank::UnescapeKeyInterceptor, credentials::RenewingCredentialsProvider,
-    http::build_s3_http_client, tls::tls_config,
+    blank::UnescapeKeyInterceptor, credentials::RenewingCredentialsProvider, environment,
+    locator::Locator,
 };
-use crate::{HttpClient, config::BucketConfig, driver::env_variable};
+use crate::{
+    HttpClient,
+    config::BucketConfig,
+    driver::{env_variable, http::build_s3_http_client, tls::tls_config},
+    error::ErrorKind,
+    transport::SharedLocation,
+};
 
 const REGION_DEFAULT: &str = "us-east-1";
 
@@ -46,6 +50,8 @@ const REGION_DEFAULT: &str = "us-east-1";
 #[derive(Clone, Debug)]
 pub(super) struct AwsConnectionSettings {
     pub(super) region: Region,
+    /// The name of the AWS profile.
+    pub(super) profile: String,
     pub(super) general_http_client: SharedHttpClient,
     /// The URL of the S3 server. `None`: AWS's default endpoint.
     pub(super) endpoint: Option<String>,
@@ -53,67 +59,100 @@ pub(super) struct AwsConnectionSettings {
     pub(super) s3_http_client: SharedHttpClient,
 }
 
-/// Reads the current AWS profile files. Files that can't be parsed give an empty result here, and
-/// the SDK reports the error.
-pub(super) async fn load_aws_profiles() -> ProfileSet {
-    let (files, variables, paths) = Default::default();
-    aws_config::profile::load(&files, &variables, &paths, None).await.unwrap_or_default()
+/// Reads the profile files. They may be broken if the credentials come from elsewhere.
+async fn load_profiles_for(config: &BucketConfig, name: &str) -> Result<ProfileSet, String> {
+    let has_other_keys = config.credentials.is_some()
+        || config.credentials_name.is_some()
+        || config.profile.is_none() && environment::keys_of_variables()?.is_some();
+    match environment::load_profiles(&Default::default(), name).await {
+        Ok(profiles) if config.profile.is_some() && profiles.get_profile(name).is_none() => {
+            Err(format!("~/.aws/config and ~/.aws/credentials have no profile '{name}'"))
+        }
+        Err(why) if has_other_keys => {
+            tracing::warn!("the profile's settings are left out: {why}");
+            Ok(ProfileSet::default())
+        }
+        loaded => loaded,
+    }
 }
 
-pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
-    let ((tls, bundle), tls_config_error) = match load_trusted_certificates().await {
-        Ok(trusted) => (trusted, None),
-        Err(why) => (Default::default(), Some(why)),
+/// Builds the SDK's client, and gives `location` its first values. The error names a bad setting.
+pub(super) async fn build_sdk_client(
+    config: &BucketConfig,
+    location: &SharedLocation,
+) -> Result<Client, (ErrorKind, String)> {
+    let invalid = |why| (ErrorKind::Invalid, why);
+    let profile = environment::profile_name(config).map_err(invalid)?;
+    let profiles = load_profiles_for(config, &profile).await;
+    let profiles = profiles.map_err(|why| (ErrorKind::Credentials, why))?;
+    let region = environment::region(config, &profiles).map_err(invalid)?;
+    let region = Region::new(region.unwrap_or_else(|| REGION_DEFAULT.to_owned()));
+    let endpoint = match &config.endpoint {
+        Some(endpoint) => Some(endpoint.clone()),
+        None => environment::endpoint_of_variables().map_err(invalid)?,
+    };
+    let endpoint = endpoint.or_else(|| profiles.get("endpoint_url").map(str::to_owned));
+    let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
+    let (tls, bundle) = match load_trusted_certificates(&profiles).await {
+        Err(_) if plain => Default::default(),
+        trusted => trusted.map_err(invalid)?,
     };
     let http = general_http_client(tls);
-    let region = RegionProviderChain::first_try(config.region.clone().map(Region::new))
-        .or_else(EnvironmentVariableRegionProvider::new())
-        .or_else(ProfileFileRegionProvider::new())
-        .region()
-        .await
-        .unwrap_or(Region::from_static(REGION_DEFAULT));
-    let mut loader = aws_config::defaults(BehaviorVersion::latest())
-        .http_client(http.clone())
-        .region(region.clone())
-        .no_credentials();
-    if let Some(endpoint) = &config.endpoint {
-        loader = loader.endpoint_url(endpoint.clone());
-    }
-    let shared = loader.load().await;
-
-    let endpoint = config.endpoint.clone().or_else(|| env_variable("AWS_ENDPOINT_URL_S3"));
-    let endpoint = endpoint.or_else(|| shared.endpoint_url().map(str::to_owned));
-    let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
     let s3_http =
         build_s3_http_client(tls_config(bundle, plain), config.timeouts.connect_timeout());
-    let sdk = aws_sdk_s3::config::Builder::from(&shared)
-        .http_client(s3_http.clone())
-        .force_path_style(endpoint.is_some());
-    let mut sdk = apply_bucket_config(sdk, config, tls_config_error.filter(|_| !plain));
+    let path_style = config.path_style.or(environment::path_style_of_profile(&profiles));
+    let is_style_a_guess =
+        config.path_style.is_none() && path_style == Some(false) && endpoint.is_some();
+    let settings = AwsConnectionSettings {
+        region,
+        profile,
+        general_http_client: http,
+        endpoint,
+        s3_http_client: s3_http.clone(),
+    };
+    let locator = Locator::new(location.clone(), is_style_a_guess);
+    location.begin_at(settings.region.as_ref(), path_style);
+    let sdk = aws_sdk_s3::config::Builder::from(&settings.sdk_config().await).http_client(s3_http);
+    let mut sdk = apply_bucket_config(sdk, config, locator)?;
     // Our HTTP client closes bad connections by itself. The SDK would try to, and log an error.
     let reconnect_mode = ReconnectMode::ReuseAllConnections;
     sdk = sdk.retry_config(RetryConfig::disabled().with_reconnect_mode(reconnect_mode));
     if config.credentials.is_none() {
-        let settings = AwsConnectionSettings {
-            region,
-            general_http_client: http,
-            endpoint,
-            s3_http_client: s3_http,
-        };
         let renewed = RenewingCredentialsProvider::new(settings, config);
         sdk = sdk.credentials_provider(renewed.clone()).interceptor(renewed);
     }
-    Client::from_conf(sdk.build())
+    Ok(Client::from_conf(sdk.build()))
+}
+
+impl AwsConnectionSettings {
+    /// Returns the settings that the SDK reads for any service, without credentials.
+    pub(super) async fn sdk_config(&self) -> aws_config::SdkConfig {
+        aws_config::defaults(BehaviorVersion::latest())
+            .http_client(self.general_http_client.clone())
+            .region(self.region.clone())
+            .profile_name(&self.profile)
+            // Without this, the SDK panics at a bad AWS_MAX_ATTEMPTS or AWS_RETRY_MODE.
+            .retry_config(RetryConfig::standard())
+            .no_credentials()
+            .load()
+            .await
+    }
 }
 
 /// Builds the SDK's client from `config` alone. `http_client` carries its requests.
-pub(super) fn build_sdk_client_through(config: &BucketConfig, http_client: HttpClient) -> Client {
+pub(super) fn build_sdk_client_through(
+    config: &BucketConfig,
+    location: &SharedLocation,
+    http_client: HttpClient,
+) -> Result<Client, (ErrorKind, String)> {
+    let region = config.region.as_deref().unwrap_or(REGION_DEFAULT);
+    location.begin_at(region, config.path_style.or(Some(true)));
     let sdk = aws_sdk_s3::config::Builder::new()
         .behavior_version(BehaviorVersion::latest())
-        .region(Region::new(config.region.as_deref().unwrap_or(REGION_DEFAULT).to_owned()))
-        .http_client(http_client_fn(move |_, _| http_client.clone()))
-        .force_path_style(true);
-    Client::from_conf(apply_bucket_config(sdk, config, None).build())
+        .region(Region::new(region.to_owned()))
+        .http_client(http_client_fn(move |_, _| http_client.clone()));
+    let locator = Locator::new(location.clone(), false);
+    Ok(Client::from_conf(apply_bucket_config(sdk, config, locator)?.build()))
 }
 
 /// Adds the settings that don't depend on the environment. Those of `config` take precedence over
@@ -121,8 +160,8 @@ pub(super) fn build_sdk_client_through(config: &BucketConfig, http_client: HttpC
 fn apply_bucket_config(
     sdk: aws_sdk_s3::config::Builder,
     config: &BucketConfig,
-    tls_config_error: Option<String>,
-) -> aws_sdk_s3::config::Builder {
+    locator: Locator,
+) -> Result<aws_sdk_s3::config::Builder, (ErrorKind, String)> {
     // The SDK gets only a connect timeout, because `Bucket::send` limits the time of each request.
     let timeouts =
         TimeoutConfig::builder().connect_timeout(config.timeouts.connect_timeout()).build();
@@ -133,41 +172,41 @@ fn apply_bucket_config(
         .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
         .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
         .identity_cache(IdentityCache::no_cache())
-        .interceptor(RequestRejectionInterceptor {
+        .endpoint_resolver(locator.clone())
+        .interceptor(locator)
+        .interceptor(AccessInterceptor {
             is_read_only: config.read_only || config.at_unix_ms.is_some(),
-            tls_config_error,
+            requester_pays: config.requester_pays,
         })
         .interceptor(super::reply_limit::ReplyLimitInterceptor)
         .interceptor(UnescapeKeyInterceptor);
-    if let Some(path_style) = config.path_style {
-        sdk = sdk.force_path_style(path_style);
-    }
     if let Some(endpoint) = &config.endpoint {
         sdk = sdk.endpoint_url(endpoint.clone());
     }
     if let Some(keys) = &config.credentials {
-        sdk = sdk.credentials_provider(Credentials::new(
+        let keys = Credentials::new(
             keys.access_key.clone(),
             keys.secret_key.clone(),
             keys.session_token.clone(),
             None,
             "ebb-configuration",
-        ));
+        );
+        let keys = environment::checked_keys(&keys, environment::KEYS_OF_CONFIG);
+        sdk = sdk.credentials_provider(keys.map_err(|why| (ErrorKind::Invalid, why))?);
     }
-    sdk
+    Ok(sdk)
 }
 
-/// An SDK interceptor that fails S3 requests before they are sent: all requests if the TLS settings
-/// are unusable, and all mutations if the cluster is read-only.
+/// An SDK interceptor for the terms on which the cluster uses its bucket.
 #[derive(Debug)]
-struct RequestRejectionInterceptor {
-    /// If set, every request that would change the bucket is refused (R105).
+struct AccessInterceptor {
+    /// If set, every request that would change the bucket is refused before it is sent (R105).
     is_read_only: bool,
-    /// If set, the client's TLS settings are unusable, and all requests are refused with this text.
-    tls_config_error: Option<String>,
+    /// If set, every request says that its sender pays for it.
+    requester_pays: bool,
 }
 
-impl Intercept for RequestRejectionInterceptor {
+impl Intercept for AccessInterceptor {
     fn name(&self) -> &'static str {
         "ebb-gate"
     }
@@ -178,24 +217,34 @@ impl Intercept for RequestRejectionInterceptor {
         _: &RuntimeComponents,
         bag: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        if let Some(why) = &self.tls_config_error {
-            return Err(why.as_str().into());
-        }
         let operation = bag.load::<Metadata>().map_or("", Metadata::name);
         let reads = ["Get", "Head", "List"].iter().any(|verb| operation.starts_with(verb));
         if self.is_read_only && !reads { Err("the cluster is read-only".into()) } else { Ok(()) }
+    }
+
+    fn modify_before_signing(
+        &self,
+        context: &mut BeforeTransmitInterceptorContextMut<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        if self.requester_pays {
+            context.request_mut().headers_mut().insert("x-amz-request-payer", "requester");
+        }
+        Ok(())
     }
 }
 
 /// Loads the certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`, or else those of the
 /// machine. Also returns the bundle's certificates as a list.
-async fn load_trusted_certificates() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String> {
-    let (setting, path) =
-        match (env_variable("AWS_CA_BUNDLE"), load_aws_profiles().await.get("ca_bundle")) {
-            (Some(path), _) => ("AWS_CA_BUNDLE", path),
-            (None, Some(path)) => ("the profile's ca_bundle", path.to_owned()),
-            (None, None) => return Ok(Default::default()),
-        };
+async fn load_trusted_certificates(
+    profiles: &ProfileSet,
+) -> Result<(TlsContext, Vec<CertificateDer<'static>>), String> {
+    let (setting, path) = match (env_variable("AWS_CA_BUNDLE"), profiles.get("ca_bundle")) {
+        (Some(path), _) => ("AWS_CA_BUNDLE", path),
+        (None, Some(path)) => ("the profile's ca_bundle", path.to_owned()),
+        (None, None) => return Ok(Default::default()),
+    };
     let bad = |why: &dyn std::fmt::Display| format!("TLS: {setting} names {path}: {why}");
     let pem = tokio::fs::read(&path).await.map_err(|e| bad(&e))?;
     // Parses and checks the certificates here, because the SDK's connector panics on a certificate

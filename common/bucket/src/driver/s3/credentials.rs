@@ -17,8 +17,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use aws_config::{
-    default_provider::credentials::DefaultCredentialsChain,
-    profile::ProfileFileCredentialsProvider, provider_config::ProviderConfig,
+    ecs::EcsCredentialsProvider, imds::credentials::ImdsCredentialsProvider,
+    meta::credentials::CredentialsProviderChain, profile::ProfileFileCredentialsProvider,
+    provider_config::ProviderConfig,
 };
 use aws_credential_types::provider::{self, ProvideCredentials, error::CredentialsError, future};
 use aws_runtime::env_config::file::{EnvConfigFileKind, EnvConfigFiles};
@@ -31,6 +32,7 @@ use aws_smithy_runtime_api::client::interceptors::context::{
 };
 
 use super::connect::AwsConnectionSettings;
+use super::environment::{KEYS_OF_PROFILE, checked_keys, keys_of_variables, load_profiles};
 use super::web_identity::WebIdentity;
 use crate::{config::BucketConfig, driver::env_variable};
 
@@ -60,6 +62,8 @@ struct CredentialsProviderState {
     allows_unsigned_requests: bool,
     /// If set, the only source of credentials is the profile `default` of this file.
     named_file: Option<PathBuf>,
+    /// Whether the variables may give the keys. As in the AWS CLI, `--profile` goes before them.
+    may_use_variables: bool,
     profile_files: Vec<PathBuf>,
     cached_credentials: Mutex<CachedCredentials>,
     /// Held while credentials are loaded, so that only one request loads them.
@@ -138,6 +142,7 @@ impl RenewingCredentialsProvider {
         Self(Arc::new(CredentialsProviderState {
             connection_settings,
             allows_unsigned_requests: config.read_only && named_file.is_none(),
+            may_use_variables: config.profile.is_none() && named_file.is_none(),
             named_file,
             profile_files,
             cached_credentials,
@@ -186,6 +191,9 @@ impl RenewingCredentialsProvider {
         let loaded = tokio::time::timeout(CREDENTIALS_LOAD_TIMEOUT, self.load()).await;
         let loaded =
             loaded.unwrap_or(Err(CredentialsError::provider_timed_out(CREDENTIALS_LOAD_TIMEOUT)));
+        let loaded = loaded.and_then(|keys| {
+            checked_keys(&keys, KEYS_OF_PROFILE).map_err(CredentialsError::invalid_configuration)
+        });
         let mut state = self.lock_cached_credentials();
         (state.profile_file_fingerprints, state.last_loaded_at) =
             (file_fingerprints, Some(Instant::now()));
@@ -225,22 +233,40 @@ impl RenewingCredentialsProvider {
 
     /// Loads credentials from the first provider that has any, in the SDK's order of providers.
     async fn load(&self) -> provider::Result {
-        let connectors = &self.0.connection_settings;
+        let settings = &self.0.connection_settings;
+        let invalid = CredentialsError::invalid_configuration;
+        if self.0.may_use_variables
+            && let Some(keys) = keys_of_variables().map_err(invalid)?
+        {
+            return Ok(keys);
+        }
+        let (files, name) = match &self.0.named_file {
+            Some(path) => {
+                let file =
+                    EnvConfigFiles::builder().with_file(EnvConfigFileKind::Credentials, path);
+                (file.build(), "default")
+            }
+            None => (EnvConfigFiles::default(), settings.profile.as_str()),
+        };
+        // The provider's own error would name neither the file nor the line.
+        let profiles = load_profiles(&files, name).await.map_err(invalid)?;
         let config = ProviderConfig::without_region()
-            .with_http_client(connectors.general_http_client.clone());
-        if let Some(path) = &self.0.named_file {
-            let files = EnvConfigFiles::builder().with_file(EnvConfigFileKind::Credentials, path);
-            let profile = ProfileFileCredentialsProvider::builder()
-                .configure(&config.with_region(Some(connectors.region.clone())))
-                .profile_files(files.build())
-                .profile_name("default");
-            return profile.build().provide_credentials().await;
+            .with_http_client(settings.general_http_client.clone())
+            .with_region(Some(settings.region.clone()));
+        let profile = ProfileFileCredentialsProvider::builder().configure(&config);
+        let profile = profile.profile_files(files).profile_name(name).build();
+        if self.0.named_file.is_some() {
+            return profile.provide_credentials().await;
         }
-        if let Some(identity) = WebIdentity::find().await {
-            return identity.credentials(connectors).await;
+        if let Some(identity) = WebIdentity::find(&profiles) {
+            return identity.credentials(settings).await;
         }
-        let chain = DefaultCredentialsChain::builder().configure(config);
-        chain.region(connectors.region.clone()).build().await.provide_credentials().await
+        let container = EcsCredentialsProvider::builder().configure(&config).build();
+        let machine = ImdsCredentialsProvider::builder().configure(&config).build();
+        let chain = CredentialsProviderChain::first_try("Profile", profile)
+            .or_else("EcsContainer", container)
+            .or_else("Ec2InstanceMetadata", machine);
+        chain.provide_credentials().await
     }
 }
 

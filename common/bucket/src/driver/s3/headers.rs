@@ -4,12 +4,16 @@
 //! metadata, under names that begin with `:`.
 
 use aws_sdk_s3::{
-    error::SdkError,
+    config::{ConfigBag, Intercept, RuntimeComponents},
+    error::{BoxError, SdkError},
     operation::get_object_tagging::{GetObjectTaggingError, GetObjectTaggingOutput},
     operation::head_object::HeadObjectOutput,
     types::{Grant, Permission},
 };
-use aws_smithy_runtime_api::client::orchestrator::HttpRequest;
+use aws_smithy_runtime_api::client::{
+    interceptors::{context::BeforeTransmitInterceptorContextMut, dyn_dispatch_hint},
+    orchestrator::HttpRequest,
+};
 
 use super::{S3Driver, foreign_xml};
 use crate::{
@@ -18,14 +22,11 @@ use crate::{
     error::{ErrorKind, S3Error},
     operation::Operation,
     transport::Transport,
-    types::{Metadata, PROBE_PREFIX},
+    types::{Metadata, PROBE_PREFIX, SSE_HEADER, SSE_KMS_KEY_HEADER, TAGGING_HEADER},
 };
 
 const CONTENT_ENCODING: &str = "content-encoding";
-const TAGGING_HEADER: &str = "x-amz-tagging";
 const STORAGE_CLASS_HEADER: &str = ":x-amz-storage-class";
-const SSE_HEADER: &str = ":x-amz-server-side-encryption";
-const SSE_KMS_KEY_HEADER: &str = ":x-amz-server-side-encryption-aws-kms-key-id";
 
 /// Collects the headers of a HEAD's reply that a replacement of the object should keep, other than
 /// user metadata.
@@ -79,43 +80,42 @@ pub(super) fn copy_request_header_setter(
     metadata: &Metadata,
 ) -> impl Fn(&mut HttpRequest) + Send + Sync + 'static + use<> {
     let mut metadata = metadata.clone();
-    metadata.remove(&format!(":{TAGGING_HEADER}"));
+    metadata.remove(TAGGING_HEADER);
     request_header_setter(&metadata)
 }
 
-impl Transport {
-    /// Returns the metadata with which to retry an upload that S3 has refused. Drops the `x-amz-*`
-    /// headers, which may need extra permissions or be forbidden: storing the file matters more
-    /// than keeping its tags. Returns `None` if `error` is no refusal, or if there is nothing to
-    /// drop.
-    ///
-    /// The object's KMS key is an exception, because it limits who may read the object. The key's
-    /// headers are dropped only if Ebbtide's configuration has an encryption to use instead.
-    pub(super) fn drop_amz_headers_after_refusal(
-        &self,
-        error: &S3Error,
-        metadata: &Metadata,
-    ) -> Option<Metadata> {
-        let refused = matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid);
-        let keeps_key = metadata.contains_key(SSE_KMS_KEY_HEADER) && self.config().sse.is_none();
-        let is_droppable = |name: &str| {
-            name.starts_with(":x-amz-") && !(keeps_key && name.starts_with(SSE_HEADER))
-        };
-        let (dropped, kept): (Metadata, Metadata) =
-            metadata.clone().into_iter().partition(|(name, _)| is_droppable(name));
-        (refused && !dropped.is_empty()).then(|| {
-            let names: Vec<_> = dropped.keys().map(|name| &name[1..]).collect();
-            tracing::warn!(%error, ?names, "S3 refuses these headers; retrying without them");
-            kept
-        })
+/// An SDK interceptor that lets a GET or HEAD accept gzip, if its field is set.
+///
+/// Cloudflare R2 unpacks an object with `Content-Encoding: gzip` unless the request accepts gzip.
+/// But it packs other objects if the request does (rclone's issue 8137). Both replies lack a
+/// length. So a request accepts gzip only after a reply without a length.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AcceptGzip(pub(super) bool);
+
+#[dyn_dispatch_hint]
+impl Intercept for AcceptGzip {
+    fn name(&self) -> &'static str {
+        "ebb-accept-gzip"
     }
 
+    // The header isn't signed, because proxies change it.
+    fn modify_before_transmit(
+        &self,
+        context: &mut BeforeTransmitInterceptorContextMut<'_>,
+        _: &RuntimeComponents,
+        _: &mut ConfigBag,
+    ) -> Result<(), BoxError> {
+        if self.0 {
+            context.request_mut().headers_mut().insert("accept-encoding", "gzip");
+        }
+        Ok(())
+    }
+}
+
+impl Transport {
     /// Returns `metadata` with the configured encryption and storage class added. If `metadata`
     /// already has a storage class or KMS key, inherited from an overwritten object, that value is
     /// kept.
-    ///
-    /// Call this after `drop_amz_headers_after_refusal`. That function may drop the encryption
-    /// headers, and a retry must never store an object without the configured encryption.
     pub(super) fn with_configured_encryption_and_class(
         &self,
         key: &str,
@@ -158,48 +158,47 @@ impl S3Driver {
         request.customize().interceptor(foreign_xml::GET_TAGGING_INTERCEPTOR).send().await
     }
 
-    pub(super) async fn fetch_tags_and_acl(
+    pub(super) async fn fetch_tags(
         &self,
         transport: &Transport,
         key: &str,
+        version_id: Option<String>,
     ) -> Result<Metadata, S3Error> {
         let op = Operation::Get;
         let full = transport.escaped_prefixed_key(op, key)?;
-        let version_id = self.version_id_in_view(transport, op, key, None).await?;
-        let tags = transport
-            .send_sdk_read(op, key, || self.get_tags(transport, &full, version_id.clone()));
-        let grants = transport.send_sdk_read(op, key, || {
-            let request = self
-                .client
-                .get_object_acl()
-                .bucket(transport.bucket_name())
-                .key(&full)
-                .set_version_id(version_id.clone());
-            request.customize().interceptor(foreign_xml::GET_ACL_INTERCEPTOR).send()
-        });
-        let (tags, grants) = tokio::join!(tags, grants);
-        if tags.as_ref().is_err_and(|e| e.kind == ErrorKind::Denied) {
+        // The right is optional. So a refusal must not count as a failure of the store.
+        let transport = &transport.for_capability_probe(transport.etag_form());
+        let get = || self.get_tags(transport, &full, version_id.clone());
+        let reply = transport.send_sdk_read(op, key, get).await;
+        if reply.as_ref().is_err_and(|e| e.kind == ErrorKind::Denied) {
             tracing::warn!(key, "s3:GetObjectTagging is denied: the new object may lack its tags");
         }
-        let mut headers = Metadata::new();
-        if let Some((reply, _)) = none_if_unsupported(tags)? {
-            let pair = |tag: &aws_sdk_s3::types::Tag| {
-                format!(
-                    "{}={}",
-                    percent_encode_except(tag.key(), ""),
-                    percent_encode_except(tag.value(), "")
-                )
-            };
-            let tags: Vec<String> = reply.tag_set().iter().map(pair).collect();
-            if !tags.is_empty() {
-                headers.insert(format!(":{TAGGING_HEADER}"), tags.join("&"));
-            }
-        }
-        if let Some((reply, _)) = none_if_unsupported(grants)? {
-            let owner = reply.owner().and_then(|owner| owner.id());
-            headers.extend(acl_to_grant_headers(owner, reply.grants()));
-        }
-        Ok(headers)
+        let Some((reply, _)) = none_if_unsupported(reply)? else { return Ok(Metadata::new()) };
+        let encode = |text| percent_encode_except(text, "");
+        let tags = reply.tag_set().iter();
+        let tags =
+            Vec::from_iter(tags.map(|t| format!("{}={}", encode(t.key()), encode(t.value()))));
+        let header = (!tags.is_empty()).then(|| (TAGGING_HEADER.to_owned(), tags.join("&")));
+        Ok(Metadata::from_iter(header))
+    }
+
+    pub(super) async fn fetch_acl(
+        &self,
+        transport: &Transport,
+        key: &str,
+        version_id: Option<String>,
+    ) -> Result<Metadata, S3Error> {
+        let op = Operation::Get;
+        let full = transport.escaped_prefixed_key(op, key)?;
+        // The right is optional, as for tags.
+        let transport = &transport.for_capability_probe(transport.etag_form());
+        let request = self.client.get_object_acl().bucket(transport.bucket_name()).key(full);
+        let request = request.set_version_id(version_id);
+        let get =
+            || request.clone().customize().interceptor(foreign_xml::GET_ACL_INTERCEPTOR).send();
+        let reply = transport.send_sdk_read(op, key, get).await;
+        let Some((reply, _)) = none_if_unsupported(reply)? else { return Ok(Metadata::new()) };
+        Ok(acl_to_grant_headers(reply.owner().and_then(|owner| owner.id()), reply.grants()))
     }
 }
 

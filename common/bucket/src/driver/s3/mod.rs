@@ -1,8 +1,9 @@
 //! The driver for S3 and the servers that speak its protocol, on the AWS SDK.
 //!
-//! `connect.rs` builds the SDK's client, which signs with keys from `credentials.rs`. `requests.rs`
-//! builds the requests, with headers from `headers.rs` and a signing time from `clocks.rs`. This
-//! file has what they share. `versions.rs` and `view.rs` are for buckets that keep versions.
+//! `connect.rs` builds the SDK's client, with the settings that `environment.rs` reads. That client
+//! signs with keys from `credentials.rs`, and `locator.rs` chooses its host. `requests.rs` builds
+//! the requests, with headers from `headers.rs` and a signing time from `clocks.rs`. This file has
+//! what they share. `versions.rs` and `view.rs` are for buckets that keep versions.
 //! `marker_history.rs` has a reserved name.
 //!
 //! If the etag in a PUT's reply should be the MD5 of the bytes but isn't, a HEAD verifies it. With
@@ -13,13 +14,13 @@ mod clocks;
 mod connect;
 mod credentials;
 mod delete_many;
+mod environment;
 mod foreign_xml;
 mod headers;
-mod http;
+mod locator;
 mod marker_history;
 mod reply_limit;
 mod requests;
-mod tls;
 mod versions;
 mod view;
 mod web_identity;
@@ -46,7 +47,7 @@ use crate::{
     config::{BucketConfig, EtagForm},
     error::{ErrorKind, S3Error},
     operation::Operation,
-    transport::{ServerClock, Transport, UploadBody, classify::classify_sdk_error},
+    transport::{Transport, UploadBody, classify::classify_sdk_error},
     types::{Etag, ListRequest, Metadata, PROBE_PREFIX, WritePrecondition},
 };
 
@@ -56,19 +57,20 @@ pub(crate) struct S3Driver {
 }
 
 impl S3Driver {
-    /// See [`crate::Bucket::connect_through`]. Each reply updates `clock`.
+    /// See [`crate::Bucket::connect_through`]. The error names a bad setting.
     pub(crate) async fn connect(
         config: &BucketConfig,
         http_client: Option<HttpClient>,
-        clock: ServerClock,
-    ) -> Self {
+        transport: &Transport,
+    ) -> Result<Self, (ErrorKind, String)> {
+        let (clock, location) = (transport.server_clock().clone(), transport.location());
         let client = match http_client {
-            Some(http_client) => connect::build_sdk_client_through(config, http_client),
-            None => connect::build_sdk_client(config).await,
+            Some(http_client) => connect::build_sdk_client_through(config, location, http_client)?,
+            None => connect::build_sdk_client(config, location).await?,
         };
         let versions = versions::VersionDetector::default();
         let sdk = client.config().to_builder().interceptor(clock).interceptor(versions.clone());
-        Self { client: Client::from_conf(sdk.build()), versions }
+        Ok(Self { client: Client::from_conf(sdk.build()), versions })
     }
 
     /// [`Transport::upload`] for a request of the SDK.
@@ -179,10 +181,12 @@ impl Transport {
         self.prefixed_key(op, key).map(blank::escape_whitespace_key)
     }
 
-    /// `bucket/key`, percent-encoded, as the source of a copy.
+    /// `bucket/key`, percent-encoded, as the source of a copy. An access point has its own form.
     fn copy_source_header_value(&self, op: Operation, key: &str) -> Result<String, S3Error> {
         let full = self.prefixed_key(op, key)?;
-        Ok(format!("{}/{}", self.bucket_name(), percent_encode_except(&full, "/")))
+        let bucket = self.bucket_name();
+        let separator = if bucket.starts_with("arn:") { "/object/" } else { "/" };
+        Ok(format!("{bucket}{separator}{}", percent_encode_except(&full, "/")))
     }
 
     /// Formats an etag for `If-Match`, with or without quotes as this server needs it.

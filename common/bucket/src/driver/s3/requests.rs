@@ -11,7 +11,8 @@ use aws_sdk_s3::types::{
 };
 
 use super::{
-    S3Driver, content_length, etag_may_be_md5, etag_of_reply, foreign_xml, headers,
+    S3Driver, content_length, etag_may_be_md5, etag_of_reply, foreign_xml,
+    headers::{self, AcceptGzip},
     is_kms_encrypted,
     marker_history::{is_marker_copy, refuse_history_key},
     to_system_time_or_epoch, user_metadata_from_sdk_map, user_metadata_to_sdk_map,
@@ -51,21 +52,28 @@ impl Driver for S3Driver {
         let full = transport.escaped_prefixed_key(op, key)?;
         let version_id = self.version_id_in_view(transport, op, key, etag).await?;
         let if_match = etag.map(|etag| transport.if_match_header_value(&etag.without_version_id()));
-        let (reply, permit) = transport
-            .send_sdk_read(op, key, || {
-                self.client
-                    .get_object()
-                    .bucket(transport.bucket_name())
-                    .key(&full)
-                    .set_version_id(version_id.clone())
-                    .set_if_match(if_match.clone())
-                    .set_range(range.as_ref().map(range_header))
-                    // Asks for S3's own checksum only for a whole object, which the SDK then
-                    // verifies. S3 has no checksums of ranges.
-                    .set_checksum_mode(range.is_none().then_some(ChecksumMode::Enabled))
-                    .send()
-            })
-            .await?;
+        let get = |gzip: AcceptGzip| {
+            self.client
+                .get_object()
+                .bucket(transport.bucket_name())
+                .key(&full)
+                .set_version_id(version_id.clone())
+                .set_if_match(if_match.clone())
+                .set_range(range.as_ref().map(range_header))
+                // Asks for S3's own checksum only for a whole object, which the SDK then verifies.
+                // S3 has no checksums of ranges.
+                .set_checksum_mode(range.is_none().then_some(ChecksumMode::Enabled))
+                .customize()
+                .interceptor(gzip)
+                .send()
+        };
+        let mut gzip = AcceptGzip(false);
+        let (reply, permit) = loop {
+            match transport.send_sdk_read(op, key, || get(gzip)).await? {
+                (reply, _) if reply.content_length().is_none() && !gzip.0 => gzip.0 = true,
+                found => break found,
+            }
+        };
 
         let Some(etag) = reply.e_tag().map(Etag::new) else {
             return Err(S3Error::new(ErrorKind::Integrity, op, key, "reply without an etag"));
@@ -194,16 +202,7 @@ impl Driver for S3Driver {
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
         refuse_history_key(Operation::Put, key)?;
-        let put = self
-            .send_put_request(transport, key, body.clone(), checksums, metadata, condition)
-            .await;
-        match put.as_ref().err().and_then(|e| transport.drop_amz_headers_after_refusal(e, metadata))
-        {
-            Some(less) => {
-                self.send_put_request(transport, key, body, checksums, &less, condition).await
-            }
-            None => put,
-        }
+        self.send_put_request(transport, key, body, checksums, metadata, condition).await
     }
 
     async fn copy(
@@ -215,16 +214,7 @@ impl Driver for S3Driver {
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
         refuse_history_key(Operation::Copy, key)?;
-        let copied = self.send_copy_request(transport, source, key, metadata, condition).await;
-        let refused = copied.as_ref().err().zip(metadata);
-        match refused
-            .and_then(|(e, metadata)| transport.drop_amz_headers_after_refusal(e, metadata))
-        {
-            Some(less) => {
-                self.send_copy_request(transport, source, key, Some(&less), condition).await
-            }
-            None => copied,
-        }
+        self.send_copy_request(transport, source, key, metadata, condition).await
     }
 
     async fn delete(
@@ -252,15 +242,7 @@ impl Driver for S3Driver {
         metadata: &Metadata,
     ) -> Result<UploadId, S3Error> {
         refuse_history_key(Operation::CreateMultipart, key)?;
-        let created = self.send_create_multipart_request(transport, key, metadata).await;
-        match created
-            .as_ref()
-            .err()
-            .and_then(|e| transport.drop_amz_headers_after_refusal(e, metadata))
-        {
-            Some(less) => self.send_create_multipart_request(transport, key, &less).await,
-            None => created,
-        }
+        self.send_create_multipart_request(transport, key, metadata).await
     }
 
     async fn upload_part(
@@ -537,7 +519,20 @@ impl Driver for S3Driver {
         transport: &Transport,
         key: &str,
     ) -> Result<Metadata, S3Error> {
-        self.fetch_tags_and_acl(transport, key).await
+        let version_id = self.version_id_in_view(transport, Operation::Get, key, None).await?;
+        let (tags, grants) = tokio::join!(
+            self.fetch_tags(transport, key, version_id.clone()),
+            self.fetch_acl(transport, key, version_id)
+        );
+        Ok(tags?.into_iter().chain(grants?).collect())
+    }
+
+    async fn headers_lost_by_copy(
+        &self,
+        transport: &Transport,
+        key: &str,
+    ) -> Result<Metadata, S3Error> {
+        self.fetch_acl(transport, key, None).await
     }
 
     async fn are_tags_denied(&self, transport: &Transport, key: &str) -> Result<bool, S3Error> {
@@ -567,21 +562,25 @@ impl S3Driver {
     ) -> Result<ObjectInfo, S3Error> {
         let op = Operation::Head;
         let full = transport.escaped_prefixed_key(op, key)?;
-        let head = || {
+        let head = |gzip: AcceptGzip| {
             let request = self.client.head_object().bucket(transport.bucket_name()).key(&full);
-            request.set_version_id(version_id.clone()).send()
+            request.set_version_id(version_id.clone()).customize().interceptor(gzip).send()
         };
-        let (reply, _permit) = match transport.send_sdk_read(op, key, head).await {
-            Err(e)
-                if e.kind == ErrorKind::Denied
-                    && self.is_missing_from_listing(transport, key).await =>
-            {
-                return Err(S3Error::new(ErrorKind::NotFound, op, key, "no listing has it"));
+        let mut gzip = AcceptGzip(false);
+        let (reply, _permit) = loop {
+            match transport.send_sdk_read(op, key, || head(gzip)).await {
+                Err(e)
+                    if e.kind == ErrorKind::Denied
+                        && self.is_missing_from_listing(transport, key).await =>
+                {
+                    return Err(S3Error::new(ErrorKind::NotFound, op, key, "no listing has it"));
+                }
+                Err(e) if classify::is_refusal_without_reason(&e) => {
+                    return Err(self.explain_refused_head(transport, e).await);
+                }
+                Ok((reply, _)) if reply.content_length().is_none() && !gzip.0 => gzip.0 = true,
+                reply => break reply?,
             }
-            Err(e) if classify::is_refusal_without_reason(&e) => {
-                return Err(self.explain_refused_head(transport, e).await);
-            }
-            reply => reply?,
         };
         let (Some(etag), Some(Ok(size))) =
             (reply.e_tag(), reply.content_length().map(u64::try_from))

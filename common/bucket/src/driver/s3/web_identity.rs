@@ -8,11 +8,11 @@
 
 use std::time::SystemTime;
 
-use aws_config::BehaviorVersion;
+use aws_config::profile::ProfileSet;
 use aws_credential_types::provider::{self, error::CredentialsError};
 use aws_sdk_s3::config::Credentials;
 
-use super::connect::{AwsConnectionSettings, load_aws_profiles};
+use super::connect::AwsConnectionSettings;
 use crate::driver::env_variable;
 
 /// The settings for exchanging a web identity token for credentials, from the environment or the
@@ -25,19 +25,21 @@ pub(super) struct WebIdentity {
 }
 
 impl WebIdentity {
-    /// Reads the web identity settings. `None` if no token file is configured, or if other
-    /// credentials take precedence in the SDK's order.
-    pub(super) async fn find() -> Option<Self> {
-        if env_variable("AWS_ACCESS_KEY_ID").is_some() {
-            return None;
-        }
-        let profiles = load_aws_profiles().await;
+    /// Reads the web identity settings. `None` if no token file is configured, or if the profile
+    /// has other credentials, which take precedence in the SDK's order.
+    pub(super) fn find(profiles: &ProfileSet) -> Option<Self> {
         let setting = |name: &str| profiles.get(name).map(str::to_owned);
         if let Some(token_file) = setting("web_identity_token_file") {
             let (role, session) = (setting("role_arn"), setting("role_session_name"));
             return Some(Self { token_file, role_arn: role, role_session_name: session });
         }
-        let others = ["aws_access_key_id", "credential_process", "role_arn"];
+        let others = [
+            "aws_access_key_id",
+            "credential_process",
+            "role_arn",
+            "sso_role_name",
+            "login_session",
+        ];
         if others.into_iter().any(|name| profiles.get(name).is_some()) {
             return None;
         }
@@ -52,13 +54,7 @@ impl WebIdentity {
         let token = tokio::fs::read_to_string(&self.token_file).await.map_err(|e| {
             CredentialsError::provider_error(format!("the token file {}: {e}", self.token_file))
         })?;
-        let shared = aws_config::defaults(BehaviorVersion::latest())
-            .http_client(connectors.general_http_client.clone())
-            .region(connectors.region.clone())
-            .no_credentials()
-            .load()
-            .await;
-        let mut config = aws_sdk_sts::config::Builder::from(&shared);
+        let mut config = aws_sdk_sts::config::Builder::from(&connectors.sdk_config().await);
         // Non-AWS servers offer their Security Token Service (STS) at the S3 endpoint, so send the
         // request there. But never do so for an AWS role: the S3 server may be another company's,
         // and must not get an identity token that is valid at AWS.

@@ -1,4 +1,4 @@
-//! The TLS settings for the S3 server. They accept a self-signed certificate that is in the
+//! The TLS settings for all stores. They accept a self-signed certificate that is in the
 //! configured CA bundle.
 //!
 //! `openssl req -x509` and MinIO's `certgen` mark a self-signed certificate as that of an

@@ -1,18 +1,24 @@
-//! The HTTP client for the S3 server. It replaces the SDK's client, which sets no socket options.
+//! The HTTP client for all stores. It replaces the SDK's client, which sets no socket options.
+//!
+//! It speaks only HTTP/1.1, so each request in flight has a connection of its own. With HTTP/2,
+//! which Google offers, all requests would share the speed and the window of one connection.
+//! Connections spread over all addresses of the server's name, and pass over dead ones.
 //!
 //! Linux goes on sending a closed socket's buffer, which may have 4 MiB. On a slow link, a PUT
 //! could so land minutes after it was given up (R219). The sockets of this client discard their
 //! buffer when they are closed, and hyper closes a connection whose request is dropped.
 
 use std::{
+    net::SocketAddr,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
+    vec,
 };
 
 use aws_sdk_s3::{config::SharedHttpClient, error::BoxError};
 use aws_smithy_runtime_api::client::{
-    http::{HttpConnector, HttpConnectorFuture, SharedHttpConnector, http_client_fn},
+    http::{HttpConnector, HttpConnectorFuture, http_client_fn},
     orchestrator::{HttpRequest, HttpResponse},
     result::ConnectorError,
 };
@@ -23,6 +29,7 @@ use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use hyper_util::{
     client::legacy::{
         Client,
+        connect::dns::{GaiResolver, Name},
         connect::{HttpConnector as TcpConnector, capture_connection, proxy::Tunnel},
     },
     client::proxy::matcher::Matcher,
@@ -32,9 +39,13 @@ use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use tower_service::Service;
 
+use crate::HttpClient;
+
 /// A socket takes no more bytes while it has this many unsent ones. That bounds what the kernel
 /// still sends for a paused process, which closes no socket. Bytes in flight don't count.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
+/// If an address stays silent for this time, the next one is tried beside it (RFC 8305).
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 
 type Socket = TokioIo<TcpStream>;
 /// A socket to the server, or a tunnel through a proxy, which may have TLS of its own.
@@ -47,16 +58,21 @@ struct Settings {
     connect_timeout: Duration,
 }
 
-pub(super) fn build_s3_http_client(
-    tls: ClientConfig,
-    connect_timeout: Duration,
-) -> SharedHttpClient {
+pub(super) fn build_http_client(tls: ClientConfig, connect_timeout: Duration) -> HttpClient {
     let settings = Settings { tls: Arc::new(tls), proxies: Matcher::from_env(), connect_timeout };
     let client = Client::builder(TokioExecutor::new())
         .pool_timer(TokioTimer::new())
         .build(ConnectStep(Arc::new(settings), open_connection));
-    let connector = SharedHttpConnector::new(S3Connector(client));
-    http_client_fn(move |_, _| connector.clone())
+    HttpClient::new(ConnectionPool(client))
+}
+
+/// [`build_http_client`] in the form that S3's SDK takes.
+pub(super) fn build_s3_http_client(
+    tls: ClientConfig,
+    connect_timeout: Duration,
+) -> SharedHttpClient {
+    let client = build_http_client(tls, connect_timeout);
+    http_client_fn(move |_, _| client.clone())
 }
 
 fn open_connection(settings: Arc<Settings>, uri: Uri) -> Connecting<MaybeHttpsStream<Route>> {
@@ -68,8 +84,8 @@ fn open_connection(settings: Arc<Settings>, uri: Uri) -> Connecting<MaybeHttpsSt
     })
 }
 
-/// Plain HTTP ignores the proxy settings. Such an endpoint is assumed to be the user's own S3
-/// server, which can be reached directly.
+/// Plain HTTP ignores the proxy settings. Such an endpoint is assumed to be the user's own server
+/// or the machine's metadata service, which can be reached directly.
 fn open_route(settings: Arc<Settings>, uri: Uri) -> Connecting<Route> {
     let proxy = settings.proxies.intercept(&uri).filter(|_| uri.scheme_str() == Some("https"));
     let Some(proxy) = proxy else {
@@ -86,8 +102,9 @@ fn open_route(settings: Arc<Settings>, uri: Uri) -> Connecting<Route> {
     Box::pin(async move { connecting.await.map_err(BoxError::from) })
 }
 
-fn open_socket(_: Arc<Settings>, uri: Uri) -> Connecting<Socket> {
-    let mut tcp = TcpConnector::new();
+fn open_socket(settings: Arc<Settings>, uri: Uri) -> Connecting<Socket> {
+    let mut tcp = TcpConnector::new_with_resolver(ConnectStep(settings, resolve_in_random_order));
+    tcp.set_connection_attempt_delay(Some(NEXT_ADDRESS_DELAY));
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     let connecting: BoxFuture<'static, _> = Box::pin(tcp.call(uri));
@@ -101,16 +118,28 @@ fn open_socket(_: Arc<Settings>, uri: Uri) -> Connecting<Socket> {
     })
 }
 
-/// One of the functions above, in the form that hyper's connectors take.
-struct ConnectStep<T>(Arc<Settings>, fn(Arc<Settings>, Uri) -> Connecting<T>);
+/// A resolver may return the same order each time, and hyper takes the first address that answers.
+/// The family of addresses that the resolver prefers stays first.
+fn resolve_in_random_order(_: Arc<Settings>, name: Name) -> Connecting<vec::IntoIter<SocketAddr>> {
+    let resolving = GaiResolver::new().call(name);
+    Box::pin(async move {
+        let mut addresses = Vec::from_iter(resolving.await?);
+        let prefers_ipv6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
+        addresses.sort_by_cached_key(|at| (at.is_ipv6() != prefers_ipv6, getrandom::u32().ok()));
+        Ok::<_, BoxError>(addresses.into_iter())
+    })
+}
 
-impl<T> Clone for ConnectStep<T> {
+/// One of the functions above, in the form that hyper's connectors take.
+struct ConnectStep<T, Target = Uri>(Arc<Settings>, fn(Arc<Settings>, Target) -> Connecting<T>);
+
+impl<T, Target> Clone for ConnectStep<T, Target> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0), self.1)
     }
 }
 
-impl<T> Service<Uri> for ConnectStep<T> {
+impl<T, Target> Service<Target> for ConnectStep<T, Target> {
     type Response = T;
     type Error = BoxError;
     type Future = Connecting<T>;
@@ -119,15 +148,15 @@ impl<T> Service<Uri> for ConnectStep<T> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, uri: Uri) -> Connecting<T> {
-        (self.1)(Arc::clone(&self.0), uri)
+    fn call(&mut self, target: Target) -> Connecting<T> {
+        (self.1)(Arc::clone(&self.0), target)
     }
 }
 
 #[derive(Debug)]
-struct S3Connector(Client<ConnectStep<MaybeHttpsStream<Route>>, SdkBody>);
+struct ConnectionPool(Client<ConnectStep<MaybeHttpsStream<Route>>, SdkBody>);
 
-impl HttpConnector for S3Connector {
+impl HttpConnector for ConnectionPool {
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
         let mut request = match request.try_into_http1x() {
             Ok(request) => request,
