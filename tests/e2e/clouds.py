@@ -477,7 +477,7 @@ def doctor(c, store, **env):
 @slow
 def test_each_kind_of_login_to_google_works():
     with cloud_cluster(Google, start=False) as (c, store):
-        base, tokens = c.dir.parent, f"{store.front.url}/token"
+        base = c.dir.parent
         no_machine = {"GCE_METADATA_HOST": "127.0.0.1:1", "PATH": str(base)}
         said = doctor(c, store, **no_machine)
         check("gcloud auth login" in said, f"no advice: {said}")
@@ -492,15 +492,7 @@ def test_each_kind_of_login_to_google_works():
         said = doctor(c, store, **login)
         check(str(file) in said and "may list" not in said, f"another identity is used: {said}")
 
-        (base / "pod").write_text("the pod's token")
-        federation = {
-            "type": "external_account",
-            "audience": "//iam.googleapis.com/projects/1/locations/global/workloadIdentityPools/p",
-            "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
-            "token_url": tokens,
-            "credential_source": {"file": str(base / "pod")},
-        }
-        file.write_text(json.dumps(federation))
+        file.write_text(store.credentials())
         check("all conditions hold" in (said := doctor(c, store, **login)), said)
         sent = [form.get("subject_token") for form in store.logins]
         check(sent == ["the pod's token"], f"one login serves all requests: {store.logins}")

@@ -106,6 +106,18 @@ class Google(Emulator):
         # The identity of a machine, or of a pod in GKE.
         self.env = {"GCE_METADATA_HOST": host}
 
+    def credentials(self):
+        """The text of a file for `ebb bucket add --credentials`."""
+        (self.dir / "pod").write_text("the pod's token")
+        federation = {
+            "type": "external_account",
+            "audience": "//iam.googleapis.com/projects/1/locations/global/workloadIdentityPools/p",
+            "subject_token_type": "urn:ietf:params:oauth:token-type:jwt",
+            "token_url": f"{self.front.url}/token",
+            "credential_source": {"file": str(self.dir / "pod")},
+        }
+        return json.dumps(federation)
+
     def is_commit(self, request, key):
         """Whether the request makes the object `key`."""
         path = method_and_path(request)[1]
@@ -237,6 +249,10 @@ class Azure(Emulator):
         self.signature = self.blobs.generate_container_sas(
             self.ACCOUNT, BUCKET, self.KEY, permission="racwdl", expiry="2999-01-01T00:00:00Z"
         )
+
+    def credentials(self):
+        """The text of a file for `ebb bucket add --credentials`."""
+        return f"AZURE_STORAGE_KEY={self.KEY}\n"
 
     def carry_out(self, request):
         if method_and_path(request)[1].endswith("/oauth2/v2.0/token"):

@@ -17,7 +17,7 @@ import gateway
 import harness
 import python
 from doctor import bundled, check_hidden
-from emulators import Azure, Google, cluster_with_emulators
+from emulators import Azure, Emulator, Google, cluster_with_emulators
 from harness import check, cluster, digest, same, slow, wait_for
 from semantics import expect
 from suites import check_both_suites
@@ -36,6 +36,10 @@ def add_command(directory, store, *more, prefix=""):
 
 
 def add(c, directory, store, *more, prefix="", ok=True):
+    if isinstance(store, Emulator):
+        (c.dir / "credentials").mkdir(exist_ok=True)
+        (c.dir / "credentials" / store.dir.name).write_text(store.credentials())
+        more = *more, "--credentials", store.dir.name
     return c.ebb(*add_command(directory, store, *more, prefix=prefix), ok=ok)
 
 
