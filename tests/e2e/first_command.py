@@ -128,6 +128,12 @@ def test_the_addressing_style_is_that_of_the_profile_or_of_the_store():
         up(c, host="store.test")
         check(not any(map(is_path_style, front.requests)), "the profile's style is ignored")
         forget_cluster(c)
+        good = dict(c.extra_env)
+        c.extra_env["AWS_SECRET_ACCESS_KEY"] = "wrong"
+        refused(up(c, host="store.test", ok=False), 4, "SignatureDoesNotMatch")
+        check(not any(map(is_path_style, front.requests)), "a wrong key has changed the style")
+        c.extra_env = good
+        front.forget()
         # Under this name, MinIO knows no buckets' names as hosts.
         front.rule = None
         up(c, host="plain.test")
@@ -184,6 +190,11 @@ def test_a_requester_pays_only_with_the_option():
         c.ebb("bucket", "add", "/other", "s3://other", "--endpoint", other.front.url)
         check_upload(c, other, "other/b", "b")
         check(not any(map(pays, other.front.requests)), "an added bucket inherits the option")
+        where = "--bucket", "s3://ebb", "--s3-endpoint", front.url
+        said = c.ebb("doctor", *where, "--requester-pays", ok=False).stdout
+        check("they may list" in said, said)
+        c.down()
+        refused(up(c, "--requester-pays=false", ok=False), 4, "--requester-pays")
 
 
 def write_cached_token(path, token):
@@ -222,6 +233,8 @@ def test_a_profile_goes_before_the_variables_and_may_be_a_login():
         c.ebb(*add, "--profile", "login")
         check_upload(c, other, "other/b", "b")
         check(set(map(signed_for, other.front.requests)) == {"eu-north-1"}, "not its region")
+        c.down()
+        refused(up(c, "--profile", "none", ok=False), 4, "SignatureDoesNotMatch")
 
 
 @slow
@@ -235,6 +248,7 @@ def test_white_space_is_dropped_and_other_bad_settings_are_named():
             ({"AWS_SECRET_ACCESS_KEY": ""}, f"[default]\n{KEYS}", "AWS_SECRET_ACCESS_KEY is not"),
             ({"AWS_SESSION_TOKEN": "hush\u200b"}, "", "AWS_SESSION_TOKEN has"),
             ({"AWS_REGION": "EU (Ireland)"}, "", "AWS_REGION has"),
+            ({"AWS_EXECUTION_ENV": "X\r\n"}, "", "AWS_EXECUTION_ENV has"),
             (NO_KEYS, "[default]\naws_access_key_id: hush\n", ".aws/credentials on line 2"),
             (NO_KEYS, f"\ufeff[default]\n{KEYS}", ".aws/credentials on line 1"),
             (NO_KEYS, f"[default]\n{KEYS}aws_session_token = a\n hush", "aws_session_token has"),
@@ -249,6 +263,7 @@ def test_white_space_is_dropped_and_other_bad_settings_are_named():
         c.extra_env = good | dict.fromkeys(names, f" {KEY}\r\n")
         c.extra_env |= {"AWS_REGION": "us-east-1\n", "AWS_SESSION_TOKEN": "\n"}
         c.extra_env |= {"AWS_MAX_ATTEMPTS": "0", "AWS_RETRY_MODE": "legacy"}
+        c.extra_env["AWS_USE_FIPS_ENDPOINT"] = "true"
         up(c)
         check_upload(c, c.s3, "a")
 

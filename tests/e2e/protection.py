@@ -7,7 +7,7 @@ import re
 
 import gateway
 from front import refuse, reply
-from harness import check, cluster, wait_for
+from harness import check, cluster, slow, wait_for
 
 MIB = 1 << 20
 LARGE = 17 * MIB
@@ -91,6 +91,33 @@ def test_no_change_weakens_the_encryption():
         c.s3.front.rule = None
         c.ebb("flush", "--wait")
         check(head(c, "locked")["SSEKMSKeyId"] == key_id and tags(c, "locked") == TAGS, "later")
+
+
+@slow
+def test_a_replaced_file_keeps_its_kms_key_and_a_changed_one_its_tags():
+    with cluster(start=False, nodes=1) as c:
+        use_minio_with_kms(c)
+        for key in "renamed onto", "copied onto", "conflict":
+            c.s3.put(key, **KMS)
+        c.up()
+        m = c.mount()
+        for name in "temporary", "conflict", "ours":
+            (m / name).write_text("new")
+        c.s3.put("conflict", b"theirs", **KMS)
+        (m / "temporary").rename(m / "renamed onto")
+        c.ebb("cp", __file__, "ebb:/copied onto")
+        c.ebb("flush", "--wait", ok=False)
+        c.ebb("flush", "--wait")
+        keys = ["renamed onto", "copied onto", *c.s3.keys("conflict.")]
+        found = [head(c, key).get("ServerSideEncryption") for key in keys]
+        check(found == ["aws:kms"] * 3, f"the encryption of {keys}: {found}")
+
+        c.s3.boto.put_object_tagging(Bucket="ebb", Key="ours", Tagging={"TagSet": TAGS})
+        once = [DENIED]
+        c.s3.front.rule = lambda r: once and (r.op, r.key) == ("PUT", "ours") and once.pop()
+        append(m / "ours")
+        c.ebb("flush", "--wait")
+        check(not once and tags(c, "ours") == TAGS, "the tags outlast a passing refusal")
 
 
 class Grants:

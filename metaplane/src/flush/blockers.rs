@@ -516,7 +516,7 @@ impl<'a> BlockerSearch<'a> {
     }
 
     /// Whether a later `file` has begun after the waiter, and is still open at the horizon, or the
-    /// waiter is busy. Otherwise a file that is saved without a pause would wait for each successor.
+    /// waiter is busy. Otherwise a file that is saved without a pause would never be stored.
     fn is_no_late_close(&self, waiter: Waiter<'_>, file: &UnstoredFile) -> FsResult<bool> {
         let is_after_horizon = is_reached(waiter.horizon, now());
         Ok(file.change.first.0 > waiter.horizon.0 - QUEUE_DELAY_NS

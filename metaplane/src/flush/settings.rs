@@ -8,9 +8,11 @@
 use super::Flusher;
 use super::store::object_length_of;
 use crate::bucket::attributes;
-use ebb_bucket::{Metadata, ObjectInfo, S3Error, SSE_KMS_KEY_HEADER, TAGGING_HEADER};
+use ebb_bucket::{
+    Metadata, ObjectInfo, S3Error, SSE_HEADER, SSE_KMS_KEY_HEADER, StoreKind, TAGGING_HEADER,
+};
 use ebb_dataplane_protocol::BackingObject;
-use ebb_dataplane_protocol::control::S3UploadOutcome;
+use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
 use ebb_metaplane_protocol::FileKind;
 use ebb_metaplane_protocol::flush::{ObjectUploadPlan, UploadMethod};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -46,6 +48,10 @@ impl LeftOutSettings {
     }
 }
 
+fn has_kms_encryption(metadata: &Metadata) -> bool {
+    metadata.get(SSE_HEADER).is_some_and(|kind| kind.starts_with("aws:kms"))
+}
+
 /// AWS's Block Public Access refuses the grants to these groups, and allows all others.
 fn without_public_grants(mut metadata: Metadata) -> Metadata {
     metadata.retain(|name, value| {
@@ -61,6 +67,7 @@ fn without_public_grants(mut metadata: Metadata) -> Metadata {
 
 /// Returns `metadata` without each set of its optional settings, with the names of that set. Each
 /// set comes after its subsets. So the first form that a store accepts lacks only refused settings.
+/// The first set is empty, because a refusal may pass. Without optional settings there is no form.
 fn forms_with_fewer_settings(metadata: &Metadata) -> Vec<(Vec<&'static str>, Metadata)> {
     let public = (vec!["public grants"], without_public_grants(metadata.clone()));
     let mut forms = vec![(Vec::new(), metadata.clone()), public];
@@ -74,24 +81,21 @@ fn forms_with_fewer_settings(metadata: &Metadata) -> Vec<(Vec<&'static str>, Met
             }
         }
     }
-    forms.split_off(1)
+    if forms.len() > 1 { forms } else { Vec::new() }
 }
 
 impl Flusher {
     /// Reads the metadata of `base`, the file's existing S3 object that the upload builds on. Also
-    /// reads its tags and ACL, unless the upload only changes the bytes of Ebbtide's own object.
-    /// `None`: the object was replaced or removed.
+    /// reads its tags and ACL. `None`: the object was replaced or removed.
     pub(super) async fn read_backing_object_info(
         &self,
         plan: &ObjectUploadPlan,
         base: &BackingObject,
     ) -> Result<Option<ObjectInfo>, S3UploadOutcome> {
         let bucket = self.bucket_of(&base.key);
-        let is_rewrite = base.key == plan.key && attributes::has_new_content(plan);
         let more = async {
             match plan.upload_method() {
                 UploadMethod::Copy => bucket.headers_lost_by_copy(&base.key).await,
-                _ if is_rewrite && !plan.has_foreign_metadata => Ok(Metadata::new()),
                 _ => bucket.tags_and_acl_as_headers(&base.key).await,
             }
         };
@@ -137,8 +141,37 @@ impl Flusher {
             // Settings can change while the etag stays. Each store begins their headers with `x-`.
             all.extend(base.metadata.clone().into_iter().filter(|(n, _)| n.starts_with(":x-")));
         }
+        if !has_kms_encryption(&all) {
+            all.extend(Box::pin(self.kms_encryption_at_name(base, plan)).await?);
+        }
         self.bucket_of(&plan.key).raise_encryption_to_default(&mut all);
         Ok(all)
+    }
+
+    /// Returns the KMS encryption of the object that the upload replaces, because editors save by a
+    /// rename. For a conflict copy, it is that of the object which has replaced the file's own.
+    async fn kms_encryption_at_name(
+        &self,
+        base: Option<&ObjectInfo>,
+        plan: &ObjectUploadPlan,
+    ) -> Result<Metadata, S3UploadOutcome> {
+        let own_key = plan.layout_before_flush.backing_object.as_ref().map(|object| &object.key);
+        let key = match plan.precondition {
+            PutPrecondition::IfMatch(_) => Some(&plan.key).filter(|key| Some(*key) != own_key),
+            _ => own_key.filter(|_| base.is_none()),
+        };
+        let bucket = self.bucket_of(&plan.key);
+        let may_inherit = bucket.config().store == StoreKind::S3 && bucket.config().sse.is_none();
+        let Some(key) = key.filter(|key| may_inherit && !key.ends_with('/')) else {
+            return Ok(Metadata::new());
+        };
+        let mut metadata = match bucket.head(key).await {
+            Ok(info) if has_kms_encryption(&info.metadata) => info.metadata,
+            Err(e) if e.is_transient() => return Err(e.to_outcome_before_upload_sent()),
+            _ => Metadata::new(),
+        };
+        metadata.retain(|name, _| name.starts_with(SSE_HEADER));
+        Ok(metadata)
     }
 
     /// Sends the request that gives the object `key` its `metadata`.
@@ -177,7 +210,7 @@ impl Flusher {
                 continue;
             }
             // An upload whose reply was lost may be stored, too.
-            if matches!(result, Ok(_) | Err(S3UploadOutcome::Ambiguous)) {
+            if !left_out.is_empty() && matches!(result, Ok(_) | Err(S3UploadOutcome::Ambiguous)) {
                 let (key, names) = (self.key_text(key), left_out.join(" and "));
                 let text = format!("'{key}' is stored without its {names}, after a refusal: {why}");
                 self.left_out_settings.record(text);

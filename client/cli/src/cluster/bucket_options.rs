@@ -5,13 +5,12 @@
 use clap::Args;
 use ebb_bucket::BucketConfig;
 use ebb_cli::exit::CliError;
-use ebb_controller::layout::{ClusterConfig, ClusterDir};
+use ebb_controller::layout::{BucketAccess, ClusterConfig, ClusterDir};
 use ebb_controller::process;
 use ebb_controller::voters::process_name;
 
-/// The value of `--sse` that clears the cluster's encryption setting, so that the bucket's default
-/// encryption applies.
-const SSE_NONE: &str = "none";
+/// The value of `--sse` or `--profile` that clears the cluster's setting.
+const NONE: &str = "none";
 
 /// The last line of `ebb up --help`. It names the options that are hidden, so that the help fits on
 /// a screen.
@@ -28,15 +27,8 @@ pub(crate) struct BucketOptions {
     #[arg(long, hide = true, value_name = "TIME", conflicts_with = "steal_bucket")]
     #[arg(value_parser = ebb_cli::clock::parse_time_ms)]
     at: Option<i64>,
-    /// The region to try first; default: AWS_REGION, else the profile's. The store may name another
-    #[arg(long, hide = true, value_parser = parse_name)]
-    region: Option<String>,
-    /// The servers' AWS profile; default: their AWS_ variables
-    #[arg(long, hide = true, value_name = "NAME", value_parser = parse_name)]
-    profile: Option<String>,
-    /// Pay for the requests to a bucket with Requester Pays
-    #[arg(long, hide = true)]
-    requester_pays: bool,
+    #[command(flatten)]
+    access: AccessOptions,
     /// Encryption of new objects: AES256 (SSE-S3), aws:kms, aws:kms:dsse, or none (use the bucket's
     /// default)
     #[arg(long, hide = true, value_name = "KIND")]
@@ -61,6 +53,42 @@ pub(crate) struct BucketOptions {
     /// Permissions (octal) for directories whose S3 objects record none; default: 755
     #[arg(long, hide = true, value_name = "MODE", value_parser = parse_mode)]
     dir_mode: Option<u32>,
+}
+
+/// How to find a bucket on S3, and who pays. `ebb doctor` has these options, too.
+#[derive(Args, Debug)]
+pub(crate) struct AccessOptions {
+    /// The region to try first; default: AWS_REGION, else the profile's. The store may name another
+    #[arg(long, hide = true, value_parser = parse_name)]
+    region: Option<String>,
+    /// The AWS profile, or none; default: the AWS_ variables
+    #[arg(long, hide = true, value_name = "NAME", value_parser = parse_name)]
+    profile: Option<String>,
+    /// Pay for the requests to a bucket with Requester Pays
+    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    requester_pays: Option<bool>,
+}
+
+impl AccessOptions {
+    /// Returns `before`, with the options that are given.
+    fn over(&self, before: &BucketAccess) -> BucketAccess {
+        BucketAccess {
+            region: self.region.as_ref().or(before.region.as_ref()).cloned(),
+            profile: self
+                .profile
+                .as_ref()
+                .or(before.profile.as_ref())
+                .filter(|p| *p != NONE)
+                .cloned(),
+            requester_pays: self.requester_pays.unwrap_or(before.requester_pays),
+        }
+    }
+
+    /// Applies the options to a bucket that has none of them yet.
+    pub(crate) fn apply_to(&self, config: BucketConfig) -> BucketConfig {
+        let BucketAccess { region, profile, requester_pays } = self.over(&BucketAccess::default());
+        BucketConfig { region, profile, requester_pays, ..config }
+    }
 }
 
 fn parse_name(text: &str) -> Result<String, String> {
@@ -99,17 +127,14 @@ impl BucketOptions {
         BucketConfig {
             read_only: self.is_read_only(),
             at_unix_ms: self.at,
-            region: self.region.clone(),
-            profile: self.profile.clone(),
-            requester_pays: self.requester_pays,
-            sse: self.sse.clone().filter(|sse| sse != SSE_NONE),
+            sse: self.sse.clone().filter(|sse| sse != NONE),
             sse_kms_key_id: self.sse_kms_key_id.clone(),
             storage_class: self.storage_class.as_ref().map(|class| class.to_ascii_uppercase()),
             uid: self.uid.unwrap_or(u32::MAX),
             gid: self.gid.unwrap_or(u32::MAX),
             file_mode: self.file_mode.unwrap_or(config.file_mode),
             dir_mode: self.dir_mode.unwrap_or(config.dir_mode),
-            ..config
+            ..self.access.apply_to(config)
         }
     }
 
@@ -163,7 +188,7 @@ impl BucketOptions {
     fn apply(&self, config: &mut ClusterConfig) -> Result<(), CliError> {
         let new = &mut config.new_objects;
         if let Some(sse) = &self.sse {
-            new.sse = Some(sse.clone()).filter(|sse| sse != SSE_NONE);
+            new.sse = Some(sse.clone()).filter(|sse| sse != NONE);
             new.sse_kms_key_id = self.sse_kms_key_id.clone();
         }
         if let Some(class) = &self.storage_class {
@@ -174,11 +199,8 @@ impl BucketOptions {
                 "the embedded S3 server has no encryption and no storage classes: give --bucket",
             ));
         }
-        let access = &mut config.access;
-        access.region = self.region.clone().or(access.region.take());
-        access.profile = self.profile.clone().or(access.profile.take());
-        access.requester_pays |= self.requester_pays;
-        if config.embedded_s3 && *access != Default::default() {
+        config.access = self.access.over(&config.access);
+        if config.embedded_s3 && config.access != BucketAccess::default() {
             return Err(CliError::usage("--region, --profile and --requester-pays need --bucket"));
         }
         let foreign = &mut config.foreign_objects;

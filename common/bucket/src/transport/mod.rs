@@ -427,7 +427,7 @@ impl Transport {
             && credentials_name.is_none()
         {
             error.message +=
-                ". Running servers get new variables only by `ebb down --keep` and `ebb up`";
+                " (running servers get new variables by `ebb down --keep` and `ebb up`)";
         }
         error
     }

@@ -41,6 +41,8 @@ pub(crate) struct DoctorArgs {
     /// URL of the S3 server for --bucket, if it isn't AWS
     #[arg(long, alias = "endpoint", value_name = "URL", requires = "bucket")]
     s3_endpoint: Option<String>,
+    #[command(flatten)]
+    access: crate::cluster::bucket_options::AccessOptions,
     /// Check only that the bucket can be read
     #[arg(long, requires = "bucket")]
     read_only: bool,
@@ -230,6 +232,7 @@ impl DoctorCheckTargets {
             let bucket = BucketConfig::from_url(url).ok_or_else(|| {
                 CliError::usage(format!("--bucket must be {}", ebb_bucket::BUCKET_URL_FORMS))
             })?;
+            let bucket = args.access.apply_to(bucket);
             bucket.validate().map_err(CliError::usage)?;
             let (endpoint, read_only) = (args.s3_endpoint.clone(), args.read_only);
             let bucket = BucketConfig { endpoint, read_only, ..bucket };
@@ -289,14 +292,14 @@ fn with_access_of_server(named: BucketConfig, of_server: BucketConfig) -> Bucket
     let is_same = (named.store, &named.account, &named.bucket)
         == (of_server.store, &of_server.account, &of_server.bucket)
         && (named.endpoint.is_none() || named.endpoint == of_server.endpoint);
-    if has_own_key || !is_same {
+    if has_own_key || named.profile.is_some() || !is_same {
         return named;
     }
     BucketConfig {
         endpoint: of_server.endpoint,
-        region: of_server.region,
+        region: named.region.clone().or(of_server.region),
         profile: of_server.profile,
-        requester_pays: of_server.requester_pays,
+        requester_pays: named.requester_pays || of_server.requester_pays,
         path_style: of_server.path_style,
         credentials: of_server.credentials,
         credentials_name: of_server.credentials_name,

@@ -59,16 +59,21 @@ pub(super) struct AwsConnectionSettings {
     pub(super) s3_http_client: SharedHttpClient,
 }
 
-/// Reads the profile files. They may be broken if the credentials come from elsewhere.
+/// Reads the profile files. They may be broken if the keys and the endpoint come from elsewhere.
 async fn load_profiles_for(config: &BucketConfig, name: &str) -> Result<ProfileSet, String> {
     let has_other_keys = config.credentials.is_some()
         || config.credentials_name.is_some()
         || config.profile.is_none() && environment::keys_of_variables()?.is_some();
     match environment::load_profiles(&Default::default(), name).await {
         Ok(profiles) if config.profile.is_some() && profiles.get_profile(name).is_none() => {
-            Err(format!("~/.aws/config and ~/.aws/credentials have no profile '{name}'"))
+            Err(format!(
+                "~/.aws/config and ~/.aws/credentials have no profile '{name}'; for none, give --profile none"
+            ))
         }
-        Err(why) if has_other_keys => {
+        Err(why)
+            if has_other_keys
+                && environment::endpoint(config, &ProfileSet::default())?.is_some() =>
+        {
             tracing::warn!("the profile's settings are left out: {why}");
             Ok(ProfileSet::default())
         }
@@ -87,11 +92,8 @@ pub(super) async fn build_sdk_client(
     let profiles = profiles.map_err(|why| (ErrorKind::Credentials, why))?;
     let region = environment::region(config, &profiles).map_err(invalid)?;
     let region = Region::new(region.unwrap_or_else(|| REGION_DEFAULT.to_owned()));
-    let endpoint = match &config.endpoint {
-        Some(endpoint) => Some(endpoint.clone()),
-        None => environment::endpoint_of_variables().map_err(invalid)?,
-    };
-    let endpoint = endpoint.or_else(|| profiles.get("endpoint_url").map(str::to_owned));
+    let endpoint = environment::endpoint(config, &profiles).map_err(invalid)?;
+    environment::check_user_agent().map_err(invalid)?;
     let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
     let (tls, bundle) = match load_trusted_certificates(&profiles).await {
         Err(_) if plain => Default::default(),

@@ -102,17 +102,38 @@ pub(super) fn region(
     Ok((!region.is_empty()).then(|| region.to_owned()))
 }
 
-/// Returns the endpoint in the variables. The SDK would skip a bad one, and turn to AWS.
-pub(super) fn endpoint_of_variables() -> Result<Option<String>, String> {
-    for name in ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"] {
-        let Some(url) = variable(name, fits_in_header)? else { continue };
-        let uri = url.parse::<hyper::Uri>().ok();
-        return match uri.as_ref().and_then(hyper::Uri::scheme_str) {
-            Some("http" | "https") => Ok(Some(url)),
-            _ => Err(format!("{name} is no URL: write http://HOST:PORT or https://HOST")),
-        };
+/// Returns the endpoint that the settings name. The SDK would skip a bad one, and turn to AWS.
+pub(super) fn endpoint(
+    config: &BucketConfig,
+    profiles: &ProfileSet,
+) -> Result<Option<String>, String> {
+    let as_url = |name: &str, url: String| match url
+        .parse::<hyper::Uri>()
+        .ok()
+        .as_ref()
+        .and_then(hyper::Uri::scheme_str)
+    {
+        Some("http" | "https") => Ok(url),
+        _ => Err(format!("{name} is no URL: write http://HOST:PORT or https://HOST")),
+    };
+    if config.endpoint.is_some() {
+        return Ok(config.endpoint.clone());
     }
-    Ok(None)
+    for name in ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"] {
+        if let Some(url) = variable(name, fits_in_header)? {
+            return as_url(name, url).map(Some);
+        }
+    }
+    let url = profiles.get("endpoint_url").map(str::to_owned);
+    url.map(|url| as_url("the profile's endpoint_url", url)).transpose()
+}
+
+/// Checks the variable that the SDK puts into its `User-Agent`, with any white space.
+pub(super) fn check_user_agent() -> Result<(), String> {
+    match std::env::var("AWS_EXECUTION_ENV").is_ok_and(|value| !value.chars().all(is_text)) {
+        true => Err("AWS_EXECUTION_ENV has a line break or another control character".to_owned()),
+        false => Ok(()),
+    }
 }
 
 /// Whether the profile's `addressing_style` is `path`. `None`: it has none, or `auto`. The SDK

@@ -21,6 +21,9 @@ use crate::transport::{Location, SharedLocation, classify::region_in_refusal};
 /// The error codes of CoreWeave, Alibaba and Tencent for a request in path style.
 const PATH_STYLE_REFUSALS: [&str; 3] =
     [">PathStyleRequestNotAllowed<", ">SecondLevelDomainForbidden<", ">PathStyleDomainForbidden<"];
+/// The other style would only hide these errors.
+const KEY_REFUSALS: [&str; 3] =
+    [">InvalidAccessKeyId<", ">SignatureDoesNotMatch<", ">ExpiredToken<"];
 
 #[derive(Clone, Debug)]
 pub(super) struct Locator {
@@ -46,9 +49,10 @@ impl Locator {
             return true;
         }
         let body = String::from_utf8_lossy(reply.and_then(|r| r.body().bytes()).unwrap_or(&[]));
-        let path_style = if PATH_STYLE_REFUSALS.iter().any(|code| body.contains(code)) {
+        let has_code = |codes: &[&str]| codes.iter().any(|code| body.contains(code));
+        let path_style = if has_code(&PATH_STYLE_REFUSALS) {
             false
-        } else if self.is_style_a_guess && !location.is_confirmed {
+        } else if self.is_style_a_guess && !location.is_confirmed && !has_code(&KEY_REFUSALS) {
             location.path_style == Some(false)
         } else {
             return false;
@@ -66,8 +70,9 @@ impl ResolveEndpoint for Locator {
         let params = Params::builder()
             .set_bucket(params.bucket().map(str::to_owned))
             .set_endpoint(params.endpoint().map(|url| url.trim().to_owned()))
-            .set_use_fips(params.use_fips())
-            .set_use_dual_stack(params.use_dual_stack())
+            // These choose among the hosts of AWS.
+            .set_use_fips(params.use_fips().filter(|_| params.endpoint().is_none()))
+            .set_use_dual_stack(params.use_dual_stack().filter(|_| params.endpoint().is_none()))
             .set_region(location.region.clone())
             .force_path_style(path_style)
             .build();
