@@ -74,6 +74,11 @@ fn a_write_into_a_block_of_a_damaged_object_fails_and_does_not_hang() {
 }
 
 #[test]
+fn a_core_that_has_a_truncate_reads_with_no_older_layout() {
+    assert_eq!(one_core(0).read_beside_a_truncate(), ReplyStatus::StaleLayout);
+}
+
+#[test]
 fn a_core_that_is_too_busy_for_clients_answers_servers() {
     let statuses = one_core(0).ping_behind_waiting_reads(9_000);
     assert_eq!(statuses, [ReplyStatus::Busy, ReplyStatus::Ok]);

@@ -199,6 +199,15 @@ impl<B: Buffer> Core<B> {
         }
     }
 
+    /// The store may have a truncate whose layout isn't cached yet, or that came while the read
+    /// waited. With an older layout, the object's bytes would show where dirty blocks were (R262).
+    fn may_read_with_layout(&self, range_request: &BlockRangeRequest) -> bool {
+        let BlockRangeRequest { inode, chunk, ref file_layout, .. } = *range_request;
+        let scope = self.store.file_scope_of_chunk(inode, chunk);
+        self.is_layout_current(inode, file_layout)
+            && self.store.layout_version_and_is_durable(scope).0 <= file_layout.version
+    }
+
     /// Looks up in the store where each block of the block range read `id` is, and starts the
     /// device reads and S3 fetches for these blocks. Returns `false` if no buffer for the result is
     /// free; the caller must then try again later.
@@ -206,7 +215,7 @@ impl<B: Buffer> Core<B> {
         let Some(a) = self.block_range_reads.get(&id) else { return true };
         let (range_request, requester) = (a.request.clone(), a.requester);
         let current = range_request.as_of_sealed_generation.is_none() && !range_request.is_for_peer;
-        if current && !self.is_layout_current(range_request.inode, &range_request.file_layout) {
+        if current && !self.may_read_with_layout(&range_request) {
             self.fail_block_range_read(id, RequestRefusal::from_status(ReplyStatus::StaleLayout));
             return true;
         }

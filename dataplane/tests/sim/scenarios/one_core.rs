@@ -100,6 +100,28 @@ impl World {
         statuses
     }
 
+    /// Reads a dirty block with the layout from before a truncate, which the store has and the
+    /// cache of layouts hasn't yet. Returns the read's status.
+    pub fn read_beside_a_truncate(&mut self) -> ReplyStatus {
+        self.calm = true;
+        let views = [self.files.all[0].view.clone()];
+        self.present_all(&views);
+        self.write_at_start(&views[0], &[7; 8192], 0);
+        self.take_replies();
+        let mut truncated = views[0].clone();
+        truncated.layout.version.0 += 1;
+        truncated.layout.truncates.push(PendingTruncate {
+            last_truncated_write_generation: truncated.generation,
+            new_size_bytes: 55,
+        });
+        truncated.layout.backing_object.as_mut().expect("an object").truncated_to_bytes = 55;
+        truncated.generation = truncated.generation.next();
+        self.send_grant(NODE, &truncated, SESSION, self.map.version, Purpose::Collected);
+        self.read_at_start(&views[0], 8192);
+        let replies = self.take_replies();
+        replies.iter().find(|(reply, _)| reply.opcode == Opcode::Read).expect("a reply").0.status
+    }
+
     /// Sends `count` reads that wait for S3, and completes nothing (R180). Then a client and a
     /// metadata server each send a ping. Returns the statuses of the two replies.
     pub fn ping_behind_waiting_reads(&mut self, count: usize) -> [ReplyStatus; 2] {
