@@ -157,13 +157,21 @@ impl Tree {
         self.0.retain(|_, node| node.links > 0);
     }
 
+    /// The first free name for a file that has lost `at` to another tool.
+    fn conflict_place(&self, at: &Place, file: InodeId) -> Place {
+        let first = format!("{}.conflict-{:x}", at.1, file.0);
+        let names = [first.clone()].into_iter().chain((1..).map(|n| format!("{first}-{n}")));
+        let mut places = names.map(|name| (at.0, name));
+        places.find(|place| self.find(place).is_err()).expect("the names never end")
+    }
+
     /// Carries out a call that has succeeded. `new`: the inode that it makes.
     pub(super) fn apply(&mut self, call: &Call, new: InodeId) {
         match call {
             Call::Make(at, kind, bytes) => {
                 let (mut at, kind, bytes) = (at.clone(), *kind, bytes.clone().unwrap_or_default());
                 if self.find(&at).is_ok() {
-                    at.1 += &format!(".conflict-{:x}", new.0);
+                    at = self.conflict_place(&at, new);
                 }
                 let (links, names, stamps) = Default::default();
                 let node =
@@ -210,7 +218,7 @@ impl Tree {
         let from = self.names().find(|(at, inode)| at.0 == dir && *inode == attr.inode);
         let Some((from, inode)) = from else { return };
         if self.find(&to).is_ok_and(|old| Some((old, self.0[&old].lineage)) != queued.replaced) {
-            to.1 += &format!(".conflict-{:x}", inode.0);
+            to = self.conflict_place(&to, inode);
         }
         self.edit(dir, |node| node.stamps = *subject);
         self.edit(to.0, |node| node.stamps = queued.new_dir_stamps);
