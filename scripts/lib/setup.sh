@@ -99,6 +99,8 @@ need_venv() {
   "$py" -c 'import ensurepip' 2>/dev/null || need_debian no-such-program:python3-venv
   mkdir -p "$ebb_tools"
   "$py" -m venv "$ebb_tools/venv"
+  # Bash remembers where it has found python3, and would go on using that one.
+  hash -r
 }
 
 # need_python PACKAGE …   installs Python packages into that environment
