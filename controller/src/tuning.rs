@@ -3,8 +3,9 @@
 
 use crate::error::ControllerError as Error;
 use ebb_dataplane_protocol::PgCount;
-use ebb_dataplane_protocol::disk::default_index_bytes;
+use ebb_dataplane_protocol::disk::{TransferMemory, default_index_bytes};
 use ebb_dataplane_protocol::io::IoSetting;
+use ebb_metaplane_protocol::prefetch::{PREFETCH_FACTOR_DEFAULT, is_default_prefetch_factor};
 use ebb_metaplane_protocol::zones::{ZONE_NAME_RULE, is_valid_zone_name};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -13,11 +14,25 @@ use std::path::{Path, PathBuf};
 /// Minimum storage in bytes for each core of a RAM-backed data node. A small node gets fewer cores,
 /// so that each core has this much.
 const MEMORY_NODE_CORE_CAPACITY_BYTES_MIN: u64 = 64 << 20;
-/// A data node's two budgets for the request bodies of uploads. The second one is the default of
-/// its `extra_upload_bytes`.
-const NODE_UPLOAD_BUDGETS_BYTES: [u64; 2] = [64 << 20, 54 << 20];
-/// A node raises each of these budgets until each core has this much of it.
-const CORE_UPLOAD_BYTES_MIN: u64 = 18 << 20;
+/// The default of a data node's `extra_upload_bytes`. Each core gets at least 18 MiB of them.
+const NODE_EXTRA_UPLOAD_BYTES: u64 = 54 << 20;
+const CORE_EXTRA_UPLOAD_BYTES_MIN: u64 = 18 << 20;
+/// Bytes that each core reserves for the bodies of small PUTs.
+const CORE_SMALL_PUT_BYTES: u64 = 2 << 20;
+/// By default, a node gets a core for this many processors. The others run its S3 client, the
+/// metadata servers and the programs.
+const PROCESSORS_PER_CORE: u64 = 4;
+/// Such a core needs this many bytes of the machine's memory, and as many of the node's storage.
+const BYTES_PER_DEFAULT_CORE: u64 = 2 << 30;
+/// With more cores, the 64 placement groups would be spread too unevenly.
+const DEFAULT_CORES_MAX: u64 = 16;
+
+/// Returns the number of cores for each of `nodes` data nodes that share a machine.
+fn default_core_count(processors: u64, memory_bytes: u64, nodes: u32, node_bytes: u64) -> u16 {
+    let of_machine = (processors / PROCESSORS_PER_CORE).min(memory_bytes / BYTES_PER_DEFAULT_CORE);
+    let of_node = (of_machine / u64::from(nodes.max(1))).min(node_bytes / BYTES_PER_DEFAULT_CORE);
+    of_node.clamp(1, DEFAULT_CORES_MAX) as u16
+}
 
 /// The settings that `ebb up --config` reads from a TOML file. A key that the file leaves out has
 /// its default.
@@ -32,7 +47,7 @@ pub struct ClusterTuning {
     /// Writes are refused while fewer copies than this are in sync.
     pub min_in_sync: u8,
     /// Number of cores of each data node. A core is one thread, with its own port and device file.
-    /// Fixed when the cluster is created.
+    /// Fixed when the cluster is created. 0: [`Self::choose_core_count`] chooses it then.
     pub cores_per_node: u16,
     /// Whether data nodes use io_uring or threads for their I/O.
     pub io: IoSetting,
@@ -65,6 +80,10 @@ pub struct ClusterTuning {
     pub meta_voters: u8,
     /// If true, `stat` and reads use the size and time from S3's listing, and send no HEAD request.
     pub listing_is_enough: bool,
+    /// The bytes and files that are prefetched but unread may be this many times those that were
+    /// read from S3 in the last minutes. 0: no file is prefetched.
+    #[serde(skip_serializing_if = "is_default_prefetch_factor")]
+    pub prefetch_factor: u8,
     /// Above this many inodes, a metadata shard evicts those of clean, unused files. 0: as many as
     /// the disk allows.
     pub inodes_max: u64,
@@ -101,7 +120,7 @@ impl Default for ClusterTuning {
             flush_after_ms: 5_000,
             flush_after_max_ms: 600_000,
             min_in_sync: 1,
-            cores_per_node: 1,
+            cores_per_node: 0,
             io: IoSetting::Auto,
             pg_count: PgCount::DEFAULT_POOL_SIZE,
             arena_bytes: 128 << 20,
@@ -115,6 +134,7 @@ impl Default for ClusterTuning {
             meta_shards: 1,
             meta_voters: 0,
             listing_is_enough: false,
+            prefetch_factor: PREFETCH_FACTOR_DEFAULT,
             inodes_max: 0,
             outside_ms: 4_000,
             outside_lists_per_s: 10,
@@ -151,23 +171,41 @@ impl ClusterTuning {
         Ok(tuning)
     }
 
+    /// Sets `cores_per_node` for a new cluster of `nodes` data nodes, unless it is set.
+    /// `memory_bytes` is the memory that this process may use.
+    pub fn choose_core_count(&mut self, memory_bytes: u64, nodes: u32, node_bytes: u64) {
+        let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
+        if self.cores_per_node == 0 {
+            self.cores_per_node = match self.nodes_elsewhere {
+                true => 1,
+                false => default_core_count(processors, memory_bytes, nodes, node_bytes),
+            };
+        }
+    }
+
+    /// Returns the number of cores of each data node that isn't RAM-backed.
+    pub fn node_core_count(&self) -> u16 {
+        self.cores_per_node.max(1)
+    }
+
     /// Returns the number of cores for the RAM-backed data node. It gets as many cores as other
     /// data nodes, but at most one per 64 MiB of `memory_bytes`.
     pub fn memory_node_core_count(&self) -> u16 {
         (self.memory_bytes / MEMORY_NODE_CORE_CAPACITY_BYTES_MIN)
-            .clamp(1, self.cores_per_node.into()) as u16
+            .clamp(1, self.node_core_count().into()) as u16
     }
 
     /// Returns the maximum memory that one data node with this capacity may use, in bytes.
     pub fn node_memory_bytes_max(&self, capacity_bytes: u64) -> u64 {
-        let buffers = u64::from(self.cores_per_node) * self.arena_bytes;
+        let cores = u64::from(self.node_core_count());
         let index = match self.index_bytes {
             0 => default_index_bytes(capacity_bytes, machine_memory_bytes()),
             set => set,
         };
-        let least = u64::from(self.cores_per_node) * CORE_UPLOAD_BYTES_MIN;
-        let uploads: u64 = NODE_UPLOAD_BUDGETS_BYTES.iter().map(|bytes| least.max(*bytes)).sum();
-        buffers + index + self.dram_bytes + uploads
+        let transfers = TransferMemory::of_core(machine_memory_bytes(), self.node_core_count());
+        let of_core = self.arena_bytes + transfers.total_bytes() + CORE_SMALL_PUT_BYTES;
+        let extra_uploads = NODE_EXTRA_UPLOAD_BYTES.max(cores * CORE_EXTRA_UPLOAD_BYTES_MIN);
+        cores * of_core + index + self.dram_bytes + extra_uploads
     }
 
     /// Returns the S3 gateway's listen address, from `self.gateway`; `None` if the gateway is
@@ -195,7 +233,7 @@ impl ClusterTuning {
         within("usage_scan_ms", self.usage_scan_ms, 100, 3_600_000)?;
         within("outside_ms", self.outside_ms, 1_000, 365 * 24 * 3_600_000)?;
         within("outside_lists_per_s", self.outside_lists_per_s.into(), 1, 100)?;
-        within("cores_per_node", self.cores_per_node.into(), 1, 256)?;
+        within("cores_per_node", self.cores_per_node.into(), 0, 256)?;
         within("arena_bytes", self.arena_bytes, 48 << 20, memory)?;
         within("pg_count", self.pg_count.into(), 1, PgCount::DEFAULT_POOL_SIZE_MAX.into())?;
         if self.index_bytes > 0 {
@@ -248,13 +286,27 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_of_a_node_counts_both_budgets_of_uploads_for_each_core() {
+    fn the_memory_of_a_node_counts_the_transfers_of_each_core() {
         let usual = ClusterTuning { index_bytes: 16 << 20, ..ClusterTuning::default() };
-        for (cores_per_node, upload_mib) in [(1, 64 + 54), (16, 2 * 16 * 18)] {
+        for (cores_per_node, extra_upload_mib) in [(1, 54), (16, 16 * 18)] {
             let tuning = ClusterTuning { cores_per_node, ..usual.clone() };
-            let configured_mib = u64::from(cores_per_node) * 128 + 16 + 32;
-            assert_eq!(tuning.node_memory_bytes_max(1 << 30) >> 20, configured_mib + upload_mib);
+            let transfers = TransferMemory::of_core(machine_memory_bytes(), cores_per_node);
+            let configured_mib = u64::from(cores_per_node) * (128 + 2) + 16 + 32 + extra_upload_mib;
+            let expected =
+                (configured_mib << 20) + u64::from(cores_per_node) * transfers.total_bytes();
+            assert_eq!(tuning.node_memory_bytes_max(1 << 30), expected);
         }
+    }
+
+    #[test]
+    fn a_node_gets_a_core_for_four_processors_if_memory_and_storage_allow() {
+        const GIB: u64 = 1 << 30;
+        assert_eq!(default_core_count(2, 24 * GIB, 1, 100 * GIB), 1);
+        assert_eq!(default_core_count(32, 128 * GIB, 1, 100 * GIB), 8);
+        assert_eq!(default_core_count(32, 128 * GIB, 4, 100 * GIB), 2);
+        assert_eq!(default_core_count(32, 8 * GIB, 1, 100 * GIB), 4);
+        assert_eq!(default_core_count(32, 128 * GIB, 0, 5 * GIB), 2);
+        assert_eq!(default_core_count(192, 2048 * GIB, 1, 4096 * GIB), 16);
     }
 
     #[test]
@@ -265,7 +317,7 @@ mod tests {
         for (text, said) in [
             ("flush_after = 1", "flush_after"),
             ("meta_voters = 2", "meta_voters = 2"),
-            ("cores_per_node = 0", "1 to 256"),
+            ("cores_per_node = 257", "0 to 256"),
             ("io = \"epoll\"", "`auto`, `io_uring`, `threads`"),
             ("pg_count = 0", "1 to 4096"),
             ("pg_count = 4097", "1 to 4096"),

@@ -4,7 +4,7 @@ pub use crate::core::{SCRUB_BYTES_PER_S, SCRUB_PAUSE_BETWEEN_PASSES_S};
 use crate::device_files::device_file_path;
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_dataplane_protocol::disk::{default_index_bytes, disk_bytes_to_keep_free};
+use ebb_dataplane_protocol::disk::{TransferMemory, default_index_bytes, disk_bytes_to_keep_free};
 use ebb_dataplane_protocol::io::IoSetting;
 use ebb_metaplane_protocol::zones::{ZONE_NAME_RULE, is_valid_zone_name};
 use serde::{Deserialize, Serialize};
@@ -20,11 +20,7 @@ pub const STORE_INDEX_MEMORY_BYTES_MIN: u64 = 16 << 20;
 /// spare buffers.
 pub const IO_BUFFER_ARENA_BYTES_MIN: u64 = 48 << 20;
 
-/// Bytes of memory for the bodies of uploads to S3, divided among all cores of a node.
-pub(crate) const UPLOAD_MEMORY_BYTES: u64 = 48 << 20;
-/// Each core (serving thread) gets at least this many bytes for the bodies of S3 uploads, and at
-/// least as many for its block index. A node divides both budgets, `UPLOAD_MEMORY_BYTES` and
-/// `index_bytes`, among its cores.
+/// Each core gets at least this many bytes of the node's `index_bytes`.
 pub(crate) const PER_CORE_MEMORY_BUDGET_BYTES_MIN: u64 = 16 << 20;
 /// Bytes of memory that a busy node needs on top of its configured budgets: for the program,
 /// connections and replies of S3.
@@ -318,10 +314,10 @@ impl NodeConfig {
     /// most `limit` bytes of memory. Fails if even the smallest budgets don't fit.
     pub fn shrink_to_memory_limit(&mut self, limit: u64) -> Result<(), ConfigError> {
         let cores = u64::from(self.cores.max(1));
-        let uploads = UPLOAD_MEMORY_BYTES.max(cores * PER_CORE_MEMORY_BUDGET_BYTES_MIN)
-            + cores * crate::core::SMALL_PUT_RESERVED_MEMORY_BYTES;
+        let transfers = TransferMemory::of_core(limit, self.cores).total_bytes()
+            + crate::core::SMALL_PUT_RESERVED_MEMORY_BYTES;
         let extra_uploads_min = cores * crate::core::UPLOAD_BYTES_PER_BUCKET_MIN;
-        let fixed = PROCESS_MEMORY_OVERHEAD_BYTES + uploads + extra_uploads_min;
+        let fixed = PROCESS_MEMORY_OVERHEAD_BYTES + cores * transfers + extra_uploads_min;
         let least = fixed + cores * (IO_BUFFER_ARENA_BYTES_MIN + PER_CORE_MEMORY_BUDGET_BYTES_MIN);
         let spare_bytes = limit.checked_sub(least).ok_or(ConfigError::Memory { limit, least })?;
         let budgets = [
@@ -429,14 +425,12 @@ mod tests {
                 continue;
             }
             c.validate().expect("sensible");
-            let budgets = u64::from(cores) * c.arena_bytes
+            let transfers = TransferMemory::of_core(mib << 20, cores).total_bytes();
+            let budgets = u64::from(cores) * (c.arena_bytes + transfers)
                 + c.index_bytes
                 + c.dram_bytes
                 + c.extra_upload_bytes;
-            assert!(
-                budgets + UPLOAD_MEMORY_BYTES + PROCESS_MEMORY_OVERHEAD_BYTES <= mib << 20,
-                "{cores}, {mib}"
-            );
+            assert!(budgets + PROCESS_MEMORY_OVERHEAD_BYTES <= mib << 20, "{cores}, {mib}");
             assert!(mib < 1_024 || c == NodeConfig { cores, ..usual.clone() });
         }
     }

@@ -26,6 +26,9 @@ pub trait NodeEnvironment: Send + Sync + 'static {
 
     fn cluster_key(&self) -> ClusterKey;
 
+    /// Returns the bytes of RAM that the node's process may use.
+    fn memory_bytes(&self) -> u64;
+
     /// Returns what carries the requests to S3. `None`: HTTP, as the bucket's configuration says.
     fn s3_http_client(&self) -> Option<HttpClient>;
 

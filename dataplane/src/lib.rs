@@ -22,6 +22,7 @@ pub mod config;
 pub mod core;
 mod device_files;
 pub mod environment;
+mod first_reads;
 mod heartbeat;
 mod machine;
 mod mail;

@@ -103,6 +103,10 @@ impl NodeEnvironment for RealMachine {
         self.cluster_key.clone()
     }
 
+    fn memory_bytes(&self) -> u64 {
+        ebb_http::metrics::usable_memory_bytes()
+    }
+
     fn s3_http_client(&self) -> Option<HttpClient> {
         None
     }

@@ -11,11 +11,11 @@
 use crate::clock;
 use crate::config::{
     ConfigError, NodeConfig, PER_CORE_MEMORY_BUDGET_BYTES_MIN, RESERVED_CONNECTIONS_PER_CORE,
-    UPLOAD_MEMORY_BYTES,
 };
 use crate::core::{CoreHeartbeatReport, CoreLimits};
 use crate::device_files::{DeviceFileError, PreparedDeviceFile};
 use crate::environment::{BoxedFuture, NodeEnvironment};
+use crate::first_reads::FirstReadReports;
 use crate::heartbeat::{self, HeartbeatError, HeartbeatTask, NodeRegistrationRequest};
 use crate::mail::{CoreMailboxes, CoreMessage};
 use crate::metrics::NodeMetrics;
@@ -24,6 +24,7 @@ use crate::reactor_glue::{CoreError, CoreEventLoopParams, CoreIdentity};
 use crate::resolve;
 use ebb_bucket::{Bucket, BucketConfig};
 use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::disk::TransferMemory;
 use ebb_dataplane_protocol::io::{IoFallbacks, IoSetting};
 use ebb_dataplane_protocol::{CoreId, CoreRef, NodeId, StorageMedium};
 use ebb_http::metrics::MetricsServer;
@@ -181,6 +182,7 @@ pub async fn run_in<E: NodeEnvironment>(
     let (resolvers, resolve_queue) = resolve::new_dns_lookup_channel(files.len());
     let mailboxes: CoreMailboxes = Arc::new(OnceLock::new());
     let refresh = Arc::new(Notify::new());
+    let first_reads = Arc::<FirstReadReports>::default();
     let reports: Vec<Arc<Mutex<CoreHeartbeatReport>>> =
         files.iter().map(|_| Arc::default()).collect();
 
@@ -220,12 +222,13 @@ pub async fn run_in<E: NodeEnvironment>(
             reactor_config: ring_config(&config),
             io_fallbacks: IoFallbacks::default(),
             store: core_store,
-            limits: core_limits(&config),
+            limits: core_limits(&config, environment.memory_bytes()),
             client_conns_max: config.connections_max as usize,
             on_started,
             s3_request_sender,
             heartbeat_report: Arc::clone(report),
             heartbeat_trigger: Arc::clone(&refresh),
+            first_reads: Arc::clone(&first_reads),
             identity: CoreIdentity {
                 cluster_key: key.clone(),
                 cluster_id: cluster,
@@ -245,7 +248,7 @@ pub async fn run_in<E: NodeEnvironment>(
     }
     let _ = mailboxes.set(senders.clone());
     let bucket = Bucket::connect_through(bucket_config, environment.s3_http_client()).await;
-    let buckets = Arc::new(mover::NodeBuckets::new(bucket.clone(), meta.clone()));
+    let buckets = Arc::new(mover::NodeBuckets::new(bucket.clone(), meta.clone(), config.cores));
     let moving = mover::run_s3_requests(job_queue, Arc::clone(&buckets), Arc::clone(&mailboxes));
     let mover = tokio::spawn(moving);
     let resolver = tokio::spawn(resolve::run_dns_resolver(
@@ -256,6 +259,7 @@ pub async fn run_in<E: NodeEnvironment>(
     let probe = tokio::spawn(mover::probe_if_match_etag_form(bucket, node));
     let pinged = Arc::clone(&buckets);
     let pings = tokio::spawn(async move { pinged.first_pinger.run().await });
+    let reporter = tokio::spawn(first_reads.send_to_leaders(meta.clone(), node));
     let lease_until_ms = Arc::default();
     metrics_server.set_metrics_source(NodeMetrics {
         node,
@@ -316,6 +320,7 @@ pub async fn run_in<E: NodeEnvironment>(
     mover.abort();
     probe.abort();
     pings.abort();
+    reporter.abort();
     resolver.abort();
     outcome
 }
@@ -355,9 +360,11 @@ fn share_of_core(config: &NodeConfig, bytes: u64) -> u64 {
     (bytes / u64::from(config.cores)).max(PER_CORE_MEMORY_BUDGET_BYTES_MIN)
 }
 
-fn core_limits(config: &NodeConfig) -> CoreLimits {
+fn core_limits(config: &NodeConfig, memory_bytes: u64) -> CoreLimits {
+    let transfers = TransferMemory::of_core(memory_bytes, config.cores);
     CoreLimits {
-        upload_buffer_bytes_max: share_of_core(config, UPLOAD_MEMORY_BYTES),
+        upload_buffer_bytes_max: transfers.upload_bytes,
+        fetch_heap_bytes: transfers.fetch_bytes,
         extra_upload_bytes: (config.extra_upload_bytes / u64::from(config.cores))
             .max(crate::core::UPLOAD_BYTES_PER_BUCKET_MIN),
         dram_cache_bytes: config.dram_bytes / u64::from(config.cores),

@@ -5,6 +5,7 @@ use crate::seats::initial_voters;
 use ebb_bucket::BucketConfig;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, PgCount, ProtocolVersion, VersionRange};
+use ebb_metaplane_protocol::prefetch::is_default_prefetch_factor;
 use ebb_metaplane_protocol::shards::SHARDS_MAX;
 use ebb_metaplane_protocol::zones::{ZONE_NAME_RULE, is_valid_zone_name};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
@@ -131,6 +132,13 @@ pub struct MetaConfig {
     /// attributes. A directory can override this (R108).
     #[serde(default)]
     pub listing_is_enough: bool,
+    /// The bytes and files that are prefetched but unread may be this many times those that were
+    /// read from S3 in the last minutes. 0: no file is prefetched (R297).
+    #[serde(
+        default = "prefetch_factor_default",
+        skip_serializing_if = "is_default_prefetch_factor"
+    )]
+    pub prefetch_factor: u8,
     /// Maximum number of LISTs a second with which each metadata shard looks for other programs'
     /// changes of the files in use. One LIST compares 1,000 neighbouring keys (R189).
     #[serde(default = "outside_lists_per_s_default")]
@@ -269,6 +277,9 @@ fn min_in_sync_default() -> u8 {
 fn shard_count_default() -> u8 {
     1
 }
+fn prefetch_factor_default() -> u8 {
+    ebb_metaplane_protocol::prefetch::PREFETCH_FACTOR_DEFAULT
+}
 fn outside_lists_per_s_default() -> u32 {
     10
 }
@@ -315,6 +326,7 @@ impl MetaConfig {
             steal_bucket: false,
             trust_users: false,
             listing_is_enough: false,
+            prefetch_factor: prefetch_factor_default(),
             outside_lists_per_s: outside_lists_per_s_default(),
             leases_max: 0,
             inodes_max: 0,

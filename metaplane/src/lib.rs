@@ -42,6 +42,7 @@ mod metrics;
 mod nodes;
 mod numbering;
 mod peers;
+mod prefetch;
 mod retry;
 mod seats;
 mod server;

@@ -27,6 +27,7 @@ use crate::flush::Flusher;
 use crate::metrics::ServerMetrics;
 use crate::nodes::DataNodeManager;
 use crate::peers::ShardLeaderClients;
+use crate::prefetch::Prefetcher;
 use crate::server::RpcHandler;
 use crate::service::MetadataShardService;
 use crate::users::UserServices;
@@ -265,7 +266,8 @@ impl ProcessResources {
             Arc::clone(&bucket_manager),
             Arc::clone(&nodes),
         ));
-        let clients = ClientServices::new(&base, &bucket_manager, &flusher);
+        let prefetcher = Arc::new(Prefetcher::new(&base, &bucket_manager, &nodes));
+        let clients = ClientServices::new(&base, &bucket_manager, &flusher, &prefetcher);
         let users = UserServices::new(&base, &bucket_manager, &nodes, &clients);
         let cluster = ClusterServices::new(
             &base,
@@ -282,6 +284,7 @@ impl ProcessResources {
             bucket_manager,
             nodes,
             flusher,
+            prefetcher,
             clients,
             users,
             cluster,

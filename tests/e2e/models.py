@@ -55,23 +55,23 @@ def resident(file):
     return (sum(flag & 1 for flag in flags.raw) + evicted) / len(flags)
 
 
-def test_a_model_is_read_ahead_whole_and_then_its_next_shard():
+def test_a_model_is_read_ahead_whole_and_its_other_shards_reach_the_nodes():
     with cluster(s3="any") as c:
         shards = {f"m/model-{n}-of-3.safetensors": model(n) for n in (1, 2, 3)}
         files = shards | {"m/mapped": model(4)[10:] * 3, "m/table": model(5)[10:] * 3}
         for key, data in files.items():
             c.s3.put(key, data)
-        m, (first, second, _) = c.mount(), shards
+        m, first = c.mount(), min(shards)
         with open(m / first, "rb", 0) as file:
             file.read(8)
             wait_for("the whole shard in the kernel", lambda: resident(file) == 1)
             wait_for(
-                "the next one on the nodes",
-                lambda: fetched(c, shards)[second] >= len(shards[second]),
+                "the others on the nodes",
+                lambda: all(fetched(c, shards)[key] >= len(shards[key]) for key in shards),
             )
             check(HEADER[:8] + file.read() == shards[first], "its bytes")
         sent = fetched(c, shards)
-        check(sent == {key: len(shards[key]) for key in (first, second)}, f"S3 has sent {sent}")
+        check(sent == {key: len(shards[key]) for key in shards}, f"S3 has sent {sent}")
         scratch = linux.memfd_create("scratch")
         leaps = [(n * 29 % 70) * MIB + 5 for n in range(1, 13)]
         with open(m / "m/table", "rb", 0) as file:

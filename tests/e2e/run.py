@@ -88,6 +88,7 @@ MODULES = [
     "more_buckets_isolation",
     "more_buckets_faults",
     "transfers",
+    "prefetch",
     "kept",
     "through",
     "gateway",

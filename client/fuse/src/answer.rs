@@ -22,14 +22,7 @@ impl MountState {
             _ if a.kind == FileKind::Directory => {
                 self.fuse_nodes.node_id_for_lookup(a.inode, parent)
             }
-            _ => {
-                self.preloader.remember_next_model_file_to_prefetch(
-                    a,
-                    InodeId::from_st_ino(parent),
-                    name,
-                );
-                self.file_nodes.current_node(a)
-            }
+            _ => self.file_nodes.current_node(a),
         };
         self.record_attrs_sent_to_kernel(a);
         node

@@ -8,9 +8,6 @@
 //!
 //! If the kernel reads a block that the preload has not stored yet, the read and the preload share
 //! one fetch. So each block is fetched once.
-//!
-//! If the model is split into several files, the data nodes afterwards prefetch the next file from
-//! S3.
 
 use crate::connection::Connection;
 use crate::processes::read_thread_file;
@@ -18,7 +15,7 @@ use crate::shim::MountState;
 use crate::threads::PRELOAD_THREAD_PERMITS;
 use bytes::Bytes;
 use ebb_client::{
-    Attr, BufferReservation, FileHandle, FileSystem, InodeId, NoReadaheadReader, OpenFlags, Result,
+    Attr, BufferReservation, FileHandle, FileSystem, InodeId, NoReadaheadReader, Result,
     ScaledPermit, ScaledSemaphore,
 };
 use futures::future::{BoxFuture, FutureExt, Shared as SharedFuture, try_join_all};
@@ -47,10 +44,6 @@ const RANDOM_READS_TO_START_PRELOAD: u32 = 8;
 /// page. The kernel reads less if the program has declared random access, as databases do. So
 /// database files are not preloaded whole.
 const LARGE_RANDOM_READ_BYTES_MIN: u32 = 64 << 10;
-/// Maximum number of entries in `next_model_file_name_by_inode`. A large machine-learning model is
-/// often split into numbered files (`model-00001-of-00004…`). For each such file, that map
-/// remembers the name of the next one, for prefetching.
-const TRACKED_SPLIT_MODEL_FILES_MAX: usize = 4_096;
 
 /// A large file that is open for reading, and that the mount may preload whole into the kernel's
 /// page cache. The file's reads are tracked here to decide that.
@@ -72,9 +65,6 @@ struct PageCachePreloadCandidate {
 /// kernel's page cache.
 pub(crate) struct PageCachePreloader {
     candidates: Mutex<HashMap<InodeId, PageCachePreloadCandidate>>,
-    /// For each file of a model that is split into several files: the directory and the name of the
-    /// next file.
-    next_model_file_name_by_inode: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
     block_fetch_permits: Arc<ScaledSemaphore>,
     /// The total size of the files that are being preloaded now, in bytes.
     active_preload_bytes: AtomicU64,
@@ -151,30 +141,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl PageCachePreloader {
     pub(crate) fn new(fs: &FileSystem) -> Self {
-        let (candidates, next_model_file_name_by_inode, active_preload_bytes, in_flight_stores) =
-            Default::default();
+        let (candidates, active_preload_bytes, in_flight_stores) = Default::default();
         let block_fetch_permits = fs.new_scaled_semaphore(PRELOAD_BLOCKS_IN_FLIGHT_MAX);
-        Self {
-            candidates,
-            next_model_file_name_by_inode,
-            active_preload_bytes,
-            block_fetch_permits,
-            in_flight_stores,
-        }
-    }
-
-    /// If `name` looks like one file of a split model (`model-00001-of-00004…`), remembers the name
-    /// of the next file, for prefetching it later.
-    pub(crate) fn remember_next_model_file_to_prefetch(&self, a: &Attr, dir: InodeId, name: &[u8]) {
-        if let Some(next) =
-            (a.size >= PRELOADED_FILE_BYTES_MIN).then(|| next_split_model_file_name(name)).flatten()
-        {
-            let mut next_parts = lock(&self.next_model_file_name_by_inode);
-            if next_parts.len() >= TRACKED_SPLIT_MODEL_FILES_MAX {
-                next_parts.clear();
-            }
-            next_parts.insert(a.inode, (dir, next));
-        }
+        Self { candidates, active_preload_bytes, block_fetch_permits, in_flight_stores }
     }
 
     /// Records an open of a file, so that a large file can later be preloaded whole into the
@@ -339,29 +308,7 @@ impl MountState {
         self.runtime.spawn(async move {
             preload.fetch_blocks_in_order(&s).await;
             s.preloader.active_preload_bytes.fetch_sub(size, SeqCst);
-            let next = lock(&s.preloader.next_model_file_name_by_inode).get(&inode).cloned();
-            if let Some((dir, name)) = next.filter(|_| !preload.is_stopped.load(SeqCst))
-                && let Err(e) = s.prefetch_to_data_nodes(dir, &name).await
-            {
-                tracing::debug!(error = %e, "could not fetch a model's next shard");
-            }
         });
-    }
-
-    /// Makes the data nodes fetch the file `name` from S3 into their caches, unless a preload of
-    /// that file was already tried. The page cache can't be filled yet, because the kernel may not
-    /// know the file.
-    async fn prefetch_to_data_nodes(&self, dir: InodeId, name: &[u8]) -> Result<()> {
-        let inode = self.fs.lookup(dir, name).await?.inode;
-        if lock(&self.preloader.candidates)
-            .get(&inode)
-            .is_some_and(|large_file| large_file.was_page_cache_preload_tried)
-        {
-            return Ok(());
-        }
-        let file = self.fs.open(inode, OpenFlags::default()).await?.handle;
-        let fetched = async { self.fs.reader_without_readahead(file)?.prefetch().await }.await;
-        self.fs.release(file).await.and(fetched)
     }
 }
 
@@ -530,20 +477,6 @@ pub(crate) fn is_mmapped_by_thread(thread: u32, inode: InodeId) -> Option<bool> 
     Some(maps.lines().any(|line| line.split(' ').nth(4) == Some(&number)))
 }
 
-/// The name of a split model's next file, given a name such as `model-00001-of-00004.safetensors`.
-/// `None` for the last file, and for other names.
-fn next_split_model_file_name(name: &[u8]) -> Option<Vec<u8>> {
-    let (before, after) = str::from_utf8(name).ok()?.rsplit_once("-of-")?;
-    let stem = before.trim_end_matches(|c: char| c.is_ascii_digit());
-    let (digits, all) = (&before[stem.len()..], after.split(|c: char| !c.is_ascii_digit()).next()?);
-    let next = digits
-        .parse::<u64>()
-        .ok()?
-        .checked_add(1)
-        .filter(|next| all.parse().is_ok_and(|all| *next <= all))?;
-    Some(format!("{stem}{next:0width$}-of-{after}", width = digits.len()).into())
-}
-
 /// The memory that is available for the page cache, in bytes: the machine's `MemAvailable`, but at
 /// most the limit of this process's cgroup.
 fn available_memory_bytes() -> u64 {
@@ -559,23 +492,6 @@ fn available_memory_bytes() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_shard_is_followed_by_the_next_number() {
-        let next = |name: &str| {
-            next_split_model_file_name(name.as_bytes()).map(|n| String::from_utf8(n).expect("text"))
-        };
-        assert_eq!(
-            next("model-00009-of-00012.safetensors").as_deref(),
-            Some("model-00010-of-00012.safetensors")
-        );
-        assert_eq!(next("a-of-b-1-of-2.gguf").as_deref(), Some("a-of-b-2-of-2.gguf"));
-        for name in
-            ["model-00004-of-00004.bin", "model.safetensors", "-of-", "18446744073709551615-of-1"]
-        {
-            assert_eq!(next(name), None, "{name}");
-        }
-    }
 
     #[test]
     fn a_block_is_stored_without_the_ranges_that_the_kernel_reads() {

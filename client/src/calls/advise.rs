@@ -121,12 +121,6 @@ impl NoReadaheadReader {
                 .keys()
                 .any(|file| FileHandle(*file).is_for_writing())
     }
-
-    /// Returns when the nodes have fetched the whole file from S3.
-    pub async fn prefetch(&self) -> Result<()> {
-        let end = self.0.state().size();
-        prefetch_range_on_data_nodes(Arc::downgrade(&self.0), 0..end).await
-    }
 }
 
 fn spawn_prefetch(inode: &Arc<OpenInode>, range: Range<u64>) {

@@ -8,7 +8,7 @@
 //! The detector also tells the data nodes what to fetch from S3 next, further ahead than the window
 //! (PROTOCOL R215). That takes no memory in the client.
 //!
-//! Both distances grow with the client's buffer scale, but only for a fast reader (R279).
+//! Both distances grow for a fast reader; the window only up to the client's buffer scale (R279).
 //!
 //! [`crate::open::reader`] fetches the window in aligned blocks, and puts them into the inode's
 //! [`ReadaheadBlockCache`]. A block leaves when it was read completely, when a write overlaps it,
@@ -28,11 +28,12 @@ use std::time::{Duration, Instant};
 const READ_REORDER_TOLERANCE_BYTES: u64 = 4 << 20;
 /// Number of bytes that must be read sequentially before readahead starts.
 const READAHEAD_SEQUENTIAL_BYTES_MIN: u64 = 256 << 10;
-/// Maximum distance ahead of a sequential reader up to which the data nodes are told to fetch from
-/// S3. Each 8 MiB take one connection to S3.
-pub(super) const HINT_DISTANCE_BYTES_MAX: u64 = 64 << 20;
-/// Below that limit, the distance is this many times the bytes that were read in a row. So a reader
-/// that stops early wastes little.
+/// The data nodes are told to fetch from S3 as far ahead of a sequential reader as it has read in
+/// the last second, within these limits. Each 8 MiB take one connection to S3.
+pub(super) const HINT_DISTANCE_BYTES_MIN: u64 = 64 << 20;
+const HINT_DISTANCE_BYTES_MAX: u64 = 2 << 30;
+/// The distance is also at most this many times the bytes that were read in a row. So a reader that
+/// stops early wastes little.
 const HINT_DISTANCE_TO_READ_BYTES_RATIO: u64 = 8;
 /// [`RecentReads`] counts in two periods of this length, so it covers at most a second.
 const RECENT_READS_PERIOD: Duration = Duration::from_millis(500);
@@ -118,12 +119,12 @@ impl ReadPatternDetector {
     }
 
     /// Records a read of a file of `size` bytes. Returns the offsets for which the data nodes
-    /// should now get a readahead hint. `scale` multiplies their maximum distance.
+    /// should now get a readahead hint. `recent_bytes` is the count of [`RecentReads`].
     pub(crate) fn next_hint_offsets(
         &mut self,
         read: Range<u64>,
         size: u64,
-        scale: u64,
+        recent_bytes: u64,
     ) -> impl Iterator<Item = u64> + use<> {
         let limit = match self.pattern {
             ReadPattern::CallerReadsAhead { sequential_until: Some(end) } => end.min(size),
@@ -138,7 +139,8 @@ impl ReadPatternDetector {
         let Range { start, end } = self.read_in_a_row;
         let distance = (end - start).saturating_mul(HINT_DISTANCE_TO_READ_BYTES_RATIO);
         let from = self.hinted_until.max(end).next_multiple_of(SEQUENTIAL_GET_BYTES);
-        let to = (end + distance.min(HINT_DISTANCE_BYTES_MAX * scale)).min(limit);
+        let distance_max = recent_bytes.clamp(HINT_DISTANCE_BYTES_MIN, HINT_DISTANCE_BYTES_MAX);
+        let to = (end + distance.min(distance_max)).min(limit);
         self.hinted_until = self.hinted_until.max(to);
         (from..to).step_by(SEQUENTIAL_GET_BYTES as usize)
     }

@@ -170,7 +170,7 @@ impl OpenInode {
             let ahead =
                 detector.update_readahead_window(offset, end - offset, block, window * scale);
             let hint_flags = detector.read_hint_flags();
-            let hint_offsets = detector.next_hint_offsets(offset..end, state.size(), scale);
+            let hint_offsets = detector.next_hint_offsets(offset..end, state.size(), recent_bytes);
             drop(detector);
             hint_offsets.for_each(|at| self.spawn_readahead_hint(at));
             let parts = match ahead {

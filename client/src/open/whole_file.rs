@@ -11,7 +11,7 @@ use crate::local_cache::{
     CacheKey, ClaimOutcome, LocalCache, PART_BYTES, PARTS_IN_FLIGHT_MAX, WholeFile,
 };
 use crate::open::inode::OpenInode;
-use crate::open::readahead::HINT_DISTANCE_BYTES_MAX;
+use crate::open::readahead::HINT_DISTANCE_BYTES_MIN;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::header::{FLAG_SEQUENTIAL_READ, SEQUENTIAL_GET_BYTES};
 use futures::{StreamExt, stream};
@@ -151,7 +151,7 @@ impl OpenInode {
         let _memory = self.fs_state.cluster.buffer_memory.reserve(length).await;
         let outcome = cache.claim_range(key, part.clone(), part.clone()).await;
         let ClaimOutcome::ToDo(claim) = outcome else { return Ok(true) };
-        let ahead = part.start + HINT_DISTANCE_BYTES_MAX;
+        let ahead = part.start + HINT_DISTANCE_BYTES_MIN;
         if ahead < key.size && ahead.is_multiple_of(SEQUENTIAL_GET_BYTES) {
             self.spawn_readahead_hint(ahead);
         }

@@ -94,6 +94,11 @@ impl StoreKind {
         !self.is_s3()
     }
 
+    /// Whether the reply to a GET shows all that a HEAD does.
+    pub fn has_attributes_in_gets(self) -> bool {
+        self.is_s3()
+    }
+
     /// Whether a part can be the copy of a whole object of any size.
     pub fn copies_any_object_as_one_part(self) -> bool {
         self == Self::Google

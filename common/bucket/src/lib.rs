@@ -42,7 +42,8 @@ pub use aws_smithy_runtime_api::client::http::SharedHttpConnector as HttpClient;
 pub use checksums::Checksums;
 pub use client::{
     Bucket, CHECKSUMMED_PART_BYTES, GetBody, ObjectVersion, OpenGet, SHORT_LIVED_SIGNATURE_TTL,
-    SOCKET_BUFFER_BYTES_MIN, UNKNOWN_DIRECTORY_MODE, UploadBody, fits_in_batch_delete,
+    SOCKET_BUFFER_BYTES_MIN, UNKNOWN_DIRECTORY_MODE, UploadBody, VerifiedPiece,
+    fits_in_batch_delete,
 };
 pub use config::{
     BUCKET_URL_FORMS, BucketConfig, CREDENTIALS_DIR_VARIABLE, EtagForm, StaticCredentials,

@@ -254,6 +254,19 @@ pub struct ObjectInfo {
     pub metadata: Metadata,
 }
 
+/// The name in [`Metadata`] of an object's storage class in S3.
+pub(crate) const STORAGE_CLASS_HEADER: &str = ":x-amz-storage-class";
+/// S3's storage classes that can be read at once, but bill each byte that is read.
+const STORAGE_CLASSES_WITH_RETRIEVAL_FEE: [&str; 3] = ["STANDARD_IA", "ONEZONE_IA", "GLACIER_IR"];
+
+impl ObjectInfo {
+    /// Whether S3 bills the bytes of each read of this object, also within its region.
+    pub fn has_retrieval_fee(&self) -> bool {
+        let class = self.metadata.get(STORAGE_CLASS_HEADER);
+        class.is_some_and(|class| STORAGE_CLASSES_WITH_RETRIEVAL_FEE.contains(&class.as_str()))
+    }
+}
+
 /// The request for one page of a listing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ListRequest {

@@ -59,6 +59,8 @@ pub enum ProtocolChange {
     FolderWinsOverEmptyObject,
     /// The configuration of an added bucket may have a profile, and Requester Pays.
     BucketHasProfile,
+    /// Data nodes report first reads, and fetch for opens and for the prefetcher (R296, R297).
+    LeaderPrefetches,
 }
 
 impl ProtocolChange {
@@ -87,6 +89,7 @@ impl ProtocolChange {
             | Self::NewClusterHasSameTree
             | Self::AbandonAdoptsObjectAtKey
             | Self::BucketHasProfile
+            | Self::LeaderPrefetches
             | Self::FolderWinsOverEmptyObject => ProtocolVersion(3),
         }
     }

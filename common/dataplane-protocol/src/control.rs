@@ -156,6 +156,52 @@ pub enum ControlRequest {
         #[rkyv(with = Needs<2>)]
         last_removal: u64,
     },
+    /// Fetches the bytes of a range that the core neither has nor is fetching, for a read that may
+    /// come (R296, R297). They count as unread. Reply [`ControlReply::Fetched`].
+    Fetch {
+        /// A grant to read the file.
+        #[rkyv(with = Needs<3>)]
+        grant: SignedGrant,
+        /// A part of one stripe of the file.
+        #[rkyv(with = Needs<3>)]
+        range: ByteRange,
+        /// `false`: a client is opening the file. `true`: the fetch is a guess, so it gives way to
+        /// reads, and reports no error.
+        #[rkyv(with = Needs<3>)]
+        is_prefetch: bool,
+    },
+}
+
+/// What a reply of S3 says about an object, besides its bytes.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct ObjectHeaders {
+    /// The object's etag.
+    pub etag: String,
+    /// The size of the whole object, in bytes.
+    pub size: u64,
+    /// When the object was written, in seconds since 1970.
+    pub last_modified_s: u64,
+    /// The user metadata, and the headers that a HEAD keeps.
+    pub metadata: Vec<(String, String)>,
+}
+
+/// The result of a [`ControlRequest::Fetch`].
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum FetchOutcome {
+    /// The core has the range, or another request is fetching the rest.
+    Done {
+        /// The bytes that this request has fetched.
+        bytes: u64,
+        /// From this request's GET of the object's first bytes. `None` if there was none, or if the
+        /// store's GETs show less than its HEADs.
+        headers: Option<ObjectHeaders>,
+    },
+    /// The object was replaced or deleted.
+    Changed,
+    /// S3 refuses to read the object, or the object is archived.
+    Refused,
+    /// S3 doesn't answer or wants fewer requests, or the core couldn't fetch.
+    Failed,
 }
 
 /// Asks a data node to prepare one file for a flush to S3. The node closes the set of writes that
@@ -494,6 +540,8 @@ pub enum ControlReply {
     /// the count is incomplete, the second value is the chunk from which the caller should ask
     /// again.
     FileUsage(FileUsage, Option<ChunkIndex>),
+    /// Reply to `Fetch`.
+    Fetched(#[rkyv(with = Needs<3>)] FetchOutcome),
 }
 
 crate::reply_accessors! { ControlReply:
@@ -503,6 +551,7 @@ crate::reply_accessors! { ControlReply:
     into_windows -> Vec<DedupEntry> { Windows(entries) => entries }
     into_pg -> PgDirtyState { Pg(state) => state }
     into_usage_scan -> FileUsageScanPage { UsageScan(page) => page }
+    into_fetched -> FetchOutcome { Fetched(outcome) => outcome }
     into_stats -> CoreStats { Stats(stats) => stats }
     into_file_usage -> (FileUsage, Option<ChunkIndex>) { FileUsage(usage, next) => (usage, next) }
 }

@@ -12,8 +12,8 @@ use crate::auth::{
 };
 use crate::codec;
 use crate::control::{
-    ControlReply, ControlRequest, CoreStats, DedupEntry, FlushCommitNotification,
-    WriteGenerationSealRequest,
+    ControlReply, ControlRequest, CoreStats, DedupEntry, FetchOutcome, FlushCommitNotification,
+    ObjectHeaders, WriteGenerationSealRequest,
 };
 use crate::data::{DataRequestContext, WriteReply, decode_checksums, encode_checksums};
 use crate::grant::{
@@ -334,8 +334,12 @@ fn controls() -> Vec<Vec<u8>> {
         ControlRequest::ApplyLayouts(vec![signed.clone()]),
         ControlRequest::TakeWindows(PgId(1), PgEpoch(2), vec![entry]),
         ControlRequest::Warm(signed.clone(), range),
-        ControlRequest::Keep { grant: signed, range, last_removal: 7 },
+        ControlRequest::Keep { grant: signed.clone(), range, last_removal: 7 },
     ];
+    let fetch = ControlRequest::Fetch { grant: signed, range, is_prefetch: true };
+    let metadata = vec![("mode".into(), "33188".into())];
+    let headers = Some(ObjectHeaders { etag: "e".into(), size: 9, last_modified_s: 8, metadata });
+    let fetched = ControlReply::Fetched(FetchOutcome::Done { bytes: 9, headers });
     let stats = ControlReply::Stats(CoreStats::default());
     let core = CoreRef { node: NodeId(1), core: CoreId(0) };
     let map = ClusterMap {
@@ -373,6 +377,8 @@ fn controls() -> Vec<Vec<u8>> {
         codec::encode(&stats, ProtocolVersion::NEWEST),
         codec::encode(&map, ProtocolVersion::NEWEST),
         codec::encode(&shipped, ProtocolVersion::NEWEST),
+        codec::encode(&fetch, ProtocolVersion::NEWEST),
+        codec::encode(&fetched, ProtocolVersion::NEWEST),
     ]);
     all
 }

@@ -246,6 +246,16 @@ fn requests() -> Vec<Vec<u8>> {
         Request::Shard(crate::shards::ShardCall::SuspendFlushDelay(())),
         Request::Admin(AdminCall::Change(user_table::UserTableChange::RevokeToken("a".into()))),
         Request::Admin(AdminCall::Change(user_table::UserTableChange::RestoreToken("a".into()))),
+        Request::Node(NodeCall::FirstReads {
+            node: NodeId(1),
+            room_bytes_per_core: 1 << 30,
+            reads: vec![node::FirstRead {
+                inode: InodeId(2),
+                bytes: 9,
+                is_start: true,
+                was_prefetched: true,
+            }],
+        }),
     ]
     .iter()
     .map(|value| codec::encode(value, ProtocolVersion::NEWEST))

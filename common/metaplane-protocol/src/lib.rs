@@ -51,6 +51,7 @@ pub mod node;
 pub mod object;
 pub mod op;
 pub mod placement;
+pub mod prefetch;
 pub mod query;
 mod reply;
 pub mod retry;

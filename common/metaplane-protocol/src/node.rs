@@ -4,13 +4,13 @@
 use crate::admin::{ClusterStatus, NodeStatus};
 use crate::attr::UnixNanos;
 use ebb_dataplane_protocol::auth::{SessionListUpdate, SessionListVersion};
-use ebb_dataplane_protocol::codec::{Since, SinceEarly2};
+use ebb_dataplane_protocol::codec::{Needs, Since, SinceEarly2};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequestLists;
 use ebb_dataplane_protocol::stats::{BucketReach, S3Requests};
 use ebb_dataplane_protocol::{
-    BucketId, ClusterMap, ClusterMapUpdate, CoreId, CoreRef, MapVersion, NodeId, PgId, Program,
-    ProtocolVersion,
+    BucketId, ClusterMap, ClusterMapUpdate, CoreId, CoreRef, InodeId, MapVersion, NodeId, PgId,
+    Program, ProtocolVersion,
 };
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -113,6 +113,35 @@ pub enum NodeCall {
     /// Asks how to reach the added buckets, mostly because a key names one that the node doesn't
     /// know (R238). Reply `Buckets`.
     Buckets,
+    /// Tells a metadata shard which bytes from S3 clients have read for the first time (R297). The
+    /// node doesn't repeat a lost report. Reply `Noted`.
+    FirstReads {
+        /// The data node that reports.
+        #[rkyv(with = Needs<3>)]
+        node: NodeId,
+        /// How many unread bytes a core of the node can keep without evicting data that is in use.
+        #[rkyv(with = Needs<3>)]
+        room_bytes_per_core: u64,
+        /// At most [`FIRST_READS_PER_REPORT_MAX`] reads, all of files of one metadata shard.
+        #[rkyv(with = Needs<3>)]
+        reads: Vec<FirstRead>,
+    },
+}
+
+/// Maximum number of reads in a [`NodeCall::FirstReads`].
+pub const FIRST_READS_PER_REPORT_MAX: usize = 4_096;
+
+/// A client's first read of bytes from S3, in a file's first stripe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct FirstRead {
+    /// The file that was read.
+    pub inode: InodeId,
+    /// The size of the fetched pieces that the read has touched. A piece has at most 1 MiB.
+    pub bytes: u32,
+    /// Whether these bytes begin at the start of the file.
+    pub is_start: bool,
+    /// Whether the prefetcher has fetched them.
+    pub was_prefetched: bool,
 }
 
 /// Replies to data nodes.
@@ -155,6 +184,12 @@ pub enum NodeReply {
     },
     /// Answers `Buckets`: the id of each added bucket, and its configuration as JSON.
     Buckets(Vec<(BucketId, String)>),
+    /// Answers `FirstReads`. The leader has taken only the reads of its own metadata shard.
+    Noted {
+        /// The number of metadata shards.
+        #[rkyv(with = Needs<3>)]
+        shard_count: u8,
+    },
 }
 
 impl ClusterStatus {

@@ -215,6 +215,9 @@ pub fn shard_of_request(request: &Request, shard_count: u8) -> u8 {
             Query::Handles { shard, .. } => *shard % shard_count,
             Query::Map { .. } | Query::StatFs | Query::Rights(_) => 0,
         },
+        Request::Node(crate::NodeCall::FirstReads { reads, .. }) => {
+            reads.first().map_or(0, |read| shard_of_inode(read.inode, shard_count))
+        }
         Request::Session(_) | Request::Node(_) | Request::Admin(_) | Request::Shard(_) => 0,
     }
 }

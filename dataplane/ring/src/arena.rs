@@ -13,6 +13,7 @@ use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use crossbeam::queue::ArrayQueue;
 use nix::errno::Errno;
@@ -137,8 +138,33 @@ impl Arena {
 }
 
 enum BufOwner {
-    Arena { shared: Arc<SharedArena>, index: u32 },
-    Heap,
+    Arena {
+        shared: Arc<SharedArena>,
+        index: u32,
+    },
+    /// The buffer's length returns to the budget, if there is one.
+    Heap(Option<HeapBudget>),
+}
+
+/// A number of bytes that buffers may take from the heap. Clones share the same budget.
+#[derive(Clone, Debug)]
+pub struct HeapBudget(Arc<AtomicUsize>);
+
+impl HeapBudget {
+    /// Creates a budget of `bytes` bytes. It allocates nothing yet.
+    pub fn new(bytes: usize) -> Self {
+        Self(Arc::new(AtomicUsize::new(bytes)))
+    }
+
+    /// Allocates a buffer as [`Buf::unpooled`] does. Returns `None` if the buffers that are not yet
+    /// dropped leave no room for it.
+    pub fn alloc(&self, len: usize) -> Option<Buf> {
+        let len = len.max(1).checked_next_multiple_of(IO_BLOCK_BYTES)?;
+        self.0.try_update(Relaxed, Relaxed, |left| left.checked_sub(len)).ok()?;
+        let mut buf = Buf::unpooled(len);
+        buf.owner = BufOwner::Heap(Some(self.clone()));
+        Some(buf)
+    }
 }
 
 /// An exclusive, block-aligned buffer. Dereferences to all of its bytes.
@@ -164,14 +190,14 @@ impl Buf {
         // SAFETY: the layout has a size of at least one block.
         let raw = unsafe { alloc_zeroed(layout) };
         let Some(ptr) = NonNull::new(raw) else { handle_alloc_error(layout) };
-        Buf { ptr, len, owner: BufOwner::Heap }
+        Buf { ptr, len, owner: BufOwner::Heap(None) }
     }
 
     /// The size class, if the buffer belongs to an arena.
     pub fn size_class(&self) -> Option<BufferSizeClass> {
         match &self.owner {
             BufOwner::Arena { shared, index } => Some(shared.slots[*index as usize].size_class),
-            BufOwner::Heap => None,
+            BufOwner::Heap(_) => None,
         }
     }
 
@@ -180,7 +206,7 @@ impl Buf {
     pub fn pool(&self) -> Option<BufferPool> {
         match &self.owner {
             BufOwner::Arena { shared, index } => Some(shared.slots[*index as usize].pool),
-            BufOwner::Heap => None,
+            BufOwner::Heap(_) => None,
         }
     }
 
@@ -231,8 +257,13 @@ impl Drop for Buf {
                 // returned only once.
                 debug_assert!(back.is_ok());
             }
-            // SAFETY: allocated in `unpooled` with this very layout, freed once.
-            BufOwner::Heap => unsafe { dealloc(self.ptr.as_ptr(), heap_layout(self.len)) },
+            BufOwner::Heap(budget) => {
+                // SAFETY: allocated in `unpooled` with this very layout, freed once.
+                unsafe { dealloc(self.ptr.as_ptr(), heap_layout(self.len)) };
+                if let Some(budget) = budget {
+                    budget.0.fetch_add(self.len, Relaxed);
+                }
+            }
         }
     }
 }

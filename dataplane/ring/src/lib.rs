@@ -89,7 +89,7 @@ mod sys;
 mod wake;
 
 pub use accept::ListenerId;
-pub use arena::{Arena, Buf};
+pub use arena::{Arena, Buf, HeapBudget};
 pub use config::{Backend, ReactorConfig};
 pub use conn::ConnId;
 pub use disk::{Durability, FileId};

@@ -25,7 +25,6 @@ use std::sync::Arc;
 /// - The client has a valid signed access grant.
 /// - The client knows the file's current layout: its backing S3 object and pending truncates.
 pub(crate) struct ValidatedClientRequest {
-    pub(crate) request_context: DataRequestContext,
     pub(crate) routing: RequestRouting,
     pub(crate) file_layout: Arc<FileLayout>,
     /// The volume that the grant names.
@@ -96,12 +95,7 @@ impl<B: Buffer> Core<B> {
         } else if context.content_id != layout.content_id {
             return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
         }
-        Ok(ValidatedClientRequest {
-            request_context: context,
-            routing,
-            file_layout: layout,
-            volume,
-        })
+        Ok(ValidatedClientRequest { routing, file_layout: layout, volume })
     }
 
     fn validate_write_grant(

@@ -18,6 +18,11 @@ const FREE_SPACE_TARGET_BYTES_MAX: u64 = 256 << 20;
 /// The time between two checks of the free space, in ms.
 const SPACE_CHECK_INTERVAL_MS: u64 = 20;
 
+/// Returns the bytes that a core keeps free by evicting clean data in advance.
+pub(super) fn free_target_bytes(space: &StoreStats) -> u64 {
+    (space.capacity_bytes / CAPACITY_TO_FREE_TARGET_RATIO).min(FREE_SPACE_TARGET_BYTES_MAX)
+}
+
 impl<B: Buffer> Core<B> {
     /// Whether writes to the temporary files of jobs must wait, to leave the last 10 % of the space
     /// to other files (R90).
@@ -98,8 +103,7 @@ impl<B: Buffer> Core<B> {
         }
         self.space_reclaim.next_free_space_check_at_ms = self.now_ms + SPACE_CHECK_INTERVAL_MS;
         let s = self.store.stats();
-        let wanted =
-            (s.capacity_bytes / CAPACITY_TO_FREE_TARGET_RATIO).min(FREE_SPACE_TARGET_BYTES_MAX);
+        let wanted = free_target_bytes(&s);
         // Count `deferred_free_bytes` as free. These blocks are already freed, and become reusable
         // once running reads have ended and the journal has recorded the change.
         if s.clean_bytes > 0 && s.free_bytes + s.deferred_free_bytes < wanted {

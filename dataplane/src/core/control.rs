@@ -3,10 +3,12 @@
 //! A request that needs a newer cluster map is parked until that map arrives. Then it is answered
 //! at once, passed to `upload.rs`, or turned into steps, which `control_steps.rs` runs.
 
+use super::FetchPurpose;
 use super::control_steps::{ControlReplyKind, ControlRequestStep};
 use super::pending::{BLOCKED_REQUEST_TIMEOUT_MS, ReplyTo};
 use super::placement::RequestRefusal;
 use super::upload::PutObjectsTask;
+use super::warm::WarmKind;
 use super::{BUSY_RETRY_AFTER_MS, Buffer, Core, IoCommand, PeerInfo};
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, INODES_PER_REQUEST_MAX};
 use ebb_dataplane_protocol::{InodeId, MapVersion, PgEpoch, ReplyStatus, SignedGrant, codec};
@@ -99,9 +101,11 @@ impl<B: Buffer> Core<B> {
         if routing_version.is_some_and(|v| self.map_view.did_any_primary_term_begin_after(v)) {
             return self.refuse_for_stale_cluster_map(reply_to);
         }
-        let keep = match control {
-            ControlRequest::Keep { last_removal, .. } => Some(last_removal),
-            _ => None,
+        let warm_kind = match control {
+            ControlRequest::Keep { last_removal, .. } => WarmKind::Keep(last_removal),
+            ControlRequest::Fetch { is_prefetch: true, .. } => WarmKind::PREFETCH,
+            ControlRequest::Fetch { .. } => WarmKind::Fetch(FetchPurpose::Open),
+            _ => WarmKind::Warm,
         };
         match control {
             ControlRequest::Seal(_, items) => {
@@ -236,7 +240,9 @@ impl<B: Buffer> Core<B> {
                 let held = self.store.pg_dirty_state(pg);
                 self.send_control_reply(reply_to, &ControlReply::Pg(held));
             }
-            ControlRequest::Warm(grant, range) | ControlRequest::Keep { grant, range, .. } => {
+            ControlRequest::Warm(grant, range)
+            | ControlRequest::Keep { grant, range, .. }
+            | ControlRequest::Fetch { grant, range, .. } => {
                 let Some(grant) = self.verify_control_request_grant(&grant, None) else {
                     return self
                         .io
@@ -251,7 +257,7 @@ impl<B: Buffer> Core<B> {
                         self.run_control_request(
                             reply_to,
                             steps,
-                            ControlReplyKind::Warm(Box::new(grant), range, keep),
+                            ControlReplyKind::Warm(Box::new(grant), range, warm_kind),
                         );
                     }
                 }

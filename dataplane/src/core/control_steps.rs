@@ -101,7 +101,7 @@ pub(crate) enum ControlReplyKind {
     Sealed(Vec<WriteGenerationSealRequest>),
     Present(Box<FileAccessGrant>),
     /// The last field is the `last_removal` of a request that keeps the range.
-    Warm(Box<FileAccessGrant>, ebb_dataplane_protocol::ByteRange, Option<u64>),
+    Warm(Box<FileAccessGrant>, ebb_dataplane_protocol::ByteRange, super::warm::WarmKind),
 }
 
 #[derive(Debug)]
@@ -498,8 +498,8 @@ impl<B: Buffer> Core<B> {
                 self.grant_cache.insert_grant(&grant);
                 self.io.reply(task.reply_to, ReplyStatus::Ok, Vec::new());
             }
-            ControlReplyKind::Warm(grant, range, keep) => {
-                self.handle_cache_warm_request(task.reply_to, *grant, range, keep)
+            ControlReplyKind::Warm(grant, range, kind) => {
+                self.handle_cache_warm_request(task.reply_to, *grant, range, kind)
             }
         }
     }

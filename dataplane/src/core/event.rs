@@ -6,7 +6,7 @@
 
 use super::call::{PeerRpcCall, PeerRpcResult};
 use ebb_dataplane_protocol::auth::{CallerRole, CoreToCoreHello};
-use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
+use ebb_dataplane_protocol::control::{ObjectHeaders, PutPrecondition, S3UploadOutcome};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, Header, SessionId, UserId};
 use ebb_store::AlignedBuf;
 use std::ops::Range;
@@ -246,6 +246,8 @@ pub enum S3Operation<B> {
         get_end: u64,
         /// The GET that has delivered the bytes just before `range`, if it is still open.
         open_get: Option<OpenGetHandle>,
+        /// Why the core has begun the fetch.
+        purpose: FetchPurpose,
     },
     /// PUT a whole object.
     Put {
@@ -310,6 +312,8 @@ pub enum S3Completion<B> {
         result: Result<(), S3FetchError>,
         /// The GET, if it has further bytes.
         open_get: Option<OpenGetHandle>,
+        /// The object's headers, if the metadata leader has asked for these first bytes of it.
+        headers: Option<Box<ObjectHeaders>>,
     },
     /// The result of a PUT or of a part upload. The buffers of the uploaded body are free again.
     Stored {
@@ -319,4 +323,15 @@ pub enum S3Completion<B> {
         /// The outcome of the upload, as far as it is known.
         outcome: S3UploadOutcome,
     },
+}
+
+/// Why a core fetches bytes from S3.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FetchPurpose {
+    /// A read, an upload or `ebb warm` needs them, or they are read ahead.
+    Read,
+    /// A client is opening the file, and the metadata leader needs its attributes (R296).
+    Open,
+    /// The metadata leader expects a read (R297).
+    Prefetch,
 }

@@ -5,9 +5,7 @@
 //!
 //! A cache fill covers adjacent fetch units (256 KiB each) of one chunk of one version of the file,
 //! at most 1 MiB. A later miss in the same fetch units joins the running cache fill. When the bytes
-//! arrive, they answer all waiting requests. Then they are written to the device and journaled as
-//! clean. The bytes stay in memory until that journal record is durable, because the index doesn't
-//! show them before. Only a shortage of buffers releases them earlier.
+//! arrive, they answer all waiting requests. Then `fill_write.rs` writes them to the device.
 //!
 //! Adjacent cache fills may share one long GET (R214; `readahead.rs` decides that). They run one
 //! after the other, and each hands the open GET to the next. So a GET needs only one buffer at a
@@ -17,21 +15,22 @@
 //! object's valid bytes; the rest of the last block is zeros. If the bytes cannot be cached, they
 //! are only served.
 
+use super::first_read::FirstReads;
 use super::parts::CacheFiller;
-use super::pending::{BlockRangeReadId, CacheFillTaskId, DurabilityWaiter, PendingIo, WriteTaskId};
+use super::pending::{BlockRangeReadId, CacheFillTaskId, PendingIo, WriteTaskId};
 use super::placement::RequestRefusal;
 use super::readahead::{ReadPattern, ReadaheadState};
 use super::warm::CacheWarmTaskId;
 use super::{
-    Buffer, BufferPurpose, BufferWaiter, IoCommand, OpenGetHandle, S3FetchError, S3Operation,
-    S3Request,
+    Buffer, BufferPurpose, BufferWaiter, FetchPurpose, IoCommand, OpenGetHandle, S3FetchError,
+    S3Operation, S3Request,
 };
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
     CHUNK_BYTES, ChunkIndex, ContentId, FileLayout, InlineData, InodeId, ReplyStatus,
 };
-use ebb_store::{BLOCK_SIZE, CacheFillId, CacheFillOp, WriteError};
+use ebb_store::{BLOCK_SIZE, CacheFillId};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
@@ -77,7 +76,7 @@ pub(crate) enum CacheFillWaiter {
 }
 
 #[derive(Debug)]
-enum CacheFillState<B> {
+pub(super) enum CacheFillState<B> {
     /// The fetch waits for an earlier fetch of the same GET, for a free buffer, or for the bytes.
     Fetching,
     /// The fetched bytes are in memory, and are being written to the device and journaled.
@@ -98,14 +97,18 @@ pub(crate) struct CacheFillTask<B> {
     /// Number of bytes to fetch. It is less than the size of `blocks_in_chunk` if the S3 object
     /// ends in the last of these blocks, or a truncate cut it there. The rest of that block is
     /// filled with zeros.
-    bytes_to_fetch: u32,
+    pub(super) bytes_to_fetch: u32,
     waiters_with_block_ranges: Vec<(CacheFillWaiter, Range<u32>)>,
-    state: CacheFillState<B>,
+    pub(super) state: CacheFillState<B>,
     created_ms: u64,
-    id_in_store: Option<CacheFillId>,
-    device_writes_in_flight: usize,
-    /// Whether no request has waited for these blocks so far.
-    is_unrequested: bool,
+    pub(super) id_in_store: Option<CacheFillId>,
+    pub(super) device_writes_in_flight: usize,
+    /// Whether no request but `leader_fetch` has waited for these blocks so far.
+    pub(super) is_unrequested: bool,
+    /// Whether a client has asked for any of these blocks.
+    was_read: bool,
+    /// The metadata leader's `Fetch` that has begun this fill, if one has.
+    pub(super) leader_fetch: Option<(CacheWarmTaskId, FetchPurpose)>,
     /// The file offset at which this fetch's GET ends.
     get_end: u64,
     /// The fetch that reads the next bytes of the same GET.
@@ -133,8 +136,12 @@ pub(super) enum CacheFillWaiterUpdate<B> {
 }
 
 impl<B> CacheFillTask<B> {
+    pub(super) fn purpose(&self) -> FetchPurpose {
+        self.leader_fetch.map_or(FetchPurpose::Read, |(_, purpose)| purpose)
+    }
+
     /// Returns the range of the file that is fetched.
-    fn byte_range(&self) -> Range<u64> {
+    pub(super) fn byte_range(&self) -> Range<u64> {
         let start =
             self.key.1.start_offset() + u64::from(self.blocks_in_chunk.start) * BLOCK_SIZE as u64;
         start..start + u64::from(self.bytes_to_fetch)
@@ -175,8 +182,9 @@ pub(super) struct CacheFillTable<B> {
         HashMap<CacheFillKey, [Option<CacheFillTaskId>; S3_FETCH_UNITS_PER_CHUNK]>,
     /// The ids of the cache fills whose fetched blocks are on the device, but whose journal record
     /// is not durable yet. The oldest is first.
-    awaiting_journal: VecDeque<CacheFillTaskId>,
+    pub(super) awaiting_journal: VecDeque<CacheFillTaskId>,
     pub(super) readahead: ReadaheadState,
+    pub(super) first_reads: FirstReads,
     /// When the last fetch of an object's bytes has succeeded.
     last_fetch_ms: Option<u64>,
     last_queue_notice_ms: u64,
@@ -192,6 +200,7 @@ impl<B> CacheFillTable<B> {
             task_ids_by_s3_fetch_unit,
             awaiting_journal,
             readahead,
+            first_reads: FirstReads::default(),
             last_fetch_ms: None,
             last_queue_notice_ms: 0,
             oldest_success_created_ms: None,
@@ -337,6 +346,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         inode: InodeId,
         layout: &Arc<FileLayout>,
         range: Range<u64>,
+        leader_fetch: Option<(CacheWarmTaskId, FetchPurpose)>,
     ) {
         let (mut fill_ids, mut at) = (Vec::new(), range.start);
         while at < range.end {
@@ -355,6 +365,11 @@ impl<B: Buffer> CacheFiller<'_, B> {
         for fill_id in fill_ids.into_iter().rev() {
             if let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) {
                 (fill.get_end, fill.next_in_get) = (get_end, next.replace(fill_id));
+                fill.leader_fetch = leader_fetch;
+                if let Some(waiter) = leader_fetch.map(|(task, _)| CacheFillWaiter::Warm(task)) {
+                    fill.waiters_with_block_ranges.push((waiter, fill.blocks_in_chunk.clone()));
+                    self.waiter_updates.push((waiter, CacheFillWaiterUpdate::Waits));
+                }
             }
         }
         if let Some(first) = next {
@@ -411,6 +426,8 @@ impl<B: Buffer> CacheFiller<'_, B> {
             id_in_store: None,
             device_writes_in_flight: 0,
             is_unrequested: true,
+            was_read: false,
+            leader_fetch: None,
             get_end: key.1.start_offset() + u64::from(end_byte),
             next_in_get: None,
             open_get: None,
@@ -520,6 +537,11 @@ impl<B: Buffer> CacheFiller<'_, B> {
             buf,
             get_end: fill.get_end,
             open_get,
+            // A fetch for which a request waits is no guess any more.
+            purpose: match fill.purpose() {
+                FetchPurpose::Prefetch if !fill.is_unrequested => FetchPurpose::Open,
+                purpose => purpose,
+            },
         };
         let completion_token = self.io.register_pending_io(PendingIo::Fetch(fill_id));
         self.io.queued_commands.push(IoCommand::Job(S3Request { completion_token, operation }));
@@ -536,6 +558,11 @@ impl<B: Buffer> CacheFiller<'_, B> {
         self.waiter_updates.push((waiter, CacheFillWaiterUpdate::Waits));
         let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return };
         fill.is_unrequested = false;
+        let is_first_read = matches!(waiter, CacheFillWaiter::Assembly(_, true))
+            && !std::mem::replace(&mut fill.was_read, true);
+        if is_first_read {
+            self.cache_fills.first_reads.record_read_of_fill(fill);
+        }
         match fill.result_for_blocks(blocks.clone()) {
             Some(served) => self.waiter_updates.push((waiter, served)),
             None => fill.waiters_with_block_ranges.push((waiter, blocks)),
@@ -622,123 +649,6 @@ impl<B: Buffer> CacheFiller<'_, B> {
         }
     }
 
-    /// Writes the blocks that `fill_id` has fetched to the device, to cache them there. Does
-    /// nothing if the fetched bytes are not in memory.
-    pub(super) fn write_cache_fill_to_device(&mut self, fill_id: CacheFillTaskId) {
-        if !self.try_write_cache_fill(fill_id) {
-            self.buffer_waiters_with_start_ms.push_back((BufferWaiter::Fill(fill_id), self.now_ms));
-        }
-    }
-
-    /// Returns `false` if the blocks must wait for an eviction, or for space in the journal.
-    fn try_write_cache_fill(&mut self, fill_id: CacheFillTaskId) -> bool {
-        let Some(fill) = self.cache_fills.tasks.get(&fill_id) else { return true };
-        let CacheFillState::InMemory { buf, .. } = &fill.state else { return true };
-        let buf = Arc::clone(buf);
-        let (inode, chunk, content_id) = fill.key;
-        // Don't cache the fetched bytes if the file's clean content has a newer version (content
-        // id) by now, or if the file was deleted. The waiting requests are still served.
-        let current =
-            self.grant_cache.file_layout(inode).is_none_or(|v| v.content_id == content_id)
-                && self.store.newest_content_id_of_inode(inode) <= content_id;
-        if !current || self.recently_dropped_inodes.peek(&inode).is_some() {
-            self.end_cache_fill(fill_id);
-            return true;
-        }
-        let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return true };
-        let op = CacheFillOp {
-            inode,
-            chunk,
-            first_block_in_chunk: fill.blocks_in_chunk.start,
-            block_count: fill.blocks_in_chunk.len() as u32,
-            content_id,
-            last_block_valid_bytes: fill.bytes_to_fetch
-                - (fill.blocks_in_chunk.len() as u32 - 1) * BLOCK_SIZE as u32,
-        };
-        match self.store.begin_cache_fill(&op) {
-            Ok(plan) => {
-                fill.id_in_store = Some(plan.id);
-                fill.device_writes_in_flight = plan.device_writes.len();
-                for w in plan.device_writes {
-                    let token = self.io.register_pending_io(PendingIo::FillData(fill_id));
-                    let buf = Arc::clone(&buf);
-                    self.io.queued_commands.push(IoCommand::Write {
-                        token,
-                        offset: w.device_byte_offset,
-                        buf,
-                        range: w.buffer_byte_range,
-                    });
-                }
-                if self
-                    .cache_fills
-                    .tasks
-                    .get(&fill_id)
-                    .is_some_and(|f| f.device_writes_in_flight == 0)
-                {
-                    self.commit_cache_fill(fill_id);
-                }
-            }
-            Err(WriteError::NoSpace { needed, evictable }) => {
-                if evictable > 0 && self.space_reclaim.start_eviction(needed, self.store, self.io) {
-                    return false;
-                }
-                self.end_uncached_fill(fill_id);
-            }
-            Err(WriteError::Wait(_)) => return false,
-            Err(e) => {
-                tracing::debug!(%inode, %chunk, error = %e, "fill not cached");
-                self.end_uncached_fill(fill_id);
-            }
-        }
-        true
-    }
-
-    fn end_uncached_fill(&mut self, fill_id: CacheFillTaskId) {
-        self.cache_fills.readahead.pause(self.now_ms);
-        self.end_cache_fill(fill_id);
-    }
-
-    pub(crate) fn on_cache_fill_written(&mut self, fill_id: CacheFillTaskId) {
-        let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return };
-        fill.device_writes_in_flight -= 1;
-        if fill.device_writes_in_flight == 0 {
-            self.commit_cache_fill(fill_id);
-        }
-    }
-
-    fn commit_cache_fill(&mut self, fill_id: CacheFillTaskId) {
-        let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return };
-        let (Some(id_in_store), CacheFillState::InMemory { crcs, .. }) =
-            (fill.id_in_store.take(), &fill.state)
-        else {
-            return;
-        };
-        match self.store.commit_cache_fill(id_in_store, crcs) {
-            Ok(ticket) => {
-                self.cache_fills.awaiting_journal.push_back(fill_id);
-                self.io.wait_until_durable(ticket, DurabilityWaiter::Fill(fill_id));
-            }
-            Err(e) => {
-                tracing::debug!(error = %e, "fill not cached");
-                self.end_cache_fill(fill_id);
-            }
-        }
-    }
-
-    pub(crate) fn on_cache_fill_durable(&mut self, fill_id: CacheFillTaskId) {
-        // The journal record for the fetched blocks is durable, so the store's index now lists
-        // them. Remove this fetch from the queue of fetches that wait for the journal. It is near
-        // the front, because journal records become durable in order.
-        self.cache_fills.awaiting_journal.retain(|other| *other != fill_id);
-        if let Some(fill) = self.cache_fills.tasks.get(&fill_id)
-            && fill.is_unrequested
-            && fill.blocks_in_chunk.start == 0
-        {
-            self.store.mark_chunk_unread(fill.key.0, fill.key.1);
-        }
-        self.end_cache_fill(fill_id);
-    }
-
     /// Fails a cache fill, and the later ones of the same GET.
     fn fail_cache_fill(&mut self, fill_id: CacheFillTaskId, refusal: RequestRefusal) {
         let mut next = Some(fill_id);
@@ -756,7 +666,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         }
     }
 
-    fn end_cache_fill(&mut self, fill_id: CacheFillTaskId) {
+    pub(super) fn end_cache_fill(&mut self, fill_id: CacheFillTaskId) {
         let Some(fill) = self.cache_fills.tasks.remove(&fill_id) else { return };
         debug_assert!(fill.waiters_with_block_ranges.is_empty() && fill.next_in_get.is_none());
         if let Some(id_in_store) = fill.id_in_store {

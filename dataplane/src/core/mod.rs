@@ -31,10 +31,10 @@
 //!    `write.rs` replies.
 //!
 //! A read goes from `read.rs` or `read_many.rs` to `assembly.rs`, which takes blocks from
-//! `dram.rs`, the device or `fill.rs`; `readahead.rs` fetches more for sequential readers. Requests
-//! from the metadata leader go to `control.rs`, and from there to `control_steps.rs` or, for
-//! uploads, to `upload.rs`. All of these modules queue their commands in `io.rs`, with the types of
-//! `pending.rs`.
+//! `dram.rs`, the device or `fill.rs`; `readahead.rs` fetches more for sequential readers, and
+//! `first_read.rs` notes what the metadata leader's prefetcher must know. Requests from that leader
+//! go to `control.rs`, and from there to `control_steps.rs`, `warm.rs` or `upload.rs`. All of these
+//! modules queue their commands in `io.rs`, with the types of `pending.rs`.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -49,6 +49,8 @@ mod control_steps;
 mod dram;
 mod event;
 mod fill;
+mod fill_write;
+mod first_read;
 mod grants;
 mod io;
 mod journal;
@@ -122,6 +124,8 @@ pub struct CoreLimits {
     /// `SMALL_PUT_RESERVED_MEMORY_BYTES` of their own on top of this. One upload is always allowed,
     /// whatever its size.
     pub upload_buffer_bytes_max: u64,
+    /// Bytes of buffers for fetches from S3 that the caller takes from the heap, beside its pool.
+    pub fetch_heap_bytes: u64,
     /// Further bytes of upload bodies, for buckets that find all others in use (R243).
     pub extra_upload_bytes: u64,
     /// Maximum number of small PUTs in progress to one bucket. Large PUTs and part uploads together
@@ -145,6 +149,7 @@ impl Default for CoreLimits {
     fn default() -> Self {
         Self {
             upload_buffer_bytes_max: 64 << 20,
+            fetch_heap_bytes: 0,
             extra_upload_bytes: UPLOAD_BYTES_PER_BUCKET_MIN,
             uploads_in_flight_max: UPLOADS_IN_FLIGHT_MAX,
             cached_grants_max: grants::CACHED_GRANTS_MAX,
@@ -225,6 +230,7 @@ pub struct Core<B> {
     uploads: HashMap<UploadId, Upload<B>>,
     upload_queues: UploadQueues,
     cache_warm_tasks: HashMap<CacheWarmTaskId, CacheWarmTask>,
+    warm_queues: warm::WarmQueues,
     journal: journal::JournalIoState,
     scrub_state: scrub::ScrubState,
     peer_read_state: peer_read::PeerReadState,
@@ -277,6 +283,7 @@ impl<B: Buffer> Core<B> {
             uploads: HashMap::default(),
             upload_queues: UploadQueues::default(),
             cache_warm_tasks: HashMap::default(),
+            warm_queues: warm::WarmQueues::default(),
             journal: journal::JournalIoState::default(),
             scrub_state: scrub::ScrubState::default(),
             peer_read_state: peer_read::PeerReadState::default(),
@@ -348,6 +355,7 @@ impl<B: Buffer> Core<B> {
         self.as_pg_backup().advance_all_incoming_streams();
         self.run_as_pg_primary(|primary| primary.advance_all_backfills());
         self.start_uploads();
+        self.start_fetches_ahead();
         self.sweep_keep_marks_if_due();
         self.evict_if_free_space_low();
         self.recount_user_space();
@@ -613,12 +621,16 @@ impl<B: Buffer> Core<B> {
 
     fn on_s3_request_done(&mut self, done: S3Completion<B>) {
         match done {
-            S3Completion::Fetched { token, buf, result, open_get } => {
+            S3Completion::Fetched { token, buf, result, open_get, headers } => {
                 match self.io.pending_io_by_token.remove(&token) {
-                    Some(PendingIo::Fetch(fill_id)) => self
-                        .handle_cache_fill_result(fill_id, |filler| {
+                    Some(PendingIo::Fetch(fill_id)) => {
+                        if let Some(headers) = headers {
+                            self.record_fetched_headers(fill_id, *headers);
+                        }
+                        self.handle_cache_fill_result(fill_id, |filler| {
                             filler.on_block_fetch_done(fill_id, buf, result, open_get)
-                        }),
+                        })
+                    }
                     other => debug_assert!(false, "a fetch completion for {other:?}"),
                 }
             }

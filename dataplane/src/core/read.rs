@@ -45,9 +45,7 @@ impl<B: Buffer> Core<B> {
         let at = header.chunk.start_offset() + u64::from(header.offset_in_chunk);
         let to = at + u64::from(header.length_in_chunk);
         if header.has_flag(FLAG_PREFETCH) && header.has_flag(FLAG_SEQUENTIAL_READ) {
-            self.with_cache_filler(|filler| {
-                filler.follow_readahead_hint(header.inode, &admitted.file_layout, at)
-            });
+            self.cache_fills.readahead.queue_hint(header.inode, admitted.file_layout, at);
             return self.io.reply(reply_to, ReplyStatus::Ok, Vec::new());
         }
         if header.has_flag(FLAG_PREFETCH) {
@@ -59,22 +57,16 @@ impl<B: Buffer> Core<B> {
                 range,
             );
         }
-        let readahead = &mut self.cache_fills.readahead;
         let read_pattern = if header.has_flag(FLAG_SEQUENTIAL_READ) {
-            readahead.record_sequential_read(header.inode, at);
+            self.cache_fills.readahead.record_sequential_read(header.inode, at);
             ReadPattern::Sequential
-        } else if !header.has_flag(FLAG_RANDOM_READ)
-            && readahead.detect_sequential_read(
-                header.inode,
-                admitted.request_context.session,
-                at,
-                to,
-            )
-        {
-            ReadPattern::SeemsSequential
+        } else if at == 0 && !header.has_flag(FLAG_RANDOM_READ) {
+            ReadPattern::FromStart
         } else {
             ReadPattern::Random
         };
+        let object_bytes = admitted.file_layout.object_or_inline_valid_bytes();
+        self.record_client_read(header.inode, header.chunk, start..end, object_bytes);
         let id = self.io.next_task_or_io_id();
         let task = ReadTask {
             reply_to,

@@ -1,7 +1,7 @@
 //! Decides what a core fetches from S3 before anybody asks for it (PROTOCOL R214, R215).
 //!
 //! - A random read fetches only its own fetch units of 256 KiB.
-//! - A read that seems sequential to the core also fetches the next 2 MiB, with the same GET.
+//! - A read at the start of a file also fetches the next 2 MiB, with the same GET.
 //! - A read that its client calls sequential fetches the aligned 8 MiB around it, with one GET.
 //! - Such a client also sends a *readahead hint* for each 8 MiB that it will read soon. Only the
 //!   client can do that, because the next stripes are on other cores.
@@ -20,10 +20,11 @@
 //!
 //! **R215 The client says what comes next.** A core doesn't have a file's next stripe. So the
 //! client of a sequential reader sends a *readahead hint* for each 8 MiB ahead: eight times as far
-//! as it has read in a row, 64 MiB at most. A core checks a hint like a read, and answers at once.
-//! It ignores the hint while it is busy with fills, or can't cache. A full core keeps at most 1/32
-//! of its device for hinted bytes that nobody has read. The first read of such bytes is their first
-//! use. *Prevents*: a reader has one connection to S3. Readahead evicts itself, or hot data.
+//! as it has read in a row, and at most as far as it has read in the last second (64 MiB to 2 GiB).
+//! A core checks a hint like a read, and answers at once. The hint waits while the core is busy
+//! with fills, and is dropped if the core can't cache. A full core keeps at most 1/32 of its device
+//! for hinted bytes that nobody has read. The first read of such bytes is their first use.
+//! *Prevents*: a reader has one connection to S3. Readahead evicts itself, or hot data.
 //!
 //! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test both rules.
 
@@ -31,17 +32,15 @@ use super::Buffer;
 use super::parts::CacheFiller;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
-use ebb_dataplane_protocol::{CHUNK_BYTES, FileLayout, InodeId, SessionId};
+use ebb_dataplane_protocol::{ChunkIndex, FileLayout, InodeId};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Number of bytes that are fetched beyond the MiB of a read that seems sequential.
-const DETECTED_READAHEAD_BYTES: u64 = 2 << 20;
-/// Maximum number of readers, each an (inode, session) pair, whose position is tracked to detect
-/// sequential reads.
-const READAHEAD_TRACKED_READERS_MAX: usize = 256;
-/// Readahead hints are ignored while the core has this many cache fills: twelve long GETs.
-const CACHE_FILLS_TO_IGNORE_HINTS: usize = 96;
+/// Number of bytes that are fetched beyond the MiB of a read at the start of a file.
+const START_READAHEAD_BYTES: u64 = 2 << 20;
+/// Maximum number of readahead hints that wait for their turn. Further ones are dropped.
+const WAITING_HINTS_MAX: usize = 512;
 /// A miss reads nothing ahead while the core has this many cache fills. So readahead can't use up
 /// the limit on cache fills.
 const CACHE_FILLS_TO_STOP_READAHEAD: usize = 512;
@@ -61,16 +60,17 @@ const READAHEAD_PAUSE_MS: u64 = 1000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadPattern {
     Random,
-    /// The read begins at the start of the file, or near the end of the reader's last read.
-    SeemsSequential,
+    /// The read begins at the start of the file, and so probably is the first of several.
+    FromStart,
     /// The reader has said that it reads sequentially.
     Sequential,
 }
 
-/// Detects sequential readers, and tracks what was read ahead for them.
+/// Tracks what is read ahead for sequential readers.
 #[derive(Default)]
 pub(crate) struct ReadaheadState {
-    next_offset_by_reader: HashMap<(InodeId, SessionId), u64>,
+    /// The file and the offset of each hint that is not followed yet, oldest first.
+    waiting_hints: VecDeque<(InodeId, Arc<FileLayout>, u64)>,
     /// When each unread hinted range was requested, in ms. The key is the file, and the range's
     /// offset divided by 8 MiB.
     unread_hints: HashMap<(InodeId, u64), u64>,
@@ -78,26 +78,15 @@ pub(crate) struct ReadaheadState {
 }
 
 impl ReadaheadState {
-    /// Records a read of bytes `[at, to)` of a file. Returns whether the read starts at 0, or at or
-    /// near the end of the same session's last read of the file.
-    pub(crate) fn detect_sequential_read(
-        &mut self,
-        inode: InodeId,
-        session: SessionId,
-        at: u64,
-        to: u64,
-    ) -> bool {
-        if self.next_offset_by_reader.len() >= READAHEAD_TRACKED_READERS_MAX
-            && !self.next_offset_by_reader.contains_key(&(inode, session))
-        {
-            // `next_offset_by_reader` has reached its size limit, so forget the positions of all
-            // readers. That costs each sequential reader only one fetch without readahead.
-            self.next_offset_by_reader.clear();
+    /// Records that a client will soon read the aligned 8 MiB around the offset `at`.
+    pub(super) fn queue_hint(&mut self, inode: InodeId, layout: Arc<FileLayout>, at: u64) {
+        if self.waiting_hints.len() < WAITING_HINTS_MAX {
+            self.waiting_hints.push_back((inode, layout, at));
         }
-        let expected = self.next_offset_by_reader.insert((inode, session), to);
-        // A sequential reader has several reads in flight, which arrive slightly out of order. So
-        // allow a distance of up to one chunk from the expected offset.
-        expected.is_some_and(|e| at.abs_diff(e) <= u64::from(CHUNK_BYTES)) || at == 0
+    }
+
+    pub(super) fn has_waiting_hint(&self) -> bool {
+        !self.waiting_hints.is_empty()
     }
 
     /// Records that a sequential reader has reached the offset `at` of a file.
@@ -148,8 +137,8 @@ impl<B: Buffer> CacheFiller<'_, B> {
         let around = sequential_get_range(missed.start);
         let wanted = match pattern {
             ReadPattern::Random => return,
-            ReadPattern::SeemsSequential => {
-                let end = missed.end.next_multiple_of(1 << 20) + DETECTED_READAHEAD_BYTES;
+            ReadPattern::FromStart => {
+                let end = missed.end.next_multiple_of(1 << 20) + START_READAHEAD_BYTES;
                 missed.start..end.min(around.end)
             }
             // The GET also begins with the missing bytes just before the read, because the requests
@@ -158,21 +147,19 @@ impl<B: Buffer> CacheFiller<'_, B> {
         };
         for range in self.unfetched_ranges(inode, layout, wanted) {
             if range.end > missed.start {
-                self.fetch_with_one_get(inode, layout, range);
+                self.fetch_with_one_get(inode, layout, range, None);
             }
         }
     }
 
-    /// Starts to fetch the aligned 8 MiB around the offset `at`, which a client will read soon.
-    /// Does nothing if the core is busy with fetches, or couldn't keep the bytes until then.
-    pub(super) fn follow_readahead_hint(
-        &mut self,
-        inode: InodeId,
-        layout: &Arc<FileLayout>,
-        at: u64,
-    ) {
-        if self.now_ms < self.cache_fills.readahead.paused_until_ms
-            || self.cache_fills.tasks.len() >= CACHE_FILLS_TO_IGNORE_HINTS
+    /// Starts to fetch the range of the oldest waiting hint, unless the core couldn't keep the
+    /// bytes until they are read.
+    pub(super) fn follow_next_readahead_hint(&mut self) {
+        let readahead = &mut self.cache_fills.readahead;
+        let Some((inode, ref layout, at)) = readahead.waiting_hints.pop_front() else { return };
+        let group = self.map_view.pg_of(inode, ChunkIndex::of_offset(at));
+        if self.now_ms < readahead.paused_until_ms
+            || group.and_then(|pg| self.map_view.epoch_if_primary(pg)).is_none()
         {
             return;
         }
@@ -187,7 +174,9 @@ impl<B: Buffer> CacheFiller<'_, B> {
             limit = limit.min((bytes / SEQUENTIAL_GET_BYTES) as usize);
         }
         if self.cache_fills.readahead.try_add_unread_hint(inode, at, limit, self.now_ms) {
-            ranges.into_iter().for_each(|range| self.fetch_with_one_get(inode, layout, range));
+            ranges
+                .into_iter()
+                .for_each(|range| self.fetch_with_one_get(inode, layout, range, None));
         }
     }
 }
@@ -195,19 +184,6 @@ impl<B: Buffer> CacheFiller<'_, B> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn streams_are_recognised_and_bounded() {
-        let mut r = ReadaheadState::default();
-        let (i, s) = (InodeId(1), SessionId(1));
-        assert!(r.detect_sequential_read(i, s, 0, 4096), "a file is mostly read from its start");
-        assert!(r.detect_sequential_read(i, s, 4096, 8192));
-        assert!(!r.detect_sequential_read(i, s, 1 << 30, (1 << 30) + 1));
-        for n in 0..10_000 {
-            r.detect_sequential_read(InodeId(n), s, 5, 6);
-            assert!(r.next_offset_by_reader.len() <= READAHEAD_TRACKED_READERS_MAX);
-        }
-    }
 
     #[test]
     fn unread_hints_are_limited_until_they_are_read_or_old() {

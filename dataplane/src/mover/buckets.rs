@@ -15,9 +15,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Maximum number of fetches from one bucket that are opening a GET. Further fetches wait for their
-/// turn, and that wait doesn't count toward their timeout.
+/// For each core: the maximum number of fetches from one bucket that are opening a GET. Further
+/// fetches wait for their turn, and that wait doesn't count toward their timeout.
 const S3_GETS_IN_FLIGHT_MAX: usize = 256;
+/// Each core may have this many times the bucket's `concurrency` of GETs in flight.
+const GETS_PER_CONCURRENCY: usize = 2;
 /// A bucket that sends nothing for this long, although a fetch or a ping waits, counts as silent.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// How often an upload checks whether it must give way. Also the pause after a ping.
@@ -44,11 +46,11 @@ pub(super) struct NodeBucket {
 }
 
 impl NodeBucket {
-    fn new(client: Bucket) -> Arc<Self> {
+    fn new(client: Bucket, cores: usize) -> Arc<Self> {
         Arc::new(Self {
-            for_gets: client.with_separate_limit(),
-            for_uploads: client,
-            get_permits: Semaphore::new(S3_GETS_IN_FLIGHT_MAX),
+            for_gets: client.with_separate_limit(cores * GETS_PER_CONCURRENCY),
+            for_uploads: client.with_separate_limit(cores),
+            get_permits: Semaphore::new(cores * S3_GETS_IN_FLIGHT_MAX),
             fetch_progress: QueueProgress::default(),
             trial_permit: Semaphore::new(1),
             ping_permit: Arc::new(Semaphore::new(1)),
@@ -106,6 +108,7 @@ pub(crate) struct NodeBuckets {
     pub(crate) first_pinger: BucketPinger,
     added: Mutex<BTreeMap<BucketId, Arc<NodeBucket>>>,
     meta: MetaClient,
+    core_count: usize,
     /// When the last call for the added buckets began. Held during such a call.
     asked_at: tokio::sync::Mutex<Option<Instant>>,
     /// The one silent bucket whose requests may keep their memory. Each of them holds the `Arc`.
@@ -113,10 +116,19 @@ pub(crate) struct NodeBuckets {
 }
 
 impl NodeBuckets {
-    pub(crate) fn new(first: Bucket, meta: MetaClient) -> Self {
+    pub(crate) fn new(first: Bucket, meta: MetaClient, cores: u16) -> Self {
         let (added, asked_at, tolerated) = Default::default();
         let first_pinger = BucketPinger::new(&first);
-        Self { first: NodeBucket::new(first), first_pinger, added, meta, asked_at, tolerated }
+        let core_count = usize::from(cores);
+        Self {
+            first: NodeBucket::new(first, core_count),
+            first_pinger,
+            added,
+            meta,
+            core_count,
+            asked_at,
+            tolerated,
+        }
     }
 
     fn lock_added(&self) -> MutexGuard<'_, BTreeMap<BucketId, Arc<NodeBucket>>> {
@@ -151,9 +163,9 @@ impl NodeBuckets {
         for (id, json) in all {
             match serde_json::from_str::<BucketConfig>(&json) {
                 Ok(config) => {
-                    added
-                        .entry(id)
-                        .or_insert_with(|| NodeBucket::new(first.open_other(id, config)));
+                    added.entry(id).or_insert_with(|| {
+                        NodeBucket::new(first.open_other(id, config), self.core_count)
+                    });
                 }
                 Err(error) => tracing::warn!(%error, "a bucket's configuration is unreadable"),
             }

@@ -21,9 +21,11 @@ mod work;
 
 pub(crate) use buckets::NodeBuckets;
 
-use crate::core::{OpenGetHandle, S3Completion, S3FetchError, S3Operation, S3Request};
+use crate::core::{
+    FetchPurpose, OpenGetHandle, S3Completion, S3FetchError, S3Operation, S3Request,
+};
 use crate::mail::{CoreMailboxes, CoreMessage};
-use ebb_bucket::{Bucket, Etag, EtagForm, ObjectVersion};
+use ebb_bucket::{Bucket, Etag, EtagForm, ObjectVersion, VerifiedPiece};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_ring::{Buf, MailboxSendError};
@@ -35,6 +37,8 @@ use tokio::sync::mpsc;
 const QUEUED_S3_REQUESTS_MAX: usize = 1024;
 /// How long to wait before trying again to deliver a result to a core whose mailbox is full.
 const MAILBOX_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
+/// How often a prefetch checks whether S3 wants fewer requests.
+const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause after a probe of S3 has failed.
 const S3_PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -103,29 +107,52 @@ async fn execute_s3_request(buckets: &NodeBuckets, job: S3Request<Buf>) -> S3Com
     match (bucket, operation) {
         (
             Some(bucket),
-            S3Operation::Fetch { key, etag, size, range, mut buf, get_end, open_get },
+            S3Operation::Fetch { key, etag, size, range, mut buf, get_end, open_get, purpose },
         ) => {
             let etag = Etag::new(etag);
             let object = ObjectVersion { key: &key, etag: &etag, size };
             let open_get = open_get.and_then(|get| get.0.downcast().ok()).map(|get| *get);
-            let fetching =
-                work::get_object_range(&bucket, object, range, get_end, open_get, &mut buf);
+            let needs_headers = purpose != FetchPurpose::Read
+                && range.start == 0
+                && bucket.for_gets.config().store.has_attributes_in_gets();
+            let is_prefetch = purpose == FetchPurpose::Prefetch;
+            let fetching = work::get_object_range(
+                &bucket,
+                object,
+                range,
+                get_end,
+                open_get,
+                &mut buf,
+                is_prefetch,
+            );
             let fetched = tokio::select! {
                 biased;
                 () = buckets.wait_until_fetch_must_give_way(&bucket) => {
                     Err(S3FetchError::Unavailable)
                 }
+                () = wait_until_throttled(&bucket.for_gets), if is_prefetch => {
+                    Err(S3FetchError::Unavailable)
+                }
                 fetched = fetching => fetched,
             };
-            let (result, open_get) = match fetched {
-                Ok(get) => (Ok(()), get.map(|get| OpenGetHandle(Box::new(get)))),
-                Err(e) => (Err(e), None),
-            };
-            S3Completion::Fetched { token, buf, result, open_get }
+            match fetched {
+                Ok(VerifiedPiece { info, open_get, .. }) => {
+                    let open_get = open_get.map(|get| OpenGetHandle(Box::new(get)));
+                    let headers = needs_headers.then(|| Box::new(info.into()));
+                    S3Completion::Fetched { token, buf, result: Ok(()), open_get, headers }
+                }
+                Err(e) => S3Completion::Fetched {
+                    token,
+                    buf,
+                    result: Err(e),
+                    open_get: None,
+                    headers: None,
+                },
+            }
         }
         (None, S3Operation::Fetch { buf, .. }) => {
             let result = Err(S3FetchError::Unavailable);
-            S3Completion::Fetched { token, buf, result, open_get: None }
+            S3Completion::Fetched { token, buf, result, open_get: None, headers: None }
         }
         (Some(bucket), work) => {
             let upload = Box::pin(work::upload_object_or_part(&bucket, work));
@@ -136,6 +163,14 @@ async fn execute_s3_request(buckets: &NodeBuckets, job: S3Request<Buf>) -> S3Com
             let outcome = S3UploadOutcome::Failed("the data node doesn't know the bucket".into());
             S3Completion::Stored { token, outcome }
         }
+    }
+}
+
+/// Returns when S3 has answered SlowDown. Requests then take turns, and prefetches must give up
+/// theirs (R297).
+async fn wait_until_throttled(bucket: &Bucket) {
+    while !bucket.is_throttled() {
+        tokio::time::sleep(THROTTLE_CHECK_INTERVAL).await;
     }
 }
 

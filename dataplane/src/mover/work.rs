@@ -4,7 +4,7 @@
 use super::buckets::NodeBucket;
 use crate::core::{PayloadSegment, S3FetchError, S3Operation};
 use bytes::Bytes;
-use ebb_bucket::{ErrorKind, ObjectVersion, OpenGet, UploadBody, UploadId};
+use ebb_bucket::{ErrorKind, ObjectVersion, OpenGet, UploadBody, UploadId, VerifiedPiece};
 use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_ring::Buf;
@@ -51,7 +51,7 @@ fn upload_body_of(pieces: Vec<PayloadSegment<Buf>>) -> UploadBody {
 }
 
 /// Fetches a range of an object into the start of `buf`, as a piece of a GET that ends at the
-/// offset `get_end`. Returns that GET if it has further pieces.
+/// offset `get_end`. No program waits for a prefetch, so its errors aren't reported.
 pub(super) async fn get_object_range(
     bucket: &NodeBucket,
     object: ObjectVersion<'_>,
@@ -59,7 +59,12 @@ pub(super) async fn get_object_range(
     get_end: u64,
     open_get: Option<OpenGet>,
     buf: &mut Buf,
-) -> Result<Option<OpenGet>, S3FetchError> {
+    is_prefetch: bool,
+) -> Result<VerifiedPiece, S3FetchError> {
+    let report_error = |error: &str| match is_prefetch {
+        true => tracing::debug!(error, "a prefetch failed"),
+        false => bucket.report_error(error),
+    };
     let _permit = match open_get {
         None => bucket.get_permits.acquire().await.ok(),
         Some(_) => None,
@@ -71,13 +76,13 @@ pub(super) async fn get_object_range(
         // On a slow link, other fetches wait behind this one. The bucket isn't silent for that.
         bucket.for_gets.breaker().record_reply();
     };
-    let fetching =
-        bucket.for_gets.read_verified_piece(object, range.clone(), get_end, open_get, take);
+    let client = bucket.for_gets.with_expected_errors(is_prefetch);
+    let fetching = client.read_verified_piece(object, range.clone(), get_end, open_get, take);
     let (progress, began_at) = (&bucket.fetch_progress, ebb_rpc::awake::Instant::now());
     let mut error = match progress.timeout(began_at, FETCH_TIMEOUT, Box::pin(fetching)).await {
-        Ok(Ok((bytes, open_get))) if bytes == wanted => {
+        Ok(Ok(piece)) if piece.bytes == wanted => {
             progress.record_success(began_at);
-            return Ok(open_get);
+            return Ok(piece);
         }
         // S3 returned fewer bytes than requested. So the object is shorter than the file's metadata
         // says, and must have been replaced.
@@ -85,7 +90,7 @@ pub(super) async fn get_object_range(
         Ok(Err(e)) => e,
         Err(_) => {
             let (url, key) = (bucket.for_gets.config().url(), object_key(key));
-            bucket.report_error(&format!("a read of {url}{key} got no reply in {FETCH_TIMEOUT:?}"));
+            report_error(&format!("a read of {url}{key} got no reply in {FETCH_TIMEOUT:?}"));
             return Err(S3FetchError::Unavailable);
         }
     };
@@ -96,7 +101,7 @@ pub(super) async fn get_object_range(
     // These errors may mean that the object was replaced: the new object may be too short for the
     // requested range, or the server may have ignored If-Match. Find out with a HEAD request.
     if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Integrity) {
-        match bucket.for_gets.head(key).await {
+        match client.head(key).await {
             Ok(info) if info.etag != *etag || info.size < range.end => {
                 return Err(S3FetchError::Changed);
             }
@@ -105,7 +110,7 @@ pub(super) async fn get_object_range(
             _ => {}
         }
     }
-    bucket.report_error(&error.to_string());
+    report_error(&error.to_string());
     Err(match error.kind {
         ErrorKind::Corrupt => S3FetchError::Damaged,
         ErrorKind::Archived => S3FetchError::Archived,

@@ -34,6 +34,7 @@ mod users;
 
 use crate::clock;
 use crate::core::{Core, CoreEvent, CoreHeartbeatReport, CoreLimits, IncomingConnId};
+use crate::first_reads::FirstReadReports;
 use crate::mail::CoreMessage;
 use crate::mover::S3RequestSender;
 use crate::resolve::DnsLookupSender;
@@ -95,6 +96,7 @@ pub struct CoreEventLoopParams {
     pub(crate) heartbeat_report: Arc<Mutex<CoreHeartbeatReport>>,
     /// Notifying this makes the node send a heartbeat at once.
     pub(crate) heartbeat_trigger: Arc<tokio::sync::Notify>,
+    pub(crate) first_reads: Arc<FirstReadReports>,
     /// The identity with which this thread authenticates itself to other data nodes.
     pub(crate) identity: CoreIdentity,
     /// Whether file data from and to other machines is encrypted.
@@ -183,6 +185,7 @@ pub struct CoreEventLoop {
     s3_request_sender: S3RequestSender,
     heartbeat_report: Arc<Mutex<CoreHeartbeatReport>>,
     heartbeat_trigger: Arc<tokio::sync::Notify>,
+    first_reads: Arc<FirstReadReports>,
     /// The node's clock minus the stalls of this process, so that a stall doesn't make peers time
     /// out (R101).
     now_ms: u64,
@@ -231,7 +234,11 @@ impl CoreEventLoop {
                 })
                 .ok(),
         };
-        let buffers = Box::new(slots::ArenaBuffers::new(reactor.arena().clone(), dram));
+        let buffers = Box::new(slots::ArenaBuffers::new(
+            reactor.arena().clone(),
+            dram,
+            limits.fetch_heap_bytes,
+        ));
         let CoreIdentity { cluster_key: key, cluster_id: cluster, .. } = &setup.identity;
         let (key, cluster) = (key, *cluster);
         let mut core = Core::new(setup.store, key.clone(), cluster, limits, buffers);
@@ -264,6 +271,7 @@ impl CoreEventLoop {
             s3_request_sender: setup.s3_request_sender,
             heartbeat_report: setup.heartbeat_report,
             heartbeat_trigger: setup.heartbeat_trigger,
+            first_reads: setup.first_reads,
             now_ms: clock::now_ms(),
             total_process_stall_ms: 0,
             next_tick_at_ms: 0,
@@ -306,6 +314,9 @@ impl CoreEventLoop {
         self.deliver_peer_rpc_results();
         self.core.end_event_loop_turn(self.now_ms);
         self.run_core_commands();
+        if let Some((reads, room_bytes)) = self.core.take_first_reads() {
+            self.first_reads.add(reads, room_bytes);
+        }
         if self.now_ms >= self.next_tick_at_ms {
             self.run_periodic_tasks();
         }

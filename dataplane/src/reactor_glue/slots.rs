@@ -3,13 +3,17 @@
 //!
 //! - Replies to clients use the arena's pool for clients, and backfills use its replication pool.
 //! - Fetches from S3 and small temporary reads use the background pool. So clients' requests and
-//!   background work cannot starve each other.
+//!   background work cannot starve each other. Fetches also have a budget on the heap, where a
+//!   small one takes only its own size.
 //! - Upload bodies, and data that a checkpoint moves out of the journal, use the heap. The core
 //!   itself limits how much of that memory it takes.
 //! - The RAM cache of frequently read blocks has an arena of its own.
 
 use crate::core::{BufferAllocator, BufferPurpose};
-use ebb_ring::{Arena, Buf, BufferPool, BufferSizeClass};
+use ebb_ring::{Arena, Buf, BufferPool, BufferSizeClass, HeapBudget};
+
+/// A fetch of at most this size would waste most of a buffer of the arena, so it prefers the heap.
+const SMALL_FETCH_BYTES_MAX: usize = 256 << 10;
 
 /// The [`BufferAllocator`] of a running data node core. It takes each buffer from the io_uring
 /// reactor's preallocated memory, from the RAM cache's memory, or from the heap, depending on the
@@ -20,11 +24,16 @@ pub(crate) struct ArenaBuffers {
     /// The preallocated 4 KiB buffers for the RAM cache of frequently read blocks. `None` if that
     /// cache is disabled.
     dram_cache_arena: Option<Arena>,
+    fetch_heap: HeapBudget,
 }
 
 impl ArenaBuffers {
-    pub(crate) fn new(arena: Arena, dram_cache_arena: Option<Arena>) -> Self {
-        Self { arena, dram_cache_arena }
+    pub(crate) fn new(
+        arena: Arena,
+        dram_cache_arena: Option<Arena>,
+        fetch_heap_bytes: u64,
+    ) -> Self {
+        Self { arena, dram_cache_arena, fetch_heap: HeapBudget::new(fetch_heap_bytes as usize) }
     }
 }
 
@@ -46,8 +55,16 @@ impl BufferAllocator<Buf> for ArenaBuffers {
             BufferPurpose::Reply | BufferPurpose::PeerReply => {
                 alloc_best_fit_buffer(&self.arena, bytes, BufferPool::Clients)
             }
-            BufferPurpose::Edge | BufferPurpose::Fill => {
+            BufferPurpose::Edge => {
                 alloc_best_fit_buffer(&self.arena, bytes, BufferPool::Background)
+            }
+            BufferPurpose::Fill => {
+                let from_arena =
+                    || alloc_best_fit_buffer(&self.arena, bytes, BufferPool::Background);
+                match bytes <= SMALL_FETCH_BYTES_MAX {
+                    true => self.fetch_heap.alloc(bytes).or_else(from_arena),
+                    false => from_arena().or_else(|| self.fetch_heap.alloc(bytes)),
+                }
             }
             BufferPurpose::Copy => {
                 alloc_best_fit_buffer(&self.arena, bytes, BufferPool::Replication)

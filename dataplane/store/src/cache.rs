@@ -31,8 +31,10 @@ use crate::evicted::LargerCacheSimulator;
 use crate::ghost::{EvictedChunkGhostTable, LastTwoAccessTimes};
 use crate::index::ChunkKey;
 use crate::kept::KeepMarks;
+use crate::types::CHUNK_BLOCKS;
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::ops::Range;
 
 /// S3-FIFO's small queue, which new chunks enter, may hold 1/10 of all clean blocks. From that size
 /// on, evictions take chunks from the small queue instead of the main queue.
@@ -102,12 +104,50 @@ pub(crate) struct ChunkEvictionState {
     previous_read_end_block: u16,
     /// When the chunk was last used, on the cache's logical clock.
     last_used_at: LogicalAccessTime,
+    /// One bit for each MiB of the chunk that was cached before any read, and is still unread.
+    unread_pieces: u8,
+    /// The same bits, for the pieces that were prefetched.
+    prefetched_pieces: u8,
 }
 
+/// Number of blocks that one bit of [`ChunkEvictionState::unread_pieces`] stands for: 1 MiB.
+const BLOCKS_PER_UNREAD_PIECE: u32 = 256;
+
 impl ChunkEvictionState {
-    /// Makes the next read of the chunk count as its first access.
-    pub(crate) fn mark_unread(&mut self) {
-        self.previous_read_end_block = 0;
+    /// Marks the piece that has `block` as unread. For the chunk's first block, also makes the next
+    /// read count as the first access.
+    pub(crate) fn mark_unread(&mut self, block: u32, is_prefetched: bool) {
+        let bit = 1 << (block / BLOCKS_PER_UNREAD_PIECE);
+        self.unread_pieces |= bit;
+        self.prefetched_pieces =
+            self.prefetched_pieces & !bit | if is_prefetched { bit } else { 0 };
+        if block == 0 {
+            self.previous_read_end_block = 0;
+        }
+    }
+
+    /// Marks the pieces that overlap `blocks` as read. Returns the blocks of each that was unread,
+    /// and whether it was prefetched.
+    pub(crate) fn take_unread(
+        &mut self,
+        blocks: Range<u32>,
+    ) -> impl Iterator<Item = (Range<u32>, bool)> {
+        let pieces = blocks.start / BLOCKS_PER_UNREAD_PIECE
+            ..blocks.end.min(CHUNK_BLOCKS).div_ceil(BLOCKS_PER_UNREAD_PIECE);
+        pieces.filter_map(|piece| {
+            let (bit, start) = (1 << piece, piece * BLOCKS_PER_UNREAD_PIECE);
+            let was_unread = self.unread_pieces & bit != 0;
+            self.unread_pieces &= !bit;
+            was_unread.then_some((
+                start..start + BLOCKS_PER_UNREAD_PIECE,
+                self.prefetched_pieces & bit != 0,
+            ))
+        })
+    }
+
+    /// Whether the chunk is cached only because of a guess, which no read has confirmed.
+    fn is_unused_prefetch(&self) -> bool {
+        self.prefetched_pieces != 0 && self.unread_pieces == self.prefetched_pieces
     }
 }
 
@@ -509,6 +549,12 @@ impl EvictionPolicy {
     ) -> (ChunkKey, u32, EvictionQueueKind) {
         let hash = self.chunk_key_hasher.hash_one(key);
         let queue_kind = self.take_out_of_queue(r, clean_block_count);
+        let is_unused_prefetch = r.is_unused_prefetch();
+        (r.unread_pieces, r.prefetched_pieces) = (0, 0);
+        // Its first read must not look like a repeated one, for which a node would be added (R297).
+        if is_unused_prefetch {
+            return (key, clean_block_count, queue_kind);
+        }
         self.ghost_table.remember_evicted_chunk(
             hash,
             LastTwoAccessTimes { last_used_at: r.last_used_at, previously_used_at },

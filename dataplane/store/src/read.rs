@@ -90,12 +90,38 @@ impl Store {
             .collect()
     }
 
-    /// Records that a chunk was cached by readahead, so that its next read is its first use.
-    /// Otherwise that read would count as a repeated one, and a scan would displace hot data.
-    pub fn mark_chunk_unread(&mut self, inode: InodeId, chunk: ChunkIndex) {
+    /// Records that `blocks` were cached before any read. So the chunk's next read is its first
+    /// use. Otherwise that read would count as a repeated one, and a scan would displace hot data.
+    ///
+    /// The mark covers the aligned MiB in which `blocks` begin, and doesn't survive a restart.
+    pub fn mark_blocks_unread(
+        &mut self,
+        inode: InodeId,
+        chunk: ChunkIndex,
+        blocks: Range<u32>,
+        is_prefetched: bool,
+    ) {
         if let Some(c) = self.index.chunks.get_mut(&(inode, chunk)) {
-            c.eviction_state.mark_unread();
+            c.eviction_state.mark_unread(blocks.start, is_prefetched);
         }
+    }
+
+    /// Takes the marks of [`Self::mark_blocks_unread`] that `blocks` overlap. Returns the byte
+    /// range in the file of each, and whether it was prefetched.
+    pub fn take_unread_pieces(
+        &mut self,
+        inode: InodeId,
+        chunk: ChunkIndex,
+        blocks: Range<u32>,
+    ) -> Vec<(Range<u64>, bool)> {
+        let Some(c) = self.index.chunks.get_mut(&(inode, chunk)) else { return Vec::new() };
+        let offset_of = |block: u32| chunk.start_offset() + u64::from(block) * BLOCK_SIZE as u64;
+        let taken = c.eviction_state.take_unread(blocks);
+        taken
+            .map(|(piece, is_prefetched)| {
+                (offset_of(piece.start)..offset_of(piece.end), is_prefetched)
+            })
+            .collect()
     }
 
     /// Plans a read for a flush to S3: a read of the chunk as it was when the file's flush number

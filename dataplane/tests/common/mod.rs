@@ -130,6 +130,9 @@ impl RpcRequestHandler for FakeMeta {
                     )
                 }
                 Request::Node(NodeCall::Buckets) => (NodeReply::Buckets(Vec::new()), s.silent),
+                Request::Node(NodeCall::FirstReads { .. }) => {
+                    (NodeReply::Noted { shard_count: 1 }, s.silent)
+                }
                 other => panic!("the fake metadata plane does not support {other:?}"),
             }
         };

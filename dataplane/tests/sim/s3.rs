@@ -98,7 +98,7 @@ impl World {
                     let rest = range.end..get_end;
                     OpenGetHandle(Box::new(OpenGet { key, etag, rest, _leak_check }))
                 });
-                S3Completion::Fetched { token, buf, result, open_get }
+                S3Completion::Fetched { token, buf, result, open_get, headers: None }
             }
             S3Operation::Put { key, body, .. } => {
                 let (content, length) = content_of(&body, 0);

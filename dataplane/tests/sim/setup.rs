@@ -81,6 +81,7 @@ impl Setup {
             device_bytes: 48 << 20,
             // Small tables, so that the core often forgets entries.
             limits: CoreLimits {
+                fetch_heap_bytes: 0,
                 upload_buffer_bytes_max: 8 << 20,
                 extra_upload_bytes: 0,
                 uploads_in_flight_max: 4,

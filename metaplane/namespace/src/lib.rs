@@ -62,6 +62,7 @@ pub use bucket::dangling::UnsettledBackingObject;
 pub use bucket::evict::{EvictableFile, InodesByAge};
 pub use bucket::forget::{RECORDS_FORGOTTEN_PER_COMMAND_MAX, RemovalBlocker};
 pub use bucket::old_keys::S3KeyScan;
+pub use bucket::prefetch::{EntryForPrefetch, NextEntry};
 pub use check::NamespaceChecker;
 pub use clients::session::SessionRecordCounts;
 pub use flush::order::{

@@ -215,32 +215,6 @@ impl StateReader<'_> {
         Ok(DirPage { entries, is_last_page })
     }
 
-    /// Chooses the directory entries whose attributes are prefetched from S3 together with those of
-    /// `inode`.
-    ///
-    /// Counts the consecutive entries directly before `inode` whose attributes are already loaded,
-    /// up to `most`. Then looks at the same number of entries after `inode`, and returns those that
-    /// lack their attributes. So the prefetch doubles at each miss if a program goes through the
-    /// directory in order, and stays small for random access.
-    pub fn entries_to_prefetch_after(&self, inode: InodeId, most: usize) -> FsResult<Vec<InodeId>> {
-        let n = self.inode(inode)?;
-        let dir = be_bytes(n.parent.0);
-        let before = self.0.scan(
-            &key(DIR_ENTRY_TABLE, &[&dir]),
-            &key(DIR_ENTRY_TABLE, &[&dir, &n.name]),
-            most,
-            true,
-        );
-        let has_attrs =
-            |v: &[u8]| u64_at(v, 0).is_ok_and(|id| !self.needs_attrs_from_s3(InodeId(id)));
-        let known = before.iter().take_while(|(_, v)| has_attrs(v)).count();
-        if known == 0 {
-            return Ok(Vec::new());
-        }
-        let after = self.entries(n.parent, &n.name, known)?.into_iter();
-        Ok(after.map(|(_, id)| id).filter(|id| self.needs_attrs_from_s3(*id)).collect())
-    }
-
     /// Returns the S3 key and the expected etag for a HEAD request that loads an inode's
     /// attributes. An S3 listing lacks most of them, such as mode and owner. Returns `None` if they
     /// are already loaded.

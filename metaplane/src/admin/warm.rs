@@ -4,10 +4,10 @@
 //! to its primary, and all primaries fetch at once. `warm_runs.rs` keeps the progress.
 //!
 //! **R218 `ebb warm` uses all primaries at once.** Each stripe is a call to its primary, and each
-//! core fetches 64 MiB or 16 files at a time. The progress is only in the leader's memory. A caller
-//! whose run the leader doesn't know begins a new one, which fetches only what is missing. A failed
-//! call goes to the group's new primary if it has one. Otherwise it is repeated for a few seconds,
-//! which count once for the whole run: the node may restart, or lack the newest map.
+//! core fetches 192 MiB or 96 files at a time. The progress is only in the leader's memory. A
+//! caller whose run the leader doesn't know begins a new one, which fetches only what is missing. A
+//! failed call goes to the group's new primary if it has one. Otherwise it is repeated for a few
+//! seconds, which count once for the whole run: the node may restart, or lack the newest map.
 //!
 //! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test this rule.
 
@@ -220,7 +220,10 @@ impl Warmer {
         nodes_started.await?;
         let (map, failures) = (self.context.cluster_map()?, Arc::<Mutex<FirstFailures>>::default());
         let primaries: HashSet<CoreRef> = map.pgs.iter().filter_map(|pg| pg.primary()).collect();
-        let calls_max = (primaries.len().max(1) * WARM_CALLS_PER_CORE_MAX).min(WARM_CALLS_MAX);
+        // A core has twice `concurrency` GETs, and a quarter of them must stay for readers.
+        let per_core =
+            (2 * self.context.config.bucket.concurrency * 3 / 4).clamp(1, WARM_CALLS_PER_CORE_MAX);
+        let calls_max = (primaries.len().max(1) * per_core).min(WARM_CALLS_MAX);
         let (mut calls, mut call_count) = (JoinSet::new(), 0);
         let (kept_files_max, mut file_count) = (self.bucket_manager.kept_files_max(), 0);
         while let Some(file) = files.recv().await {

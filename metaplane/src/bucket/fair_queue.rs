@@ -24,6 +24,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinHandle;
 
+/// The queue hands out this many permits for each request of the bucket's `concurrency`.
+pub(super) const PERMITS_PER_CONCURRENCY: usize = 4;
 /// The queue is full when this many S3 requests wait for a permit to be sent. It then accepts only
 /// the leader's own requests, and a few from each connection.
 const WAITING_REQUESTS_MAX: usize = 32_768;
@@ -277,11 +279,10 @@ impl Drop for S3Permit {
 }
 
 impl S3RequestFairQueue {
-    /// Creates the queue. `concurrency` is the S3 client's limit of requests in flight. The queue
-    /// hands out three quarters of that limit, so the rest stays free for uploads and deletes.
+    /// Creates the queue of a bucket with the setting `concurrency`.
     pub(crate) fn new(concurrency: usize, client_connections_max: usize) -> Arc<Self> {
         Arc::new(Self {
-            permits_max: (concurrency / 4 * 3).max(2),
+            permits_max: concurrency.clamp(1, 1_024) * PERMITS_PER_CONCURRENCY,
             calls_max: client_connections_max * WAITING_CALLS_PER_CONNECTION,
             state: Mutex::default(),
         })
@@ -458,9 +459,9 @@ mod tests {
     fn one_user_leaves_permits_and_places_in_the_queue_to_others() {
         let fair_queue = S3RequestFairQueue::new(64, 65_536);
         let (running, waiting) = send(&fair_queue, 1, 1, 2 * WAITING_REQUESTS_MAX);
-        assert_eq!((running.len(), waiting.len()), (36, WAITING_REQUESTS_MAX / 4 * 3));
+        assert_eq!((running.len(), waiting.len()), (192, WAITING_REQUESTS_MAX / 4 * 3));
         let (others, waiting) = send(&fair_queue, 2, 2, 100);
-        assert_eq!((others.len(), waiting.len()), (12, 88));
+        assert_eq!((others.len(), waiting.len()), (64, 36));
         assert_eq!(send(&fair_queue, 1, 3, 100).1.len(), RESERVED_QUEUE_SLOTS_PER_CONNECTION);
     }
 
@@ -486,6 +487,6 @@ mod tests {
         assert!((&mut late).now_or_never().is_none());
         assert_eq!(permits.available_permits(), 1);
         drop((late, given_up, running));
-        assert_eq!(send(&fair_queue, 1, 1, 1_000).0.len(), 36);
+        assert_eq!(send(&fair_queue, 1, 1, 1_000).0.len(), 192);
     }
 }

@@ -6,7 +6,7 @@ use super::BucketManager;
 use super::attributes;
 use super::open::OpenBucket;
 use crate::base::fs_error;
-use ebb_bucket::{ListPage, Operation, UNKNOWN_DIRECTORY_MODE};
+use ebb_bucket::{ListPage, ObjectInfo, Operation, UNKNOWN_DIRECTORY_MODE};
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::flush::{AttrsFromS3Object, OutsideChangeToS3Object};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
@@ -16,9 +16,6 @@ use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Maximum number of further inodes in the same directory whose attributes are prefetched when a
-/// client waits for the attributes of one inode.
-const PREFETCH_INODES_MAX: usize = 127;
 /// Maximum number of entries from which a view derives the owner of a directory without a past.
 const ENTRIES_READ_FOR_OWNER_MAX: u32 = 8;
 /// Maximum time for that, if the entries are in an added bucket.
@@ -27,12 +24,19 @@ const BUCKET_DIR_OWNER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The inodes whose HEAD S3 has refused, each with the error.
 pub(crate) type Refusals = Vec<(InodeId, FsError)>;
 
-enum HeadOutcome {
+/// What S3 has said about an inode that lacked its attributes.
+pub(crate) enum HeadOutcome {
     Attrs(InodeId, String, AttrsFromS3Object),
     ChangedOutside(String, OutsideChangeToS3Object),
     NotNeeded,
     /// S3 refused the HEAD, and would refuse it again; or S3's reply was corrupt.
     Refused(InodeId, FsError),
+}
+
+impl HeadOutcome {
+    pub(crate) fn is_of_hard_link(&self) -> bool {
+        matches!(self, Self::Attrs(_, _, attrs) if attrs.optional_attrs.hard_link_tag().is_some())
+    }
 }
 
 impl BucketManager {
@@ -50,20 +54,31 @@ impl BucketManager {
             .map_or(Ok(()), |(_, why)| Err(why))
     }
 
-    /// Fetches the missing attributes of an inode, and of the next inodes in its directory, which
-    /// the client will probably want, too. Returns `Ok(Some(error))` if S3 refuses the HEAD of
-    /// `inode`.
-    pub(crate) async fn fetch_attrs_and_prefetch_siblings(
+    /// Counts the present call as one that waits for the bucket of `inode` (R150). Fails if too
+    /// many calls do.
+    pub(crate) fn begin_wait_for_attrs(&self, inode: InodeId) -> FsResult<()> {
+        let bucket = self.bucket_of_object(inode);
+        bucket
+            .request_queue
+            .admit_call(Operation::Head, "", inode)
+            .map_err(|e| super::fs_error(&e))?;
+        super::fair_queue::begin_wait_for_s3();
+        Ok(())
+    }
+
+    /// Converts the headers of a data node's GET as those of a HEAD (R296).
+    pub(crate) async fn attrs_from_get(
         &self,
         inode: InodeId,
-    ) -> FsResult<Option<FsError>> {
-        let ahead = self
-            .voter
-            .read_local_state(|_, r| r.entries_to_prefetch_after(inode, PREFETCH_INODES_MAX))
-            .map_err(fs_error)?;
-        let inodes = [inode].into_iter().chain(ahead.unwrap_or_default()).collect();
-        let refused = self.fetch_attrs_collecting_refusals(inodes).await?;
-        Ok(refused.into_iter().find(|(id, _)| *id == inode).map(|(_, why)| why))
+        mut info: ObjectInfo,
+    ) -> FsResult<HeadOutcome> {
+        let source = self.read_state(|r| r.key_and_etag_for_s3_head_request(inode))?;
+        let Some((key, etag)) = source.filter(|(_, etag)| etag == info.etag.as_str()) else {
+            return Ok(HeadOutcome::NotNeeded);
+        };
+        self.prepare_metadata(&key, &mut info).await.map_err(|e| super::fs_error(&e))?;
+        let attrs = attributes::attrs_from_head_reply(&self.bucket_of(&key), &key, &info).await?;
+        Ok(HeadOutcome::Attrs(inode, etag, attrs))
     }
 
     /// Fetches the missing attributes of these inodes, with one HEAD request each. If S3 refuses
@@ -73,11 +88,7 @@ impl BucketManager {
         inodes: Vec<InodeId>,
     ) -> FsResult<Refusals> {
         if let Some(first) = inodes.first() {
-            let bucket = self.bucket_of_object(*first);
-            bucket
-                .request_queue
-                .admit_call(Operation::Head, "", first)
-                .map_err(|e| super::fs_error(&e))?;
+            self.begin_wait_for_attrs(*first)?;
         }
         self.attr_fetches.run(inodes.clone(), Box::pin(self.fetch_and_commit_attrs(inodes))).await
     }
@@ -106,8 +117,8 @@ impl BucketManager {
         Box::pin(async move {
             let (mut keys, mut linked) = (BTreeSet::new(), BTreeSet::new());
             for outcome in found {
-                if let HeadOutcome::Attrs(inode, _, attrs) = outcome
-                    && attrs.optional_attrs.hard_link_tag().is_some()
+                if let HeadOutcome::Attrs(inode, ..) = outcome
+                    && outcome.is_of_hard_link()
                     && let Ok(Some((key, _))) =
                         self.read_state(|r| r.key_and_etag_for_s3_head_request(*inode))
                 {
@@ -132,7 +143,14 @@ impl BucketManager {
     }
 
     async fn fetch_and_commit_attrs(&self, inodes: Vec<InodeId>) -> FsResult<Refusals> {
-        let mut found = self.send_heads(inodes).await?;
+        self.commit_head_outcomes(self.send_heads(inodes).await?).await
+    }
+
+    /// Logs attributes and other programs' changes. Returns the refusals among `found`.
+    pub(crate) async fn commit_head_outcomes(
+        &self,
+        mut found: Vec<HeadOutcome>,
+    ) -> FsResult<Refusals> {
         found.extend(self.send_heads_of_other_names(&found).await?);
         let mut attrs = Vec::new();
         let (mut outside_changes, mut refused) = (Vec::new(), Vec::new());
@@ -210,7 +228,8 @@ impl BucketManager {
         Ok(AttrsFromS3Object { mode: UNKNOWN_DIRECTORY_MODE, uid, gid, ..defaults })
     }
 
-    async fn fetch_attrs_with_s3_head(&self, inode: InodeId) -> FsResult<HeadOutcome> {
+    /// Sends the HEAD of an inode, unless it has its attributes.
+    pub(crate) async fn fetch_attrs_with_s3_head(&self, inode: InodeId) -> FsResult<HeadOutcome> {
         let file =
             self.voter.read_local_state(|_, r| r.resolve_hard_link(inode)).map_err(fs_error)?;
         let Ok(inode) = file else { return Ok(HeadOutcome::NotNeeded) };

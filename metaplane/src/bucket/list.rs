@@ -117,6 +117,14 @@ impl BucketManager {
         self.list_next_page(dir, ListingGoal::Complete).await.map(drop)
     }
 
+    /// Lists the first page of a directory, unless a page of it was listed before.
+    pub(crate) async fn list_first_page(&self, dir: InodeId) -> FsResult<()> {
+        match self.has_imported_first_listing_page(dir)? {
+            true => Ok(()),
+            false => self.advance_dir_listing(dir).await,
+        }
+    }
+
     /// Lists the next page that `goal` needs, unless another task lists it meanwhile. Returns
     /// `false` if the goal needed no page.
     pub(crate) async fn list_next_page(
@@ -314,7 +322,7 @@ impl BucketManager {
             bucket.check_added_view().await?;
             let permit =
                 bucket.request_queue.acquire_permit(Operation::List, &request.prefix).await?;
-            Ok(bucket.for_user(permit.user).list(&request).await)
+            Ok(bucket.client_for_lookups.for_user(permit.user).list(&request).await)
         });
         S3ListPageRequest {
             sent_at: Instant::now(),

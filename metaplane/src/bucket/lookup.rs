@@ -18,6 +18,7 @@ use ebb_metaplane_protocol::flush::{
 use ebb_metaplane_protocol::{Command, FsError, FsResult, UnixNanos};
 use ebb_namespace::LookupWithoutS3Result;
 use ebb_rpc::awake;
+use futures::FutureExt;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -53,7 +54,7 @@ impl BucketManager {
         key: &str,
     ) -> Result<Option<ObjectInfo>, S3Error> {
         increment_counter(&self.event_counters.s3_head_requests);
-        let bucket = self.bucket_of(key).for_user(permit.user);
+        let bucket = self.bucket_of(key).client_for_lookups.for_user(permit.user);
         let silent = |_| {
             let error = S3Error::new(ErrorKind::Timeout, Operation::Head, key, "no reply in time");
             bucket.breaker().record_failure(&error.to_string());
@@ -62,18 +63,7 @@ impl BucketManager {
         let found = awake::timeout_excluding_stalls(HEAD_TIMEOUT, bucket.head(key)).await;
         match found.unwrap_or_else(silent) {
             Ok(mut info) => {
-                Box::pin(self.load_overflow(key, &mut info)).await?;
-                if drop_unsigned_policies(Some(&self.cluster_key), key, &mut info.metadata)
-                    && let Some(others) = self.unsigned_policy_log.try_log_and_take_omitted_count()
-                {
-                    tracing::warn!(
-                        bucket = bucket.config().url(),
-                        key = object_key(key),
-                        others,
-                        "user.ebb.replicas and user.ebb.outside are ignored here, because they \
-                         lack this cluster's signature: set them again if you want them"
-                    );
-                }
+                self.prepare_metadata(key, &mut info).await?;
                 Ok(Some(info))
             }
             Err(e) if e.is_not_found() => Ok(None),
@@ -129,13 +119,34 @@ impl BucketManager {
         }
     }
 
+    /// Completes the metadata of an object, and drops the settings that this cluster hasn't signed.
+    pub(super) async fn prepare_metadata(
+        &self,
+        key: &str,
+        info: &mut ObjectInfo,
+    ) -> Result<(), S3Error> {
+        self.load_overflow(key, info).boxed().await?;
+        if drop_unsigned_policies(Some(&self.cluster_key), key, &mut info.metadata)
+            && let Some(others) = self.unsigned_policy_log.try_log_and_take_omitted_count()
+        {
+            tracing::warn!(
+                bucket = self.bucket_of(key).config().url(),
+                key = object_key(key),
+                others,
+                "user.ebb.replicas and user.ebb.outside are ignored here, because they \
+                         lack this cluster's signature: set them again if you want them"
+            );
+        }
+        Ok(())
+    }
+
     /// Sends a LIST, after waiting in the queue that shares S3 requests fairly among users.
     pub(super) async fn list_through_fair_queue(
         &self,
         request: &ListRequest,
     ) -> Result<ListPage, S3Error> {
         let permit = self.acquire_request_permit(Operation::List, &request.prefix).await?;
-        self.bucket_of(&request.prefix).for_user(permit.user).list(request).await
+        self.bucket_of(&request.prefix).client_for_lookups.for_user(permit.user).list(request).await
     }
 
     /// Whether any key in the bucket begins with `prefix`. A key that equals `prefix` counts.
@@ -161,7 +172,7 @@ impl BucketManager {
         let request =
             ListRequest { prefix: prefix.to_owned(), max_keys: Some(1), ..ListRequest::default() };
         let bucket = self.bucket_of(prefix);
-        let client = bucket.for_user(permit.user);
+        let client = bucket.client_for_lookups.for_user(permit.user);
         let page = tokio::select! {
             page = client.list(&request) => page?,
             error = self.wait_until_s3_ping_fails(&bucket) => return Err(error),

@@ -33,7 +33,7 @@ pub(crate) mod evict;
 pub(crate) mod fair_queue;
 pub(crate) mod headers;
 mod hidden;
-mod hydrate;
+pub(crate) mod hydrate;
 pub(crate) mod keys;
 mod link_list;
 pub(crate) mod link_mark;

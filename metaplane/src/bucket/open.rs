@@ -50,6 +50,8 @@ pub(crate) struct RemovalProgress {
 /// A bucket's client, with all that the leader knows and schedules for that bucket.
 pub(crate) struct OpenBucket {
     pub(crate) client: Bucket,
+    /// Sends the HEADs and LISTs of `request_queue`, so that no upload or delete waits for them.
+    pub(super) client_for_lookups: Bucket,
     /// The entry from which the client was made. `None`: the first bucket, or a removed one.
     entry: Option<AddedBucket>,
     /// The conditional requests and other features that the store supports. Set when the bucket is
@@ -106,6 +108,8 @@ impl OpenBucket {
         let age_max = Duration::from_millis(config.timings.outside_ms);
         let last_call_at = ebb_rpc::awake::Instant::now();
         Self {
+            client_for_lookups: client
+                .with_separate_limit(super::fair_queue::PERMITS_PER_CONCURRENCY),
             client,
             entry,
             capabilities: OnceLock::new(),

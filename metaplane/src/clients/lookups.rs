@@ -7,6 +7,7 @@ use super::delegations::Delegations;
 use crate::base::{ShardContext, fs_error};
 use crate::bucket::BucketManager;
 use crate::bucket::evict::PinOnRepeat;
+use crate::prefetch::Prefetcher;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::CacheLease;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult};
@@ -48,6 +49,7 @@ pub(crate) struct Lookups {
     pub(super) context: Arc<ShardContext>,
     pub(super) bucket_manager: Arc<BucketManager>,
     pub(super) delegations: Arc<Delegations>,
+    pub(super) prefetcher: Arc<Prefetcher>,
 }
 
 impl Lookups {
@@ -55,11 +57,13 @@ impl Lookups {
         context: &Arc<ShardContext>,
         bucket_manager: &Arc<BucketManager>,
         delegations: &Arc<Delegations>,
+        prefetcher: &Arc<Prefetcher>,
     ) -> Self {
         Self {
             context: Arc::clone(context),
             bucket_manager: Arc::clone(bucket_manager),
             delegations: Arc::clone(delegations),
+            prefetcher: Arc::clone(prefetcher),
         }
     }
 
@@ -155,8 +159,7 @@ impl Lookups {
                 _ => {}
             }
             if needs_s3_head {
-                match Box::pin(self.bucket_manager.fetch_attrs_and_prefetch_siblings(inode)).await?
-                {
+                match self.prefetcher.load_attrs(inode, false).await? {
                     Some(_refused) => return Ok((attr, None)),
                     None => continue,
                 }
@@ -271,10 +274,7 @@ impl Lookups {
                 }
                 LookupWithoutS3Result::Found { attr, needs_attrs: true } => {
                     pin.before_asking_s3(&self.bucket_manager, parent);
-                    if Box::pin(self.bucket_manager.fetch_attrs_and_prefetch_siblings(attr.inode))
-                        .await?
-                        .is_some()
-                    {
+                    if self.prefetcher.load_attrs(attr.inode, false).await?.is_some() {
                         // S3 refused the HEAD. So `stat` shows the attributes from the listing, and
                         // only an open gets S3's error.
                         return Ok((Some(attr), None));

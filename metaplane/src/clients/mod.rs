@@ -31,6 +31,7 @@ mod watch;
 use crate::base::ShardContext;
 use crate::bucket::BucketManager;
 use crate::flush::Flusher;
+use crate::prefetch::Prefetcher;
 use delegations::Delegations;
 use ebb_dataplane_protocol::SessionId;
 use lock_waits::LockWaits;
@@ -56,11 +57,12 @@ impl ClientServices {
         context: &Arc<ShardContext>,
         bucket_manager: &Arc<BucketManager>,
         flusher: &Arc<Flusher>,
+        prefetcher: &Arc<Prefetcher>,
     ) -> Self {
         let delegations = Arc::new(Delegations::new(context));
         Self {
             sessions: Arc::new(Sessions::new(context)),
-            lookups: Arc::new(Lookups::new(context, bucket_manager, &delegations)),
+            lookups: Arc::new(Lookups::new(context, bucket_manager, &delegations, prefetcher)),
             delegations,
             unlinked_files: Arc::new(UnlinkedFiles::new(context, flusher)),
             lock_waits: LockWaits::default(),

@@ -121,6 +121,10 @@ impl Lookups {
             let DirPage { mut entries, is_last_page: mut end } = page;
             let ((prefix, listing), goal) =
                 (&prefix_and_listing_state, ListingGoal::NamesAfter(after));
+            if session != super::NO_SESSION && !has_listed && *listing == S3ListingState::unlisted()
+            {
+                self.prefetcher.record_wait_for_listing(dir);
+            }
             if !listing.begins_before_names_after(prefix, after) {
                 // Files after the reader's position were evicted (R202).
                 pin.before_asking_s3(&self.bucket_manager, dir);

@@ -35,7 +35,7 @@ use std::time::Instant;
 
 /// Maximum number of parts of one multipart upload that are requested from one core at once. That
 /// is one more than a core has memory for, so that its next part is always waiting.
-const PARTS_PER_CORE_MAX: usize = 4;
+const PARTS_PER_CORE_MAX: usize = 13;
 /// The cores of a file share this many requests for parts, but each core gets at least one.
 const PARTS_PER_FILE_MAX: usize = 256;
 /// Maximum number of parts of one multipart upload that S3 copies at once.

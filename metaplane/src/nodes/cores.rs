@@ -1,5 +1,6 @@
 //! Connections to the cores of data nodes: one per core, opened at first use and after a failure.
 //! The uploads to each added bucket have a further one, so a silent bucket fills only that (R243).
+//! So do all fetches together.
 
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::auth::CoreToCoreHello;
@@ -37,10 +38,10 @@ const LARGE_UPLOAD_CALLS_PER_CORE_MAX: usize = 32;
 /// Above this many connections for added buckets, a new one closes those that are idle.
 const ADDED_BUCKET_CONNECTIONS_KEPT_MAX: usize = 256;
 
-/// Maximum number of bytes that one core fetches at once for `ebb warm`: eight long GETs.
-const WARM_BYTES_PER_CORE_MAX: u64 = 64 << 20;
+/// Maximum number of bytes that one core fetches at once for `ebb warm`: 24 long GETs.
+const WARM_BYTES_PER_CORE_MAX: u64 = 192 << 20;
 /// Maximum number of concurrent calls of `ebb warm` to one core. This limits small files.
-pub(crate) const WARM_CALLS_PER_CORE_MAX: usize = 16;
+pub(crate) const WARM_CALLS_PER_CORE_MAX: usize = 96;
 
 /// The error of a call from the leader to a data node's core.
 #[derive(Debug, thiserror::Error)]
@@ -87,10 +88,38 @@ impl Default for CoreConnection {
     }
 }
 
+/// Which of a core's connections carries a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Lane {
+    Main,
+    Fetches,
+    UploadsTo(BucketId),
+}
+
+impl Lane {
+    fn of(request: &ControlRequest) -> Self {
+        // All PUTs of a call go to one bucket.
+        let key = match request {
+            ControlRequest::Warm(..)
+            | ControlRequest::Keep { .. }
+            | ControlRequest::Fetch { .. } => return Self::Fetches,
+            ControlRequest::UploadPart(part) => Some(&part.s3_key),
+            ControlRequest::PutObjects(items) => items.first().map(|item| &item.s3_key),
+            _ => None,
+        };
+        let added = key.map(|key| BucketId::of_key(key)).filter(|id| *id != BucketId::FIRST);
+        added.map_or(Self::Main, Self::UploadsTo)
+    }
+
+    fn is_of_added_bucket(self) -> bool {
+        matches!(self, Self::UploadsTo(_))
+    }
+}
+
 /// The leader's connections to the cores of all data nodes.
 pub(crate) struct CoreConnections {
     identity: CallerIdentity,
-    connections: Mutex<HashMap<(CoreRef, BucketId), Arc<CoreConnection>>>,
+    connections: Mutex<HashMap<(CoreRef, Lane), Arc<CoreConnection>>>,
 }
 
 impl CoreConnections {
@@ -104,26 +133,20 @@ impl CoreConnections {
         core: CoreRef,
         request: &ControlRequest,
     ) -> Arc<CoreConnection> {
-        // All PUTs of a call go to one bucket.
-        let key = match request {
-            ControlRequest::UploadPart(part) => Some(&part.s3_key),
-            ControlRequest::PutObjects(items) => items.first().map(|item| &item.s3_key),
-            _ => None,
-        };
-        let bucket = key.map_or(BucketId::FIRST, |key| BucketId::of_key(key));
+        let lane = Lane::of(request);
         let mut slots = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
-        if !slots.contains_key(&(core, bucket)) {
-            let added = slots.keys().filter(|(_, bucket)| *bucket != BucketId::FIRST).count();
+        if !slots.contains_key(&(core, lane)) {
+            let added = slots.keys().filter(|(_, lane)| lane.is_of_added_bucket()).count();
             let has_room = added < ADDED_BUCKET_CONNECTIONS_KEPT_MAX;
             // Drop the connections to data nodes that aren't in `map`, unless a call is using the
             // connection. `map` may be outdated and lack newly joined nodes, because a long upload
             // keeps the map that it began with.
-            slots.retain(|(core, bucket), slot| {
-                let may_idle = has_room || *bucket == BucketId::FIRST;
+            slots.retain(|(core, lane), slot| {
+                let may_idle = has_room || !lane.is_of_added_bucket();
                 may_idle && map.node(core.node).is_some() || Arc::strong_count(slot) > 1
             });
         }
-        Arc::clone(slots.entry((core, bucket)).or_default())
+        Arc::clone(slots.entry((core, lane)).or_default())
     }
 
     async fn connection(

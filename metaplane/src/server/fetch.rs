@@ -103,7 +103,7 @@ impl MetadataShardService {
             // these checks would be skipped.
             return Ok(QueryReply::Fetched(None));
         }
-        Box::pin(self.revalidate_file_for_open(inode)).await?;
+        Box::pin(self.revalidate_file_for_open(inode, true)).await?;
         let requester = SessionWithRights(session, rights);
         let chosen = self.choose_inodes_to_prefetch(requester, ahead);
         for _ in 0..2 {

@@ -528,7 +528,7 @@ impl MetadataShardService {
         if let Some(inode) =
             touches.target_inode.or(existing_inode).filter(|_| touches.needs_file_revalidation)
         {
-            self.revalidate_file_for_open(inode).await?;
+            self.revalidate_file_for_open(inode, false).await?;
         }
         // A new directory counts as just listed. So it would hide the objects that another tool has
         // written below its name, however long ago (R188).
@@ -556,15 +556,19 @@ impl MetadataShardService {
 
     /// Revalidates a file against S3 before it is opened: fetches attributes that are still
     /// missing, or checks whether another writer has changed the file's object, if that check is
-    /// due.
-    pub(crate) async fn revalidate_file_for_open(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
+    /// due. With `is_for_reading`, a small file's attributes come with its bytes (R296).
+    pub(crate) async fn revalidate_file_for_open(
+        self: &Arc<Self>,
+        inode: InodeId,
+        is_for_reading: bool,
+    ) -> FsResult<()> {
         match self
             .voter
             .read_local_state(|_, r| self.clients.lookups.getattr_from_state_machine(r, inode))
             .map_err(fs_error)?
         {
             Ok((_, true)) => {
-                let fetch = Box::pin(self.bucket_manager.fetch_attrs_and_prefetch_siblings(inode));
+                let fetch = self.prefetcher.load_attrs(inode, is_for_reading);
                 let refusal = fetch.await?;
                 self.bucket_manager.use_without_waiting(inode, false);
                 refusal.map_or(Ok(()), Err)

@@ -37,6 +37,10 @@ impl MetadataShardService {
                 let bucket_config = self.bucket_manager.bucket_config_json_for_nodes()?;
                 Ok(NodeReply::Registered { node, map, bucket_config, logged_in })
             }
+            NodeCall::FirstReads { node, room_bytes_per_core, reads } => {
+                self.prefetcher.record_first_reads(node, room_bytes_per_core, &reads);
+                Ok(NodeReply::Noted { shard_count: self.shard.shard_count })
+            }
             NodeCall::Buckets => {
                 let table = self.voter.read(|_, r| self.load_user_table_cached(r)).await;
                 let table = table.map_err(fs_error)??;

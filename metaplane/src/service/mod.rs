@@ -8,6 +8,7 @@
 //! UserServices       users/     tokens, limits, the user table, the bill     one layer)
 //! ClientServices     clients/   sessions, delegations, lookups, unlinked files
 //! Flusher            flush/     uploads, moves and deletes S3 objects
+//! Prefetcher         prefetch/  fetches what clients will probably need
 //! BucketManager      bucket/    talks to S3                                 (these two are
 //! DataNodeManager    nodes/     talks to the data nodes                      one layer)
 //! ShardContext       base.rs    has the Raft voter, counters, and clients for other shards
@@ -29,6 +30,7 @@ use crate::clients::ClientServices;
 use crate::cluster::ClusterServices;
 use crate::flush::Flusher;
 use crate::nodes::DataNodeManager;
+use crate::prefetch::Prefetcher;
 use crate::users::UserServices;
 use ebb_dataplane_protocol::{Sequence, SessionId};
 use ebb_metaplane_protocol::FsResult;
@@ -41,6 +43,7 @@ pub(crate) struct MetadataShardService {
     pub(crate) bucket_manager: Arc<BucketManager>,
     pub(crate) nodes: Arc<DataNodeManager>,
     pub(crate) flusher: Arc<Flusher>,
+    pub(crate) prefetcher: Arc<Prefetcher>,
     pub(crate) clients: ClientServices,
     pub(crate) users: UserServices,
     pub(crate) cluster: ClusterServices,
@@ -70,6 +73,7 @@ impl MetadataShardService {
     pub(crate) fn counters(&self, state: StateReader<'_>) -> FsResult<Vec<(String, u64)>> {
         let mut all = self.event_counters.names_and_values();
         all.push(("leases_evicted".to_owned(), self.voter.leases().eviction_count()));
+        all.extend(self.prefetcher.totals().to_counters());
         let counts = state.namespace_status()?;
         // These unlinked files are kept because a client may have them open under a lease.
         let lingering = state.unlinked_leased_files(None, COUNTED_LINGERING_FILES_MAX)?;

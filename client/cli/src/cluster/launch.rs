@@ -198,6 +198,7 @@ fn meta_config_toml(
     meta.pg_count = Some(config.tuning.pg_count);
     meta.shards = config.tuning.meta_shards;
     meta.voters = config.tuning.meta_voters;
+    meta.prefetch_factor = config.tuning.prefetch_factor;
     meta.listing_is_enough = config.tuning.listing_is_enough;
     meta.inodes_max = config.tuning.inodes_max;
     meta.timings.usage_scan_ms = config.tuning.usage_scan_ms;
@@ -236,7 +237,7 @@ fn data_node_config_toml(
         cores: if memory {
             config.tuning.memory_node_core_count()
         } else {
-            config.tuning.cores_per_node
+            config.tuning.node_core_count()
         },
         cpus: vec![],
         io: config.tuning.io,

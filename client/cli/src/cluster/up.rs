@@ -267,13 +267,16 @@ fn load_or_create_config(
         automatic: before.automatic && args.nodes.is_none(),
         ..before.clone()
     };
+    if config.tuning.cores_per_node == 0 {
+        config.tuning.cores_per_node = before.tuning.cores_per_node;
+    }
     args.bucket_options.apply_to_existing_cluster(&mut config, cluster_dir)?;
     check_settings(args, &config, voters)?;
     if let Some(nodes) = args.nodes {
         check_machine_capacity(cluster_dir, &config, nodes)?;
     }
-    if config.tuning.cores_per_node != before.tuning.cores_per_node {
-        return immutable("cores_per_node", before.tuning.cores_per_node.to_string());
+    if config.tuning.node_core_count() != before.tuning.node_core_count() {
+        return immutable("cores_per_node", before.tuning.node_core_count().to_string());
     }
     if config.tuning.pg_count != before.tuning.pg_count && cluster_dir.has_metadata() {
         return Err(CliError::usage(format!(
@@ -341,7 +344,7 @@ fn default_replicas(args: &UpArgs, tuning: &ClusterTuning) -> u8 {
 /// Makes the directory of a new cluster.
 fn create_cluster_dir(
     args: &UpArgs,
-    tuning: ClusterTuning,
+    mut tuning: ClusterTuning,
     cluster_dir: &ClusterDir,
 ) -> Result<ClusterConfig, CliError> {
     let voters = usize::from(args.meta.unwrap_or(1));
@@ -378,6 +381,7 @@ fn create_cluster_dir(
         true => DEFAULT_NODE_BYTES_MIN,
         false => default_node_bytes(cluster_dir, nodes),
     });
+    tuning.choose_core_count(ebb_http::metrics::usable_memory_bytes(), nodes, node_capacity_bytes);
     let mut config = ClusterConfig {
         cluster: ClusterIdHex(ClusterId(u128::from_le_bytes(id))),
         bucket,

@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 pub use body::GetBody;
 pub(crate) use multipart::PartChecksumKind;
-pub use pieces::{ObjectVersion, OpenGet};
+pub use pieces::{ObjectVersion, OpenGet, VerifiedPiece};
 use route::LazyDriver;
 
 pub use self::versions::UNKNOWN_DIRECTORY_MODE;
@@ -120,11 +120,25 @@ impl Bucket {
         Self::with_new_cache(BucketId::FIRST, driver, transport)
     }
 
-    /// Returns a client for the same server with its own limit of `concurrency` requests. So
-    /// neither client's requests wait for the other's.
-    pub fn with_separate_limit(&self) -> Self {
-        let transport = self.transport.with_separate_limit(self.config().concurrency);
+    /// Returns a client for the same server with its own limit of requests in flight: `factor`
+    /// times `concurrency`, at most 4,096. So neither client's requests wait for the other's.
+    pub fn with_separate_limit(&self, factor: usize) -> Self {
+        let transport =
+            self.transport.with_separate_limit(self.config().concurrency.saturating_mul(factor));
         Self::with_new_cache(self.inner.id, Arc::clone(&self.inner.driver), transport)
+    }
+
+    /// Returns a clone. With `are_expected`, its failures don't count as the bucket's errors.
+    pub fn with_expected_errors(&self, are_expected: bool) -> Self {
+        Self {
+            transport: self.transport.with_expected_errors(are_expected),
+            inner: Arc::clone(&self.inner),
+        }
+    }
+
+    /// Whether the server has lately answered SlowDown, so that requests wait for their turns.
+    pub fn is_throttled(&self) -> bool {
+        self.transport.is_throttled()
     }
 
     /// Returns a clone whose hedges take the turn of `user` (R233). `None` stands for the process'

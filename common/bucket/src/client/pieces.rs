@@ -13,7 +13,7 @@ use super::{Bucket, GetBody, sums::MultipartCrcTableSection};
 use crate::{
     checksums::{CHECKSUM_UNIT_BYTES, ChecksumVerdict, ChecksumVerifier, Checksums},
     error::{ErrorKind, S3Error},
-    types::Etag,
+    types::{Etag, ObjectInfo},
 };
 
 /// One version of an object.
@@ -33,6 +33,17 @@ pub struct OpenGet {
     /// Bytes of the next piece that arrived together with the last one.
     surplus: Bytes,
     crc_table: Option<Arc<MultipartCrcTableSection>>,
+}
+
+/// The result of [`Bucket::read_verified_piece`].
+#[derive(Debug)]
+pub struct VerifiedPiece {
+    /// The number of bytes that were read.
+    pub bytes: u64,
+    /// What the GET has said of the object.
+    pub info: ObjectInfo,
+    /// The GET, if it has further pieces.
+    pub open_get: Option<OpenGet>,
 }
 
 impl OpenGet {
@@ -74,9 +85,8 @@ impl OpenGet {
 }
 
 impl Bucket {
-    /// Reads `piece`, one of several consecutive ranges that end at the offset `get_end`. Returns
-    /// the number of bytes, and the GET if it has further pieces. The caller passes that GET as
-    /// `open_get` with the next piece.
+    /// Reads `piece`, one of several consecutive ranges that end at the offset `get_end`. The
+    /// caller passes the result's `open_get` with the next piece.
     ///
     /// `take` and the verification are as in [`Self::read_verified_range`]. All pieces must begin
     /// at a multiple of 256 KiB, and lie in the same 16 MiB of the object.
@@ -87,7 +97,7 @@ impl Bucket {
         get_end: u64,
         open_get: Option<OpenGet>,
         mut take: impl FnMut(usize, &[u8]),
-    ) -> Result<(u64, Option<OpenGet>), S3Error> {
+    ) -> Result<VerifiedPiece, S3Error> {
         let mut get = open_get.filter(|get| get.offset == piece.start);
         if get.is_none() && get_end > piece.end {
             get = match self.open_get(object, piece.start..get_end).await {
@@ -99,10 +109,13 @@ impl Bucket {
         if let Some(mut get) = get
             && get.try_read_piece(piece.end, &mut take).await
         {
-            return Ok((piece.end - piece.start, (!get.is_at_end()).then_some(get)));
+            let (bytes, info) = (piece.end - piece.start, get.body.info().clone());
+            return Ok(VerifiedPiece { bytes, info, open_get: (!get.is_at_end()).then_some(get) });
         }
         let ObjectVersion { key, etag, size } = object;
-        Ok((self.read_verified_range(key, Some(etag), piece, Some(size), take).await?, None))
+        let (bytes, info) =
+            self.read_verified_range_and_info(key, Some(etag), piece, Some(size), take).await?;
+        Ok(VerifiedPiece { bytes, info, open_get: None })
     }
 
     async fn open_get(

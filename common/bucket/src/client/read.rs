@@ -117,8 +117,20 @@ impl Bucket {
         etag: Option<&Etag>,
         range: Range<u64>,
         size: Option<u64>,
-        mut take: impl FnMut(usize, &[u8]),
+        take: impl FnMut(usize, &[u8]),
     ) -> Result<u64, S3Error> {
+        Ok(self.read_verified_range_and_info(key, etag, range, size, take).await?.0)
+    }
+
+    /// Like [`Self::read_verified_range`], and also returns what the last GET said of the object.
+    pub(super) async fn read_verified_range_and_info(
+        &self,
+        key: &str,
+        etag: Option<&Etag>,
+        range: Range<u64>,
+        size: Option<u64>,
+        mut take: impl FnMut(usize, &[u8]),
+    ) -> Result<(u64, ObjectInfo), S3Error> {
         let length = range.end.saturating_sub(range.start);
         // The object has one checksum for each 256 KiB. Extend the request to the next multiple of
         // 256 KiB, so that the last bytes of the range can be verified too.
@@ -135,12 +147,14 @@ impl Bucket {
                 .read_verified_range_once(key, etag, size, asked.clone(), length, &mut take)
                 .await
             {
-                Ok((taken, None)) => return Ok(taken),
+                Ok((taken, info, None)) => return Ok((taken, info)),
                 // The bytes don't match the stored checksums, but an earlier GET returned the same
                 // bytes. So they were not damaged in transit: S3 really holds them, and the
                 // checksums are for an earlier version of the object.
-                Ok((taken, found)) if found == mismatch_fingerprint => return Ok(taken),
-                Ok((_, found)) => {
+                Ok((taken, info, found)) if found == mismatch_fingerprint => {
+                    return Ok((taken, info));
+                }
+                Ok((_, _, found)) => {
                     mismatch_fingerprint = found;
                     let text = "the bytes do not match, and differ in each reply";
                     S3Error::new(ErrorKind::Corrupt, Operation::Get, key, text)
@@ -164,7 +178,7 @@ impl Bucket {
     }
 
     /// Sends one GET for [`Self::read_verified_range`], and passes up to `length` bytes to the
-    /// callback `take`. Returns the number of passed bytes.
+    /// callback `take`. Returns the number of passed bytes, and the reply's headers.
     ///
     /// If the body fails a checksum that may be outdated, also returns a hash of the body
     /// ([`GetBody::mismatched_body_hash`]). The caller compares that hash with the next
@@ -177,7 +191,7 @@ impl Bucket {
         range: Option<Range<u64>>,
         length: u64,
         take: &mut impl FnMut(usize, &[u8]),
-    ) -> Result<(u64, Option<u32>), S3Error> {
+    ) -> Result<(u64, ObjectInfo, Option<u32>), S3Error> {
         let start = range.as_ref().map_or(0, |r| r.start);
         let crc_table = async {
             self.crc_table_if_multipart(ObjectVersion { key, etag: etag?, size: size? }, start)
@@ -201,7 +215,8 @@ impl Bucket {
             take(taken as usize, &piece[..wanted as usize]);
             taken += wanted;
         }
-        Ok((taken, body.mismatched_body_hash()))
+        let mismatch = body.mismatched_body_hash();
+        Ok((taken, body.info, mismatch))
     }
 
     #[boxed]

@@ -63,10 +63,10 @@ pub(crate) struct Transport {
     /// expires before the usual 15 minutes ([`crate::Bucket::with_signature_expiry`]). That limits
     /// how long S3 may still execute a request that got no reply.
     pub(crate) backdated_signing_time: Option<SystemTime>,
-    /// Whether this clone of the client is used to test what the S3 server supports
-    /// ([`crate::Bucket::for_capability_probe`]). Such tests are expected to fail, so their
-    /// failures don't count as errors.
-    is_probing_s3_capabilities: bool,
+    /// Whether this clone's failures don't count as errors. That is so for tests of what the S3
+    /// server supports ([`crate::Bucket::for_capability_probe`]), and for requests that no program
+    /// has asked for.
+    are_errors_expected: bool,
     /// While the client tests which form of etag the S3 server accepts in `If-Match` (quoted or
     /// bare): the form under test. It overrides the form in [`SharedS3EndpointState`].
     etag_quoting_override: Option<EtagForm>,
@@ -125,6 +125,10 @@ impl Transport {
         Self::with_state(self.config().clone(), endpoint_state, requests_max)
     }
 
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.inner.endpoint_state.slowdown_throttle.is_active()
+    }
+
     fn with_state(
         config: BucketConfig,
         endpoint_state: Arc<SharedS3EndpointState>,
@@ -142,7 +146,7 @@ impl Transport {
         Self {
             inner: Arc::new(inner),
             backdated_signing_time: None,
-            is_probing_s3_capabilities: false,
+            are_errors_expected: false,
             etag_quoting_override: None,
             are_puts_hedged: false,
             user: None,
@@ -157,8 +161,12 @@ impl Transport {
         Self { user, ..self.clone() }
     }
 
+    pub(crate) fn with_expected_errors(&self, are_errors_expected: bool) -> Self {
+        Self { are_errors_expected, ..self.clone() }
+    }
+
     pub(crate) fn for_capability_probe(&self, form: EtagForm) -> Self {
-        Self { is_probing_s3_capabilities: true, etag_quoting_override: Some(form), ..self.clone() }
+        Self { are_errors_expected: true, etag_quoting_override: Some(form), ..self.clone() }
     }
 
     pub(crate) fn config(&self) -> &BucketConfig {
@@ -192,7 +200,7 @@ impl Transport {
 
     /// Tells the circuit breaker how a request has ended. A probe's requests are meant to fail.
     pub(crate) fn record_outcome(&self, error: Option<&S3Error>) {
-        if error.is_none() || !self.is_probing_s3_capabilities {
+        if error.is_none() || !self.are_errors_expected {
             self.breaker().record_outcome(error);
         }
     }
@@ -393,7 +401,7 @@ impl Transport {
         if !result.as_ref().is_err_and(S3Error::is_unanswered) {
             endpoint.breaker.record_reach();
         }
-        let error = result.as_ref().err().filter(|_| !self.is_probing_s3_capabilities);
+        let error = result.as_ref().err().filter(|_| !self.are_errors_expected);
         endpoint.breaker.record_attempt(attempt.record_end(error));
         let throttled = result.as_ref().is_err_and(|e| {
             e.kind == ErrorKind::Throttled && e.detail != Some(ErrorDetail::RateLimitOfOneKey)

@@ -44,9 +44,13 @@ impl SlowDownThrottle {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(super) fn is_active(&self) -> bool {
+        !self.state().delay_between_requests.is_zero()
+    }
+
     /// Waits until a request may begin.
     pub(super) async fn wait_for_turn(&self) -> BackoffEpoch {
-        if !self.state().delay_between_requests.is_zero() {
+        if self.is_active() {
             let _first = self.waiter_order_lock.lock().await;
             let request_interval = self.state().delay_between_requests;
             tokio::time::sleep(request_interval).await;

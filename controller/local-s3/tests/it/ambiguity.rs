@@ -259,7 +259,7 @@ async fn each_piece_of_a_long_get_is_verified_and_only_a_bad_piece_costs_further
             let mut got = vec![0; (piece.end - start) as usize];
             let take = |at: usize, bytes: &[u8]| got[at..][..bytes.len()].copy_from_slice(bytes);
             let read = w.bucket.read_verified_piece(object, piece.clone(), end, open_get, take);
-            open_get = read.await.expect("a piece").1;
+            open_get = read.await.expect("a piece").open_get;
             assert!(got[..] == data[start as usize..piece.end as usize], "{fault:?}: {piece:?}");
         }
         assert!(open_get.is_none(), "{fault:?}: the GET is still open");

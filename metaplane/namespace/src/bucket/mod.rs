@@ -4,6 +4,7 @@
 //!
 //! - `ingest` applies a listing or a HEAD, and creates inodes for new objects.
 //! - `evict` drops the inodes of clean files, which `ingest` can create again.
+//! - `prefetch` finds the entries that the leader may fetch in advance.
 //! - `unmappable` records S3 keys that are no valid path, such as `a//b`.
 //! - `conflict` renames a dirty file if another program has put an object at the file's key.
 //! - `lost_base` saves the modified ranges of a file whose unmodified bytes are lost, because
@@ -30,5 +31,6 @@ pub(crate) mod ingest;
 pub(crate) mod key_state;
 pub(crate) mod lost_base;
 pub(crate) mod old_keys;
+pub(crate) mod prefetch;
 pub(crate) mod unmappable;
 pub(crate) mod uploads;

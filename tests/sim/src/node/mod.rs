@@ -155,6 +155,10 @@ impl NodeEnvironment for SimulatedMachine {
         self.key.clone()
     }
 
+    fn memory_bytes(&self) -> u64 {
+        64 << 30
+    }
+
     fn s3_http_client(&self) -> Option<HttpClient> {
         Some(self.s3.clone())
     }

@@ -7,7 +7,6 @@ use aws_sdk_s3::{
     config::{ConfigBag, Intercept, RuntimeComponents},
     error::{BoxError, SdkError},
     operation::get_object_tagging::{GetObjectTaggingError, GetObjectTaggingOutput},
-    operation::head_object::HeadObjectOutput,
     types::{Grant, Permission},
 };
 use aws_smithy_runtime_api::client::{
@@ -17,39 +16,46 @@ use aws_smithy_runtime_api::client::{
 
 use super::{S3Driver, foreign_xml};
 use crate::{
-    config::ARCHIVE_STORAGE_CLASSES,
     driver::percent_encode_except,
     error::{ErrorKind, S3Error},
     operation::Operation,
     transport::Transport,
-    types::{Metadata, PROBE_PREFIX, SSE_HEADER, SSE_KMS_KEY_HEADER, TAGGING_HEADER},
+    types::{
+        Metadata, PROBE_PREFIX, SSE_HEADER, SSE_KMS_KEY_HEADER, STORAGE_CLASS_HEADER,
+        TAGGING_HEADER,
+    },
 };
 
 const CONTENT_ENCODING: &str = "content-encoding";
-const STORAGE_CLASS_HEADER: &str = ":x-amz-storage-class";
 
-/// Collects the headers of a HEAD's reply that a replacement of the object should keep, other than
-/// user metadata.
-pub(super) fn preserved_headers_from_head(reply: &HeadObjectOutput) -> Metadata {
-    let class = reply.storage_class().map(|c| c.as_str());
-    let encryption = reply.server_side_encryption().map(|e| e.as_str());
-    let bucket_key = reply.bucket_key_enabled().filter(|on| *on).map(|_| "true");
-    let said = [
-        ("content-type", reply.content_type()),
-        (CONTENT_ENCODING, reply.content_encoding()),
-        ("cache-control", reply.cache_control()),
-        ("content-disposition", reply.content_disposition()),
-        ("content-language", reply.content_language()),
-        ("expires", reply.expires_string()),
-        ("x-amz-website-redirect-location", reply.website_redirect_location()),
-        ("x-amz-storage-class", class.filter(|class| !ARCHIVE_STORAGE_CLASSES.contains(class))),
-        ("x-amz-server-side-encryption", encryption),
-        ("x-amz-server-side-encryption-aws-kms-key-id", reply.ssekms_key_id()),
-        ("x-amz-server-side-encryption-bucket-key-enabled", bucket_key),
-    ];
-    let said = said.into_iter().filter_map(|(name, value)| Some((name, value?)));
-    said.map(|(name, value)| (format!(":{name}"), value.to_owned())).collect()
+/// Collects the user metadata of a reply, and the headers that a replacement of the object should
+/// keep. It is a macro because the SDK's replies to a HEAD and to a GET share no trait.
+macro_rules! metadata_of_reply {
+    ($reply:ident) => {{
+        let class = $reply.storage_class().map(|c| c.as_str());
+        let class = class.filter(|class| !$crate::config::ARCHIVE_STORAGE_CLASSES.contains(class));
+        let encryption = $reply.server_side_encryption().map(|e| e.as_str());
+        let bucket_key = $reply.bucket_key_enabled().filter(|on| *on).map(|_| "true");
+        let said = [
+            ("content-type", $reply.content_type()),
+            ("content-encoding", $reply.content_encoding()),
+            ("cache-control", $reply.cache_control()),
+            ("content-disposition", $reply.content_disposition()),
+            ("content-language", $reply.content_language()),
+            ("expires", $reply.expires_string()),
+            ("x-amz-website-redirect-location", $reply.website_redirect_location()),
+            ("x-amz-storage-class", class),
+            ("x-amz-server-side-encryption", encryption),
+            ("x-amz-server-side-encryption-aws-kms-key-id", $reply.ssekms_key_id()),
+            ("x-amz-server-side-encryption-bucket-key-enabled", bucket_key),
+        ];
+        let said = said.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let mut metadata = $crate::driver::s3::user_metadata_from_sdk_map($reply.metadata());
+        metadata.extend(said.map(|(name, value)| (format!(":{name}"), value.to_owned())));
+        metadata
+    }};
 }
+pub(super) use metadata_of_reply;
 
 /// Adds the headers in `metadata` to a request before it is signed.
 pub(super) fn request_header_setter(

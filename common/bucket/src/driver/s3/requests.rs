@@ -15,7 +15,7 @@ use super::{
     headers::{self, AcceptGzip},
     is_kms_encrypted,
     marker_history::{is_marker_copy, refuse_history_key},
-    to_system_time_or_epoch, user_metadata_from_sdk_map, user_metadata_to_sdk_map,
+    to_system_time_or_epoch, user_metadata_to_sdk_map,
 };
 use crate::{
     checksums::Checksums,
@@ -85,7 +85,7 @@ impl Driver for S3Driver {
             etag: etag.with_version_id(version_id.as_deref()),
             size,
             last_modified: to_system_time_or_epoch(reply.last_modified()),
-            metadata: user_metadata_from_sdk_map(reply.metadata()),
+            metadata: headers::metadata_of_reply!(reply),
         };
         Ok(GetReply { info, range, md5, body: reply.body, permit })
     }
@@ -593,8 +593,7 @@ impl S3Driver {
         if key.ends_with('/') && Etag::new(etag).as_str().trim_matches('"').ends_with("-0") {
             return Err(S3Error::new(ErrorKind::NotFound, op, key, "a folder without a marker"));
         }
-        let mut metadata = user_metadata_from_sdk_map(reply.metadata());
-        metadata.extend(headers::preserved_headers_from_head(&reply));
+        let metadata = headers::metadata_of_reply!(reply);
         let last_modified = to_system_time_or_epoch(reply.last_modified());
         let etag = Etag::new(etag).with_version_id(version_id.as_deref());
         Ok(ObjectInfo { etag, size, last_modified, metadata })

@@ -156,14 +156,14 @@ fn eight_cores_get_64_reads_of_a_fast_reader_at_once_and_two_get_16() {
 }
 
 #[test]
-fn a_fast_cold_reader_has_32_gets_at_once_with_memory_and_8_without() {
+fn a_fast_cold_reader_has_24_gets_at_once_with_or_without_memory() {
     run(async |rig| {
         // Pages that stay zero take no memory.
         let data = vec![0; 512 * MIB].into();
         let is_beyond_reader = |get: &ArrivedRequest| {
             let range = get.headers.get("range").and_then(|range| range.strip_prefix("bytes="));
             let start = range.and_then(|range| range.split_once('-')?.0.parse::<usize>().ok());
-            start.is_some_and(|start| start >= 72 * MIB)
+            start.is_some_and(|start| start >= 256 * MIB)
         };
         ["d/large", "d/small"].iter().for_each(|key| rig.put_in_parts(key, &data));
         start_eight_cores(rig).await;
@@ -173,14 +173,15 @@ fn a_fast_cold_reader_has_32_gets_at_once_with_memory_and_8_without() {
         let count_gets = async |(key, memory_bytes)| {
             let m = connect(rig, config(memory_bytes)).await;
             let file = m.open(key).await;
-            for mib in 0..72 {
+            for mib in 0..256 {
                 m.read_at(file, mib * MIB, MIB).await;
             }
             sleep(SECOND / 5).await;
             rig.seen(Get, key).iter().filter(|get| is_beyond_reader(get)).count()
         };
         let counts = join_all([("d/large", 4 << 30), ("d/small", 256 << 20)].map(count_gets));
-        assert_eq!(counts.await, [32, 8]);
+        let counts = counts.await;
+        assert!(counts.iter().all(|count| *count >= 24), "{counts:?}");
     });
 }
 

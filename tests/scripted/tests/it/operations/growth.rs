@@ -7,7 +7,7 @@ use bytes::Bytes;
 use ebb_bucket::Operation::Get;
 use ebb_dataplane_protocol::{ChunkIndex, CoreRef, PgId};
 use ebb_metaplane_protocol::AdminCall;
-use ebb_sim::cluster::ClusterPlan;
+use ebb_sim::cluster::{ClusterPlan, Edit};
 use ebb_sim::os::{Link, now};
 use ebb_sim::s3::ArrivedRequest;
 use futures::future::join_all;
@@ -145,7 +145,10 @@ fn two_cores_that_have_swapped_their_groups_read_from_each_other_at_once() {
 /// Warms one node with `warm`, and adds a second one. Returns a client, and of each list the files
 /// that the second node serves.
 async fn grow_to_two(rig: &Rig, warm: Files, cold: Files) -> (Client, [Files; 2]) {
-    rig.start(ClusterPlan { pg_count: 8, ..plan() }).await;
+    // A prefetch would hide the misses, whose times the tests look at.
+    let edit_meta_config =
+        Edit::new(|meta: &mut ebb_metaplane::MetaConfig| meta.prefetch_factor = 0);
+    rig.start(ClusterPlan { pg_count: 8, edit_meta_config, ..plan() }).await;
     percent_from_s3(rig, &warm).await;
     let first = primaries(rig).await[0];
     rig.scale(2).await;

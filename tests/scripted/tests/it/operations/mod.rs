@@ -27,6 +27,7 @@ mod order;
 mod other_servers;
 mod outside;
 mod parking;
+mod prefetch;
 mod progress;
 mod restarts;
 mod rig;

@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Each server has four requests at S3 at a time, and each delete takes a request of its own.
+/// Each server has a `concurrency` of four, and each delete takes a request of its own.
 fn narrow_plan() -> ClusterPlan {
     let mut plan = plan();
     (plan.limits.s3_concurrency, plan.timings.outside_ms) = (4, 600_000);
@@ -210,7 +210,7 @@ fn a_flush_of_a_path_gives_up_on_a_delete_that_keeps_failing() {
 #[test]
 fn lookups_outlast_the_timeout_while_older_ones_finish() {
     run(async |rig| {
-        let keys = put_objects(rig, "d", 300);
+        let keys = put_objects(rig, "d", 1_200);
         rig.start(narrow_plan()).await;
         let m = rig.library().await;
         m.stat("d").await;

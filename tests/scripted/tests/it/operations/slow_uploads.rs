@@ -132,10 +132,10 @@ fn gets_that_s3_holds_hold_back_no_upload() {
         };
         let upload = async {
             let held = || rig.seen(Get, "d/").len();
-            wait_for("all GETs that a node sends at once", MINUTE, async || held() >= 64).await;
+            wait_for("all GETs that a node sends at once", MINUTE, async || held() >= 128).await;
             m.write("upload", &data).await;
             rig.flush().await;
-            assert_eq!(held(), 64, "the upload has waited until GETs timed out");
+            assert_eq!(held(), 128, "the upload has waited until GETs timed out");
             assert!(rig.has("upload", &data));
             rig.serve_all();
         };
