@@ -39,6 +39,8 @@ def mount_point(c):
 def running(c, script, *options, mount_options=()):
     """Starts a script in `ebb mount --run`, and waits for its first line."""
     m, pipes = mount_point(c), dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    # After a failure, the last mount's processes outlive its command. A test would kill those.
+    wait_for("the last mount's end", lambda: not any(mount_processes(m).values()))
     command = [harness.EBB, *options, "mount", m, *mount_options, "--run", "sh", "-c", script, m]
     with subprocess.Popen(command, env=c.env(), text=True, start_new_session=True, **pipes) as run:
         try:

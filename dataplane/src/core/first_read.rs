@@ -11,9 +11,9 @@ use ebb_dataplane_protocol::{ChunkIndex, InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::node::{FIRST_READS_PER_REPORT_MAX, FirstRead};
 use std::ops::Range;
 
-/// Unread data may take this part of the clean data: half of the small queue of the store's
-/// eviction policy, through which all new data passes.
-const CLEAN_TO_UNREAD_BYTES_RATIO: u64 = 20;
+/// Unread data may take this part of the clean data: half of the shortest queue of the store's
+/// eviction policy, through which each chunk passes that returns after an eviction.
+const CLEAN_TO_UNREAD_BYTES_RATIO: u64 = 50;
 
 /// The first reads that the core's caller has not taken yet.
 #[derive(Default)]

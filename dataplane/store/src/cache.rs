@@ -551,17 +551,21 @@ impl EvictionPolicy {
         let queue_kind = self.take_out_of_queue(r, clean_block_count);
         let is_unused_prefetch = r.is_unused_prefetch();
         (r.unread_pieces, r.prefetched_pieces) = (0, 0);
-        // Its first read must not look like a repeated one, for which a node would be added (R297).
-        if is_unused_prefetch {
+        // An unused prefetch leaves no trace. Otherwise its first read would look like a repeated
+        // one, for which a node would be added (R297).
+        if is_unused_prefetch && queue_kind == EvictionQueueKind::Small {
             return (key, clean_block_count, queue_kind);
         }
+        let last_used_at = if is_unused_prefetch { previously_used_at } else { r.last_used_at };
         self.ghost_table.remember_evicted_chunk(
             hash,
-            LastTwoAccessTimes { last_used_at: r.last_used_at, previously_used_at },
+            LastTwoAccessTimes { last_used_at, previously_used_at },
             self.now,
             self.queue_entry_count(),
         );
-        self.larger_cache_simulator.record_chunk_eviction(hash, clean_block_count);
+        if !is_unused_prefetch {
+            self.larger_cache_simulator.record_chunk_eviction(hash, clean_block_count);
+        }
         (key, clean_block_count, queue_kind)
     }
 

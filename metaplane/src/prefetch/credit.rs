@@ -33,7 +33,8 @@ const STEPS_PER_LIST: u64 = 16;
 /// Maximum number of entries that one call of [`CreditTable::next_step`] looks at.
 const STEPS_PER_CALL_MAX: usize = 256;
 /// A miss forgives this part of its size. So data that is never read doesn't end a walk for ever.
-const MISSED_TO_FORGIVEN_BYTES_RATIO: u64 = 8;
+/// Shuffled epochs over more than the cache waste the same part of their traffic.
+const MISSED_TO_FORGIVEN_BYTES_RATIO: u64 = 32;
 
 /// A number of files, or of listings, and their size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
