@@ -371,7 +371,7 @@ mod long {
             for n in 0..calls.len() {
                 import_dir(&m, &format!("d/{n}")).await;
             }
-            delay_replies(rig, Get, "d/", 600);
+            delay_replies(rig, Get, "d/", 1_200);
             let began = now();
             let ends = join_all(calls.iter().map(|keys| expect_many(&m, keys))).await;
             assert!(ends[4] > began + 2 * MINUTE, "S3 was not slow");
@@ -384,7 +384,7 @@ mod long {
     #[test]
     fn reads_outlast_the_timeout_behind_the_reads_of_other_clients() {
         run(async |rig| {
-            let keys = put_objects(rig, "d", 240);
+            let keys = put_objects(rig, "d", 480);
             rig.start(narrow_plan()).await;
             import_dir(&rig.library().await, "d").await;
             delay_replies(rig, Get, "d/", 2_000);
@@ -393,7 +393,7 @@ mod long {
                 expect_many(&rig.library().await, keys).await
             };
             let began = now();
-            let ends = join_all(keys.chunks(40).enumerate().map(read)).await;
+            let ends = join_all(keys.chunks(80).enumerate().map(read)).await;
             assert!(ends.is_sorted() && ends[5] > began + 100 * SECOND, "{ends:?}");
         });
     }
