@@ -22,6 +22,9 @@ use std::time::Duration;
 
 /// Timeout for a mount to appear in the mount table after its background process was started.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
+/// A busy mount gets a second to become free.
+const BUSY_UNMOUNT_ATTEMPTS_MAX: u32 = 20;
+const BUSY_UNMOUNT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long `ebb umount` waits for the mount to send its queued metadata changes. The time outlasts
 /// a leader election.
 const UMOUNT_QUEUE_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -342,27 +345,37 @@ pub(crate) async fn umount_command(args: &UmountArgs) -> Result<(), CliError> {
 pub(crate) fn unmount(dir: &Path, lazy: bool) -> Result<(), CliError> {
     let dir =
         std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
-    let busy = || {
-        CliError::new(format!(
-            "{0} is busy: a program uses it (`fuser -vm {0}`), or a call waits for a cluster that \
-             is down. `ebb umount --lazy {0}` detaches it anyway",
-            dir.display()
-        ))
-    };
+    // A program that only looks at a mount, as `df` does, makes it busy for a moment.
+    for _ in 0..BUSY_UNMOUNT_ATTEMPTS_MAX {
+        if unmount_unless_busy(&dir, lazy)? {
+            return Ok(());
+        }
+        std::thread::sleep(BUSY_UNMOUNT_RETRY_DELAY);
+    }
+    Err(CliError::new(format!(
+        "{0} is busy: a program uses it (`fuser -vm {0}`), or a call waits for a cluster that is \
+         down. `ebb umount --lazy {0}` detaches it anyway",
+        dir.display()
+    )))
+}
+
+/// Returns `false` if the mount is busy.
+fn unmount_unless_busy(dir: &Path, lazy: bool) -> Result<bool, CliError> {
     if nix::unistd::geteuid().is_root() {
         let flags = if lazy { MntFlags::MNT_DETACH } else { MntFlags::empty() };
-        return umount2(&dir, flags).map_err(|e| match e {
-            nix::errno::Errno::EBUSY => busy(),
-            e => CliError::new(format!("cannot unmount {}: {e}", dir.display())),
-        });
+        return match umount2(dir, flags) {
+            Ok(()) => Ok(true),
+            Err(nix::errno::Errno::EBUSY) => Ok(false),
+            Err(e) => Err(CliError::new(format!("cannot unmount {}: {e}", dir.display()))),
+        };
     }
     let mut command = Command::new("fusermount3");
-    command.arg("-u").args(lazy.then_some("-z")).arg(&dir);
+    command.arg("-u").args(lazy.then_some("-z")).arg(dir);
     // fusermount3 has one exit code for all errors, so its message is read, in English.
     match command.env("LC_ALL", "C").output() {
-        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) if output.status.success() => Ok(true),
         Ok(output) => match String::from_utf8_lossy(&output.stderr).trim() {
-            message if message.contains("busy") => Err(busy()),
+            message if message.contains("busy") => Ok(false),
             message => Err(CliError::new(format!("cannot unmount {}: {message}", dir.display()))),
         },
         Err(e) => Err(CliError::new(format!("cannot run fusermount3: {e}"))),
