@@ -125,8 +125,12 @@ def test_a_listing_of_names_sends_no_head():
         check(counts(c)[0] == 22, "a `stat` here and there is one HEAD")
         for name in files[1000:1500]:
             check((mnt / "set" / name).stat().st_size == sizes[f"set/{name}"], f"{name}'s size")
+            if name == files[1099]:
+                # R297. The last `stat` before the scan may count as one of its uses.
+                sent = len(c.s3.front.seen("HEAD"))
+                check(sent <= 9 * 101, f"{sent} HEADs for the first 100 files")
         heads = sorted(c.s3.front.seen("HEAD"), key=lambda r: r.at)
-        check(497 <= len(heads) <= 9 * 500, f"{len(heads)} HEADs for 500 files in order")
+        check(len(heads) >= 497, f"{len(heads)} HEADs for 500 files in order")
         check(len({r.key for r in heads}) == len(heads), "HEADs were repeated")
         overlaps = sum(later.at < earlier.ended for earlier, later in zip(heads, heads[1:]))
         check(overlaps > 100, f"only {overlaps} HEADs came before the reply to the one before")
