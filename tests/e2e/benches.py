@@ -294,6 +294,27 @@ def test_compare_ranks_memory_against_memory_and_disk_against_disk():
 
 
 @slow
+def test_compare_reads_cold_data_and_times_a_way_in_on_the_cheap_s3() -> None:
+    ebb = Path(shutil.which(harness.EBB))
+    if not ebb.with_name("ebb-cheap-s3").exists() or os.geteuid() != 0:
+        raise Skipped("it needs ebb-cheap-s3 beside ebb, and root")
+    with tempfile.TemporaryDirectory() as scratch:
+        saved = Path(scratch) / "results.json"
+        sizes = "--samples 20 --files 20 --mib 4 --job-mib 8"
+        options = f"--rows cold,way-cp --sides ebb,s5cmd,disk {sizes} --runs 1 --json {saved}"
+        tables = shell(f"{COMPARE} {ebb} {options}", ".", 4 * HANG_SECONDS)
+        results = json.loads(saved.read_text())
+    check(not results["failures"], results["failures"])
+    counts = {(s["side"], s["row"]): s["counts"] for s in results["samples"]}
+    check({side for side, _ in counts} == {"Ebbtide", "s5cmd"}, counts)
+    for side in "Ebbtide", "s5cmd":
+        check(counts[side, "cold: 20 shuffled files, 8 readers"]["s3.GET"] >= 20, counts)
+    removal = counts["Ebbtide", "`ebb` commands: remove 20 files"]
+    check(all(removal[f"peak_kib.{kind}"] for kind in ("program", "meta", "nodes")), removal)
+    check("## Peaks of resident memory" in tables, tables)
+
+
+@slow
 @alone
 def test_each_experiment_of_the_papers_has_figures():
     """The model's experiment is left out, because another test runs its benchmark."""

@@ -3,7 +3,8 @@
 PyTorch takes seconds to import. So one process imports a program's modules, and forks for each run.
 A request is a line of JSON on the standard input. With only a `name`, it asks for the imports. With
 `arguments` and a `directory`, it runs the function of that name there. The reply is a line with
-`value` or `error`.
+`value` or `error`, and with what the run has used. A request may also have more `modules` to
+import, a `path` in which to find them, and the `environment` of its run.
 """
 
 import gc
@@ -12,6 +13,8 @@ import json
 import mmap
 import multiprocessing
 import os
+import random
+import subprocess
 import sys
 import tempfile
 import time
@@ -21,6 +24,8 @@ from pathlib import Path
 RANKS = 4
 TENSOR_BYTES_MAX = 16 << 20
 BATCH_SAMPLES = 32
+# A reader takes so many files at a time, as a worker of a DataLoader takes a batch.
+FILES_IN_TASK = 7
 # A log ends after so many records, or after so many seconds.
 RECORDS_MAX, LOG_SECONDS_MAX = 2000, 2
 IMPORTS = {
@@ -130,8 +135,45 @@ def map_and_touch(path):
         return time.monotonic() - began
 
 
+def command(line: str) -> str:
+    done = subprocess.run(["bash", "-eo", "pipefail", "-c", line], capture_output=True, text=True)
+    if done.returncode != 0:
+        raise RuntimeError((done.stdout + done.stderr).strip())
+    return done.stdout
+
+
+def length_of(path: str) -> int:
+    return len(Path(path).read_bytes())
+
+
+def read_shuffled(root: str, readers: int) -> int:
+    """Lists the files below a directory, and reads them in several processes. Returns the bytes."""
+    paths = sorted(f"{top}/{name}" for top, _, names in os.walk(root) for name in names)
+    random.Random(1).shuffle(paths)
+    with multiprocessing.get_context("fork").Pool(readers) as pool:
+        return sum(pool.imap_unordered(length_of, paths, FILES_IN_TASK))
+
+
+def write_and_sync(directory: str, files: int, mib: int) -> None:
+    block = os.urandom(1 << 20)
+    os.mkdir(directory)
+    for number in range(files):
+        with open(f"{directory}/{number}", "wb") as file:
+            file.writelines([block] * mib)
+            file.flush()
+            os.fsync(file.fileno())
+
+
+def use_library(name: str, method: str, *arguments: object) -> object:
+    """Calls a method of a class of compare_libraries.py, on a new connection."""
+    import compare_libraries
+
+    return getattr(getattr(compare_libraries, name)(), method)(*arguments)
+
+
 def run(request):
     try:
+        os.environ.update(request.get("environment", {}))
         os.chdir(request["directory"])
         return {"value": globals()[request["name"]](*request["arguments"])}
     # A checkpoint's errors are no `Exception`.
@@ -145,9 +187,13 @@ def run_in_child(request):
         if (child := os.fork()) == 0:
             print(json.dumps(run(request)), file=reply, flush=True)
             os._exit(0)
-        status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        _, status, used = os.wait4(child, 0)
+        if status != 0:
+            return {"error": f"exit status {os.waitstatus_to_exitcode(status)}"}
         reply.seek(0)
-        return json.load(reply) if status == 0 else {"error": f"exit status {status}"}
+        # The peak is that of the largest process, among the child and its own children.
+        usage = {"used_seconds": used.ru_utime + used.ru_stime, "peak_kib": used.ru_maxrss}
+        return json.load(reply) | usage
 
 
 def main():
@@ -158,7 +204,8 @@ def main():
     os.environ["OMP_NUM_THREADS"] = "1"
     warnings.filterwarnings("ignore", "This DataLoader will create")
     for request in map(json.loads, sys.stdin):
-        for module in IMPORTS.get(request["name"], ()):
+        sys.path[:0] = request.get("path", ())
+        for module in *IMPORTS.get(request["name"], ()), *request.get("modules", ()):
             importlib.import_module(module)
         # A child's garbage collector would touch, and so copy, all these objects.
         gc.freeze()

@@ -12,6 +12,7 @@ import collections
 import concurrent.futures
 import contextlib
 import functools
+import importlib.metadata
 import json
 import os
 import re
@@ -26,6 +27,7 @@ from pathlib import Path
 
 import cloud
 import harness
+from compare_s3 import CHEAP, CheapS3
 from small_files import synced_writes
 
 REQUESTS = "leader_queries", "leader_changes", "node_reads", "node_writes"
@@ -34,6 +36,9 @@ DEFAULTS, DISK, MEMORY = "defaults", "disk", "memory"
 POLL_SECONDS = 0.01
 EXIT_SECONDS_MAX = 5
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+# The kind of a process, by a word of its command line. All others are "servers".
+KINDS = dict.fromkeys(["mount", "geesefs", "mount-s3", "gateway"], "mount")
+KINDS |= {"meta": "meta", "redis-server": "meta", "data": "nodes"}
 
 
 def kill_group(process):
@@ -80,12 +85,20 @@ def used_seconds(pid):
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
 
 
+def kind_of_process(pid: int) -> str:
+    # JuiceFS joins its arguments with spaces.
+    words = re.split("[\0 ]", Path(f"/proc/{pid}/cmdline").read_text())
+    return next((KINDS[word] for word in words if word in KINDS), "servers")
+
+
 class Side(contextlib.ExitStack):
     """A file system. `start` starts its S3 server. Then `begin_empty` or `begin_with_data` makes
     it ready for mounts. The end of a `with` block kills all its processes."""
 
-    # The programs that must be on the PATH.
-    needs = ()
+    # The programs that must be on the PATH, and the modules that Python must have.
+    needs = modules = ()
+    # Its ways in: see compare_ways.py.
+    ways = ("mount",)
     version_command = None
     # Where the data is: after close and rename, and after fsync.
     durability = "", ""
@@ -120,17 +133,35 @@ class Side(contextlib.ExitStack):
         """Whether a workload says something about this side. An fsync to RAM doesn't."""
         return workload.reads or self.group != MEMORY
 
+    def can_run(self, ways: tuple[str, ...], s3: str | None) -> bool:
+        """The cheap S3 is only for sides that show a bucket's objects as they are."""
+        has_way = not set(self.ways).isdisjoint(ways)
+        return has_way and (s3 != CHEAP or self.objects == Side.objects)
+
     def start(self, **options):
         if self.group == MEMORY:
             memory = tempfile.TemporaryDirectory(prefix="ebb-compare-", dir="/dev/shm")
             self.local = Path(self.enter_context(memory))
-        self.c = self.enter_context(harness.cluster(start=False, s3=self.s3, **options))
+        s3 = None if self.s3 == CHEAP else self.s3
+        self.c = self.enter_context(harness.cluster(start=False, s3=s3, **options))
         self.c.runs_final_fsck, self.base = False, self.c.dir.parent
         if self.group != MEMORY:
             self.local = self.base / "local"
             self.local.mkdir()
-        if self.s3:
+        if self.s3 == CHEAP:
+            self.c.s3 = CheapS3()
+            self.c.extra_env |= self.c.s3.env
+            self.c.up_options |= self.c.s3.options
+        elif self.s3:
             self.callback(self.c.s3.front.close)
+
+    @property
+    def s3_url(self) -> str:
+        return self.c.s3.url if self.s3 == CHEAP else self.c.s3.front.url
+
+    def environment(self) -> dict[str, str]:
+        """The variables with which a program finds this side without a mount."""
+        return self.c.env()
 
     def begin_empty(self):
         pass
@@ -225,20 +256,31 @@ class Side(contextlib.ExitStack):
         """The clock, the requests to S3, and the processor seconds of each kind of process."""
         for pid in harness.processes("EBB_DIR", self.c.dir):
             with contextlib.suppress(OSError):
-                # JuiceFS joins its arguments with spaces.
-                words = re.split("[\0 ]", Path(f"/proc/{pid}/cmdline").read_text())
-                is_mount = not {"mount", "geesefs", "mount-s3"}.isdisjoint(words)
-                self.last_usage[pid] = "cpu.mount" if is_mount else "cpu.servers", used_seconds(pid)
+                self.last_usage[pid] = f"cpu.{kind_of_process(pid)}", used_seconds(pid)
         used = collections.Counter()
         for kind, seconds in self.last_usage.values():
             used[kind] += seconds
-        if self.s3:
+        if self.s3 == CHEAP:
+            used.update(self.c.s3.counts())
+            used["cpu.s3"] = used_seconds(self.c.s3.process.pid)
+        elif self.s3:
             used["s3_requests"] = len(self.c.s3.front.requests)
             # The front runs in this process.
             used["cpu.s3"] = used_seconds(self.c.s3.process.pid) + time.process_time()
         used["seconds"] = time.monotonic()
         used["cpu.machine"] = used["seconds"] * os.cpu_count() - idle_seconds()
         return used
+
+    def take_peaks(self) -> dict[str, int]:
+        """The peaks since the last call: resident memory by kind of process, and S3's requests in
+        flight. The memory of a kind is the sum of its processes' peaks."""
+        peaks = collections.Counter(self.c.s3.take_peaks() if self.s3 == CHEAP else {})
+        for pid in harness.processes("EBB_DIR", self.c.dir):
+            with contextlib.suppress(OSError):
+                if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text()):
+                    peaks[f"peak_kib.{kind_of_process(pid)}"] += int(found[1])
+                Path(f"/proc/{pid}/clear_refs").write_text("5")
+        return peaks
 
 
 class Local(Side):
@@ -279,7 +321,9 @@ class Peer(Side):
     def spawn(self, command):
         with open(self.base / f"{command[0]}.log", "a") as file:
             streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-            process = subprocess.Popen(command, env=self.c.env(), start_new_session=True, **streams)
+            # Mountpoint would ask for the type of its machine.
+            env = self.c.env() | {"AWS_EC2_METADATA_DISABLED": "true"}
+            process = subprocess.Popen(command, env=env, start_new_session=True, **streams)
         self.callback(kill_group, process)
         return process
 
@@ -398,9 +442,8 @@ class GeeseFS(Peer):
         return True
 
     def mount_command(self, path, cache):
-        s3 = self.c.s3
-        options = f"--endpoint={s3.front.url} {self.options}"
-        return ["geesefs", "-f", *options.split(), s3.bucket, path]
+        options = f"--endpoint={self.s3_url} {self.options}"
+        return ["geesefs", "-f", *options.split(), self.c.s3.bucket, path]
 
     def flush(self):
         # An fsync of a directory waits for all files below it.
@@ -427,7 +470,7 @@ class Rclone(Peer):
 
     def mount_command(self, path, cache):
         self.addresses[path] = f"127.0.0.1:{harness.free_port()}"
-        s3 = ["--s3-env-auth", "--s3-provider=Minio", f"--s3-endpoint={self.c.s3.front.url}"]
+        s3 = ["--s3-env-auth", "--s3-provider=Minio", f"--s3-endpoint={self.s3_url}"]
         options = [*self.options.split(), f"--cache-dir={cache}"]
         control = ["--rc", f"--rc-addr={self.addresses[path]}"]
         return ["rclone", "mount", f":s3:{self.c.s3.bucket}", path, *s3, *options, *control]
@@ -450,10 +493,9 @@ class Mountpoint(Peer):
     best_options = "--metadata-ttl=indefinite --allow-delete --allow-overwrite"
 
     def mount_command(self, path, cache):
-        s3 = self.c.s3
-        options = f"--foreground --endpoint-url={s3.front.url} --force-path-style {self.options}"
+        options = f"--foreground --endpoint-url={self.s3_url} --force-path-style {self.options}"
         caching = [] if self.group == DEFAULTS else [f"--cache={cache}"]
-        return ["mount-s3", *options.split(), *caching, s3.bucket, path]
+        return ["mount-s3", *options.split(), *caching, self.c.s3.bucket, path]
 
 
 class SeaweedFS(Peer):
@@ -467,11 +509,29 @@ class SeaweedFS(Peer):
         return ["weed", "mount", f"-filer={filer}", f"-dir={path}", f"-cacheDir={cache}"]
 
 
+class S5cmd(Peer):
+    """It is no mount. It copies between the bucket and the local disk."""
+
+    needs, version_command, default_source = ("s5cmd",), "s5cmd version", "S3"
+    ways, durability = ("s3",), ("in S3", "")
+
+
+class S3fs(Peer):
+    """fsspec's `s3://`. It is no mount."""
+
+    modules, default_source = ("s3fs",), "S3"
+    ways, durability = ("fsspec",), ("in S3", "")
+
+    def version(self) -> str:
+        return importlib.metadata.version("s3fs")
+
+
 class Ebbtide(Side):
     """A cluster with the defaults of `ebb up`, and mounts without options."""
 
     role, default_source = "ours", "the data nodes' disk"
     durability = "on the cluster's disks", "on the cluster's disks; in S3 later"
+    ways = "mount", "cp", "python", "fsspec", "s3"
     # The command that runs a mount in its network namespace.
     inside = ()
     # With a size, the cluster has one data node.
@@ -498,8 +558,12 @@ class Ebbtide(Side):
         self.c.umount(path)
 
     def flush(self):
-        self.run("sync .")
+        if self.mounts:
+            self.run("sync .")
         self.c.ebb("flush", "/", "--wait", timeout=self.limit_seconds)
+
+    def environment(self) -> dict[str, str]:
+        return self.c.env() | json.loads(self.c.ebb("env", "--json").stdout)
 
     def requests(self, mount):
         stats = json.loads(self.c.ebb("stats", mount, "--json", timeout=self.limit_seconds).stdout)
@@ -514,7 +578,7 @@ class Ebbtide(Side):
 class Queued(Ebbtide):
     """Ebbtide with `nowsync`, which only writes use."""
 
-    options = "nowsync"
+    options, ways = "nowsync", Side.ways
     durability = (
         "on the cluster's disks; within about 0.2 s for a new file of up to 1 MiB, for an append "
         "to it, and for a rename, which are queued if only this mount uses the directory",
@@ -530,6 +594,8 @@ class Queued(Ebbtide):
 
 class Cached(Ebbtide):
     """Ebbtide with a local cache, which only reads use."""
+
+    ways = Side.ways
 
     @property
     def options(self):
@@ -628,6 +694,8 @@ OTHERS = {
     "mountpoint": ("Mountpoint", Mountpoint),
     "mountpoint-disk": ("Mountpoint, disk", in_group(DISK, Mountpoint)),
     "mountpoint-memory": ("Mountpoint, memory", in_group(MEMORY, Mountpoint)),
+    "s5cmd": ("s5cmd", S5cmd),
+    "s3fs": ("s3fs", S3fs),
     "seaweedfs": ("SeaweedFS", SeaweedFS),
     "disk": ("the local disk", in_group(DISK, Local)),
     "tmpfs": ("tmpfs", in_group(MEMORY, Local)),

@@ -9,6 +9,13 @@ import math
 from compare_sides import DEFAULTS, DISK, MEMORY, REQUESTS
 
 CALLS_SHOWN = 4
+PROCESSES = {
+    "program": "the program",
+    "mount": "the mount or gateway",
+    "meta": "the metadata server",
+    "nodes": "the data nodes",
+    "servers": "other servers",
+}
 GROUPS = {
     DEFAULTS: "With the defaults",
     DISK: "With the best settings, and caches on the local disk",
@@ -112,13 +119,39 @@ def print_usage(rows):
         for side, sample in samples.items():
             if "seconds" not in (counts := sample["counts"]):
                 continue
-            names = "seconds", "cpu.machine", "cpu.mount", "cpu.servers", "cpu.s3"
-            seconds = [f"{counts.get(name, 0):.2f}" for name in names]
-            lines.append(
-                [command_of(row, counts), side, *seconds, f"{counts.get('s3_requests', 0):,}"]
-            )
-    head = ["", "side", "seconds", "processor seconds", "of the mount", "of its servers", "of S3"]
-    print_table("What each command has used", [*head, "requests to S3"], lines)
+            names = "seconds", *(f"cpu.{kind}" for kind in ("machine", *PROCESSES, "s3"))
+            seconds = [f"{counts[name]:.2f}" if name in counts else "" for name in names]
+            lines.append([command_of(row, counts), side, *seconds, s3_requests(counts)])
+    head = ["", "side", "seconds", "processor seconds", *(f"of {p}" for p in PROCESSES.values())]
+    print_table("What each command has used", [*head, "of S3", "requests to S3"], lines)
+
+
+def s3_requests(counts: dict) -> str:
+    """Only the cheap S3 counts each kind, and how many were in flight."""
+    kinds = [
+        f"{name.removeprefix('s3.')} {n:,} ({counts.get(f'peak.{name}', 0)} at once)"
+        for name, n in counts.items()
+        if name.startswith("s3.")
+    ]
+    total = f"{counts.get('s3_requests', 0):,}"
+    return (
+        f"{total}, {counts.get('s3_bytes', 0) / 1e6:,.0f} MB: {', '.join(kinds)}"
+        if kinds
+        else total
+    )
+
+
+def print_memory(rows: dict) -> None:
+    lines = []
+    for row, samples in rows.items():
+        for side, sample in samples.items():
+            peaks = [sample["counts"].get(f"peak_kib.{kind}") for kind in PROCESSES]
+            if any(peaks):
+                cells = [f"{kib / 1024:,.0f}" if kib else "" for kib in peaks]
+                lines.append([command_of(row, sample["counts"]), side, figure(sample), *cells])
+    print_table(
+        "Peaks of resident memory, in MiB", ["", "side", "result", *PROCESSES.values()], lines
+    )
 
 
 def print_counts(side, rows):
@@ -160,6 +193,7 @@ def print_tables(results):
     lines = [[title, *side["durability"]] for title, side in sides.items()]
     print_table("What is durable when a row ends", head, lines)
     print_usage(rows)
+    print_memory(rows)
     for side in sides:
         print_counts(side, rows)
     for failure in results["failures"]:

@@ -5,7 +5,8 @@ inputs, such as an archive or wheels, are made once on the local disk, and comma
 `$INPUTS`. So no measured command uses a package registry.
 
 If the inputs have a directory `data`, the turn begins with that directory in the bucket, and
-without a mount. Otherwise it begins with an empty directory on a mount.
+without a mount. Otherwise it begins with an empty directory on a mount. A workload on the cheap S3
+fills the bucket itself, and then calls the side's `begin_empty`.
 """
 
 import collections
@@ -21,6 +22,7 @@ import time
 from pathlib import Path
 
 import harness
+from compare_s3 import CHEAP
 from compare_sides import kill_group, shell
 
 PYTHON = shlex.quote(sys.executable)
@@ -40,6 +42,14 @@ class Workload:
     fills_node: bool = False
     # Brings its programs into the kernel's caches, for all turns of a run.
     warm_up: collections.abc.Callable = lambda: None
+    # `CHEAP` replaces the side's own S3 server.
+    s3: str | None = None
+    # A side takes part if it has one of these ways in.
+    ways: tuple = ("mount",)
+    # Each part has a turn of its own, so one that passes the time limit doesn't end the others.
+    parts: tuple = (None,)
+    # The name of its directory of inputs, if it shares one with other workloads.
+    shared_inputs: str | None = None
 
 
 def size_text(mib):
@@ -50,6 +60,8 @@ class Programs:
     """The process of compare_programs.py. It starts with the first request."""
 
     process = None
+    # The processor seconds of all runs, and the peak of memory of the last one.
+    used_seconds = peak_kib = 0
 
     def ask(self, request, seconds):
         if not self.process:
@@ -70,6 +82,8 @@ class Programs:
             if not has_ended:
                 raise subprocess.TimeoutExpired([request["name"]], seconds)
             raise harness.Failure(f"{request['name']} failed: {reply['error']}")
+        self.used_seconds += reply.get("used_seconds", 0)
+        self.peak_kib = reply.get("peak_kib", 0)
         return reply["value"]
 
     def stop(self):
@@ -84,11 +98,14 @@ PROGRAMS = Programs()
 class Turn:
     """One workload on one side. `record` gets each row's name, unit, value and counts."""
 
-    def __init__(self, side, inputs, options, record):
+    def __init__(self, side, inputs, options, record, part=None):
         self.side, self.inputs, self.options, self.record = side, inputs, options, record
+        self.part = part
         # The directory on the side in which commands run.
         self.directory = "data" if (inputs / "data").exists() else "work"
-        if self.directory == "data":
+        if side.s3 == CHEAP:
+            self.directory = "."
+        elif self.directory == "data":
             side.begin_with_data(inputs)
             side.drop_local_pages()
         else:
@@ -130,14 +147,20 @@ class Turn:
             path = self.side.mounts.get(mount)
             return collections.Counter(self.side.requests(path) if path else {})
 
-        growth, requests_before, usage_before = {}, requests(), self.side.usage()
+        def usage() -> collections.Counter:
+            return self.side.usage() + collections.Counter({"cpu.program": PROGRAMS.used_seconds})
+
+        self.side.take_peaks()
+        PROGRAMS.peak_kib = 0
+        growth, requests_before, usage_before = {}, requests(), usage()
         try:
             yield growth
         except subprocess.TimeoutExpired:
             self.record(row, "s", f"over {self.options.limit:g} s", growth)
             raise
         finally:
-            growth.update(self.side.usage() - usage_before)
+            growth.update(usage() - usage_before)
+            growth.update(self.side.take_peaks(), **{"peak_kib.program": PROGRAMS.peak_kib})
             growth.update(requests() - requests_before)
 
     @contextlib.contextmanager
@@ -156,6 +179,6 @@ class Turn:
     @contextlib.contextmanager
     def until_in_s3(self, row):
         """Records the seconds of a block and of the uploads that follow it, if there is an S3."""
-        with self.timing(row) if self.side.s3 == "minio" else contextlib.nullcontext():
+        with self.timing(row) if self.side.s3 in ("minio", CHEAP) else contextlib.nullcontext():
             yield
             self.side.flush()
