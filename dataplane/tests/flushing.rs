@@ -4,6 +4,7 @@
 use crate::common::client::*;
 use crate::common::*;
 use ebb_bucket::{Bucket, Etag};
+use ebb_dataplane_protocol::control::FetchOutcome;
 use ebb_dataplane_protocol::control::*;
 use ebb_dataplane_protocol::*;
 
@@ -342,7 +343,9 @@ async fn warmed_ranges_need_no_s3() {
     let file = File::backed(1, "k", tag.as_str(), body.len() as u64);
     let range = ByteRange { start: 0, end: u64::MAX };
     let warm = ControlRequest::Warm(file.meta_grant(), range);
-    assert_eq!(meta.control(warm).await, ControlReply::Done);
+    let fetched = meta.control(warm).await.into_fetched().expect("the reply to a fetch");
+    let FetchOutcome::Done { headers: Some(headers), .. } = fetched else { panic!("{fetched:?}") };
+    assert_eq!(headers.etag, tag.as_str());
     meta.eventually_clean(body.len() as u64).await;
     world.s3.faults().try_add(ebb_local_s3::fault::FaultRule::for_every_request(
         ebb_bucket::Operation::Get,

@@ -278,7 +278,15 @@ impl ProcessResources {
             &self.network_faults,
             identity,
         );
-        let admin = AdminServices::new(&base, &bucket_manager, &nodes, &flusher, &clients, &users);
+        let admin = AdminServices::new(
+            &base,
+            &bucket_manager,
+            &nodes,
+            &flusher,
+            &prefetcher,
+            &clients,
+            &users,
+        );
         Ok(MetadataShardService {
             shard_context: base,
             bucket_manager,

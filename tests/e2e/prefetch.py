@@ -57,6 +57,8 @@ def test_a_shuffled_epoch_takes_one_get_a_file_and_few_heads():
         said = c.ebb("status", "-v").stdout
         shown = re.search(r"prefetched: .* of (\d+) files; (.*) used, 0 B wasted", said)
         check(shown and len(keys) / 3 <= int(shown[1]) < len(keys) and shown[2] != "0 B", said)
+        said = c.ebb("stats", m).stdout
+        check(re.search(rf"prefetched +.* of {shown[1]} files; .* used, 0 B wasted", said), said)
         return f"{gets} GETs, {heads} HEADs, {shown[0]}"
 
 
@@ -99,6 +101,27 @@ def test_a_private_file_and_a_symbolic_link_stay_so_if_a_get_brings_their_attrib
         heads = sorted(requests_for(c, "HEAD", ahead | {"opened/link", "opened/private"}))
         check(not ahead <= set(heads), f"the GETs have brought no attributes: HEADs for {heads}")
         return f"HEADs for {heads}"
+
+
+def test_ebb_cp_takes_modes_and_links_from_its_gets():
+    keys = [f"set/{n % 2}/{n:03}" for n in range(100)]
+    odd = {"link": stat.S_IFLNK | 0o777, "pipe": stat.S_IFIFO | 0o640, "own": stat.S_IFREG | 0o600}
+    with cluster(start=False, s3="any", nodes=1) as c:
+        put_files(c, keys)
+        c.s3.put("set/1/", b"", Metadata={"file-permissions": f"{stat.S_IFDIR | 0o750:07o}"})
+        for name, mode in odd.items():
+            body = b"" if name == "pipe" else b"0/000"
+            c.s3.put(f"set/{name}", body, Metadata={"file-permissions": f"{mode:07o}"})
+        c.up()
+        copy = c.dir.parent / "set"
+        c.ebb("cp", "-r", "ebb:/set", copy)
+        check(all((copy.parent / key).read_bytes() == content(key) for key in keys), "wrong bytes")
+        modes = {name: (copy / name).lstat().st_mode for name in (*odd, "1")}
+        check(modes == odd | {"1": stat.S_IFDIR | 0o750}, modes)
+        check(os.readlink(copy / "link") == "0/000", "the link's target")
+        heads = requests_for(c, "HEAD", keys).total()
+        check(heads <= len(keys) / 3, f"{heads} HEADs for {len(keys)} files")
+        return f"{heads} HEADs"
 
 
 def test_find_and_a_long_listing_fetch_no_file():

@@ -5,17 +5,23 @@
 //! getattr request first. So reading the stats at the mount point changes no counter, and works
 //! while the cluster doesn't answer.
 
-use ebb_client::{ClientStats, FileSystem, LocalCacheStats};
+use ebb_client::{ClientStats, FileSystem, InodeId, LocalCacheStats};
+use ebb_metaplane_protocol::AdminCall;
+use ebb_metaplane_protocol::prefetch::PrefetchTotals;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The name of the extended attribute from which `ebb stats` reads a mount's stats.
 pub(crate) const STATS_XATTR: &str = "system.ebb.stats";
+/// The cluster's [`PrefetchTotals`]. This one asks the leader, and a user's mount lacks it.
+pub(crate) const PREFETCH_XATTR: &str = "system.ebb.prefetch";
+/// How long a mount waits for these totals.
+const PREFETCH_TOTALS_TIMEOUT: Duration = Duration::from_millis(250);
 /// An extended attribute for tests: `1` at a directory that is delegated to this mount, else `0`.
 pub(crate) const IS_DELEGATED_XATTR: &str = "system.ebb.delegated";
 /// The kernel's maximum size for the value of an extended attribute.
@@ -123,6 +129,9 @@ pub struct MountStats {
     /// All zero on a mount without that option.
     #[serde(default)]
     pub passthrough: PassthroughStats,
+    /// What the cluster has prefetched for all its clients. Only [`Self::with_prefetch`] sets it.
+    #[serde(default)]
+    pub prefetch: Option<PrefetchTotals>,
     /// The resident memory of the mount's server process, in bytes.
     pub resident_bytes: u64,
     /// The peak resident memory of the mount's server process, in bytes.
@@ -135,6 +144,14 @@ impl MountStats {
         let mut text = vec![0; XATTR_BYTES_MAX];
         let bytes = rustix::fs::getxattr(mount_point, STATS_XATTR, &mut text[..])?;
         Ok(serde_json::from_slice(&text[..bytes])?)
+    }
+
+    /// Adds the cluster's totals, if the mount has the key and the leader answers within 250 ms.
+    #[must_use]
+    pub fn with_prefetch(self, mount_point: &Path) -> Self {
+        let mut text = vec![0; XATTR_BYTES_MAX];
+        let bytes = rustix::fs::getxattr(mount_point, PREFETCH_XATTR, &mut text[..]).unwrap_or(0);
+        Self { prefetch: serde_json::from_slice(&text[..bytes]).ok(), ..self }
     }
 
     /// Like [`Self::read`], through an open directory of the mount. This also works after the mount
@@ -169,9 +186,20 @@ impl MountStats {
                 refusals: now.refusals.saturating_sub(before.refusals),
                 ..now.clone()
             },
+            prefetch: self.prefetch.zip(earlier.prefetch).map(|(now, before)| now.since(before)),
             ..*self
         }
     }
+}
+
+/// Returns the value of [`PREFETCH_XATTR`].
+pub(crate) async fn fetch_prefetch_totals(fs: &FileSystem) -> Option<Vec<u8>> {
+    let cluster = fs.cluster();
+    // The leader would refuse a user, and note each refusal in the audit trail.
+    (!cluster.is_synthetic_ancestor(InodeId::ROOT)).then_some(())?;
+    let call = cluster.ask_leader(AdminCall::Status, PREFETCH_TOTALS_TIMEOUT);
+    let status = tokio::time::timeout(PREFETCH_TOTALS_TIMEOUT, call).await.ok()?.ok()?;
+    serde_json::to_vec(&PrefetchTotals::from_counters(&status.into_status().ok()?.counters)).ok()
 }
 
 #[derive(Debug, Default)]
@@ -247,6 +275,7 @@ impl FuseRequestMeter {
             client: fs.stats(),
             local_cache: fs.cluster().local_cache_stats(),
             passthrough: self.passthrough().clone(),
+            prefetch: None,
             resident_bytes,
             resident_bytes_max,
         }

@@ -99,6 +99,15 @@ impl MountState {
         if name == stats::STATS_XATTR.as_bytes() {
             let text = serde_json::to_vec(&self.request_meter.mount_stats(&self.fs));
             return reply_with_value_or_size("getxattr", Ok(text.unwrap_or_default()), size, reply);
+        } else if name == stats::PREFETCH_XATTR.as_bytes() {
+            return self.spawn_background_task(async move |s| match stats::fetch_prefetch_totals(
+                &s.fs,
+            )
+            .await
+            {
+                Some(text) => reply_with_value_or_size("getxattr", Ok(text), size, reply),
+                None => reply.send_errno(libc::ENODATA),
+            });
         } else if name == stats::IS_DELEGATED_XATTR.as_bytes() {
             let digit = if self.fs.is_delegated(inode) { b"1" } else { b"0" };
             return reply_with_value_or_size("getxattr", Ok(digit.to_vec()), size, reply);

@@ -192,7 +192,9 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
         let marker =
             if shows_marker { self.folder_reader.dir_marker_attr(&dir).await? } else { None };
         let is_deep = self.folder_stack.len() >= CACHED_FOLDER_DEPTH_MAX;
-        if let Some(above) = self.folder_stack.last_mut().filter(|_| is_deep) {
+        if let Some(above) =
+            self.folder_stack.last_mut().filter(|it| is_deep && !it.entries.is_empty())
+        {
             (above.entries, above.next_fetch_after_name) =
                 (VecDeque::new(), Some(above.last_visited_name.clone()));
         }

@@ -272,6 +272,11 @@ impl Cluster {
     /// durable.
     pub async fn send_admin_call(&self, call: AdminCall, timeout: Duration) -> Result<AdminReply> {
         self.state.queue().sync(self.state.new_call_deadline()).await?;
+        self.ask_leader(call, timeout).await
+    }
+
+    /// Like [`Self::send_admin_call`], but leaves the queued changes alone.
+    pub async fn ask_leader(&self, call: AdminCall, timeout: Duration) -> Result<AdminReply> {
         let request = Request::Admin(call);
         Ok(self.state.meta_client.call_until_decided(&request, timeout).await?.into_admin()??)
     }

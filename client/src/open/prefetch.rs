@@ -4,9 +4,9 @@
 //! (`paths/many.rs`).
 //!
 //! Each thread (core) of a data node gets one request for up to 1 MiB of files (R223). The files
-//! that it leaves out, such as those that only S3 has, then get single reads, all at once. Nothing
-//! is retried. If a prefetch fails, the file's first read sends its own request, and reports any
-//! error. Files that the local cache has need no request.
+//! that it leaves out, such as those that only S3 has, are left to the leader's prefetcher (R297).
+//! Nothing is retried. If a prefetch fails, the file's first read sends its own request, and
+//! reports any error. Files that the local cache has need no request.
 //!
 //! **R169 An open lease may be cached, and fetched ahead**
 //! *(`client/src/metadata_cache/lease/ahead_tests.rs`, `tests/scripted/tests/it/client/ahead.rs`)*.
@@ -23,21 +23,17 @@
 //! a delegated directory, the delegation gives the order. If these requests follow each other
 //! within 250 ms, the next one is sent in the background, at the first open of a file that the last
 //! one has brought. *Prevents*: a token names another user's file as the next one. *Costs*: when a
-//! program stops, up to 128 files were read in vain, perhaps from S3.
+//! program stops, up to 128 files were read in vain.
 
 use crate::base::budget::BufferReservation;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::grant::CachedAccessGrant;
 use crate::connection::pool::{DataNodeConnection, DataNodeCoreAddress};
-use crate::connection::request::{
-    SMALL_READ_CONNECTION_INDEX, build_data_request_context, send_request_with_access_grant,
-    verify_read_reply,
-};
+use crate::connection::request::SMALL_READ_CONNECTION_INDEX;
 use crate::local_cache::{CacheKey, LocalCache};
 use crate::metadata_cache::contents::ContentFetchGuard;
 use bytes::Bytes;
-use ebb_dataplane_protocol::data::DataRequestContext;
-use ebb_dataplane_protocol::header::{FLAG_CACHE_MISS, FLAG_CLEAN_DATA};
+use ebb_dataplane_protocol::header::FLAG_CLEAN_DATA;
 use ebb_dataplane_protocol::read_many::{
     FileRead, ReadManyReply, ReadManyRequest, count_for_one_request,
 };
@@ -46,7 +42,6 @@ use ebb_dataplane_protocol::{
 };
 use ebb_metaplane_protocol::query::FileWithOpenLease;
 use ebb_rpc::Frame;
-use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -84,12 +79,9 @@ impl BackgroundPrefetch {
     }
 }
 
-/// A planned prefetch of one small file: the header and context of a single read of the whole file,
-/// and the locked cache entry in which the bytes will be stored.
+/// A planned prefetch of one small file, with the locked cache entry for its bytes.
 struct SmallFilePrefetch {
-    access_grant: CachedAccessGrant,
-    header: Header,
-    context: DataRequestContext,
+    read: FileRead,
     cache_entry_guard: ContentFetchGuard,
     /// `None`: the client has no local cache, or the file is dirty.
     local_cache_key: Option<CacheKey>,
@@ -105,15 +97,6 @@ impl SmallFilePrefetch {
             cache.fill(key, 0, &bytes, None);
         }
         *self.cache_entry_guard = Some(self.memory.attach_to(bytes));
-    }
-
-    fn to_file_read(&self) -> FileRead {
-        FileRead {
-            grant: self.access_grant.signed_grant.clone(),
-            pg: self.header.pg,
-            pg_epoch: self.context.pg_epoch,
-            length: self.header.length_in_chunk,
-        }
     }
 }
 
@@ -163,20 +146,12 @@ fn plan_prefetch(
     // older map may name the wrong primary, so then nothing is prefetched (R22).
     let (pg, entry) =
         map.pg_of(inode, chunk).filter(|_| map.version >= grant.decoded_grant.min_map_version)?;
-    let length_in_chunk = file.attr.size as u32;
-    let header = Header { pg, inode, chunk, length_in_chunk, ..Header::request(Opcode::Read, 0) };
-    let memory = cluster.buffer_memory.try_reserve(length_in_chunk as usize)?;
-    let context = build_data_request_context(&grant, map, entry);
+    let length = file.attr.size as u32;
+    let memory = cluster.buffer_memory.try_reserve(length as usize)?;
+    let read = FileRead { grant: grant.signed_grant.clone(), pg, pg_epoch: entry.epoch, length };
     let local_cache_key =
         cluster.local_cache.as_ref().and_then(|_| CacheKey::of(&file.attr, &grant.decoded_grant));
-    let prefetch = SmallFilePrefetch {
-        access_grant: grant,
-        header,
-        context,
-        cache_entry_guard,
-        local_cache_key,
-        memory,
-    };
+    let prefetch = SmallFilePrefetch { read, cache_entry_guard, local_cache_key, memory };
     Some((entry.primary()?, prefetch))
 }
 
@@ -219,24 +194,6 @@ async fn read_many(
     Some((frame.header, contents.collect()))
 }
 
-/// Reads one file into its cache entry. Returns the header of the reply.
-async fn read_one(
-    cluster: &ClusterClientState,
-    link: &DataNodeConnection,
-    prefetch: SmallFilePrefetch,
-) -> Option<Header> {
-    let body = Bytes::copy_from_slice(&prefetch.context.encode());
-    let request = Frame::new(prefetch.header, body, Bytes::new());
-    let (status, reply, _) =
-        send_request_with_access_grant(link, &prefetch.access_grant, request).await.ok()?;
-    let length = u64::from(prefetch.header.length_in_chunk);
-    let bytes = verify_read_reply(&reply, 0, length).ok().filter(|_| status == ReplyStatus::Ok)?;
-    // The bytes are copied, so that the cache doesn't pin the reply's larger buffer: the reply has
-    // whole blocks, and may share its buffer with other replies.
-    prefetch.finish(cluster, Bytes::copy_from_slice(&bytes), &reply.header);
-    Some(reply.header)
-}
-
 async fn prefetch_from_core(
     cluster: Arc<ClusterClientState>,
     map: Arc<ClusterMap>,
@@ -260,10 +217,10 @@ async fn prefetch_from_core(
         .get_or_connect(&map, core, address, SMALL_READ_CONNECTION_INDEX, session_epoch, identity)
         .await
         .ok()?;
-    let (sent, mut all, mut missed) = (Instant::now(), 0, 0);
+    let (sent, mut all) = (Instant::now(), 0);
     let mut unsent: Vec<FileRead> =
-        prefetches.iter().map(SmallFilePrefetch::to_file_read).collect();
-    let (mut prefetches, mut left_out) = (prefetches.into_iter(), Vec::new());
+        prefetches.iter().map(|prefetch| prefetch.read.clone()).collect();
+    let mut prefetches = prefetches.into_iter();
     // The requests go one after the other, because each takes a large buffer of the core.
     while !unsent.is_empty() {
         let count = count_for_one_request(&unsent);
@@ -272,25 +229,12 @@ async fn prefetch_from_core(
         let (reply, contents) = read_many(&link, &request).await.unzip();
         let mut contents = contents.unwrap_or_default().into_iter();
         for prefetch in prefetches.by_ref().take(count) {
-            match contents.next().flatten().zip(reply) {
-                Some((bytes, reply)) => {
-                    all += bytes.len() as u64;
-                    prefetch.finish(&cluster, bytes, &reply);
-                }
-                None => left_out.push(prefetch),
+            if let Some((bytes, reply)) = contents.next().flatten().zip(reply) {
+                all += bytes.len() as u64;
+                prefetch.finish(&cluster, bytes, &reply);
             }
         }
     }
-    let mut replies: FuturesUnordered<_> =
-        left_out.into_iter().map(|prefetch| read_one(&cluster, &link, prefetch)).collect();
-    while let Some(reply) = replies.next().await {
-        let Some(reply) = reply else { continue };
-        all += u64::from(reply.payload_bytes);
-        missed += if reply.has_flag(FLAG_CACHE_MISS) { u64::from(reply.payload_bytes) } else { 0 };
-    }
     cluster.request_counters.data_node_reads.record_request(sent, all);
-    if missed > 0 {
-        cluster.request_counters.s3_reads.record_request(sent, missed);
-    }
     Some(())
 }

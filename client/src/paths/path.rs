@@ -10,7 +10,7 @@ use crate::open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
 use bytes::Bytes;
 use ebb_dataplane_protocol::{InodeId, MapVersion, SessionId, VolumeId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
-use ebb_metaplane_protocol::query::DirEntry;
+use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry};
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use futures::stream::{StreamExt, TryStreamExt};
 use std::ops::Range;
@@ -33,6 +33,8 @@ pub struct WalkEntry {
     pub path: Vec<u8>,
     /// The entry's attributes.
     pub attr: Attr,
+    /// Whether all of `attr` is certain. If not, a file may turn out to be of another kind.
+    pub is_complete: bool,
 }
 
 /// Components of a path. `.` is dropped, `..` goes up (never above the root).
@@ -420,18 +422,28 @@ impl FileSystem {
         root: &[u8],
         visit: impl FnMut(WalkEntry) -> Result<()>,
     ) -> Result<()> {
-        self.walk_from(self.resolve(root).await?, visit).await
+        self.walk_from(self.resolve(root).await?, true, visit).await
+    }
+
+    /// Like [`Self::walk`], but it waits for no HEAD: see [`Self::readdir_with_partial_attrs`].
+    pub async fn walk_with_partial_attrs(
+        &self,
+        root: &[u8],
+        visit: impl FnMut(WalkEntry) -> Result<()>,
+    ) -> Result<()> {
+        self.walk_from(self.resolve(root).await?, false, visit).await
     }
 
     /// Like [`Self::walk`], from the inode of `attr`.
     pub(super) async fn walk_from(
         &self,
         attr: Attr,
+        needs_attrs: bool,
         mut visit: impl FnMut(WalkEntry) -> Result<()>,
     ) -> Result<()> {
         let is_dir = attr.kind == FileKind::Directory;
         let inode = attr.inode;
-        visit(WalkEntry { path: Vec::new(), attr })?;
+        visit(WalkEntry { path: Vec::new(), attr, is_complete: true })?;
         if !is_dir {
             return Ok(());
         }
@@ -456,8 +468,11 @@ impl FileSystem {
                     stack.pop();
                     continue;
                 }
-                let (page, end) =
-                    self.readdir(top.inode, &top.last_listed_name, DIR_ENTRIES_PER_REQUEST).await?;
+                let (after, limit) = (&top.last_listed_name, DIR_ENTRIES_PER_REQUEST);
+                let (page, end) = match needs_attrs {
+                    true => self.readdir(top.inode, after, limit).await?,
+                    false => self.readdir_with_partial_attrs(top.inode, after, limit).await?,
+                };
                 top.is_last_page = end || page.is_empty();
                 if let Some(last) = page.last() {
                     top.last_listed_name.clone_from(&last.name);
@@ -471,7 +486,8 @@ impl FileSystem {
             }
             path.extend_from_slice(&entry.name);
             let below = (entry.attr.kind == FileKind::Directory).then_some(entry.attr.inode);
-            visit(WalkEntry { path: path.clone(), attr: entry.attr })?;
+            let is_complete = entry.attr_completeness == AttrCompleteness::Attrs;
+            visit(WalkEntry { path: path.clone(), attr: entry.attr, is_complete })?;
             if let Some(inode) = below {
                 stack.push(level(inode, path));
             }

@@ -96,7 +96,7 @@ impl FileSystem {
 
     async fn list_files_to_warm(&self, root: &[u8], list: &mut WarmList) -> Result<()> {
         let mut links = Vec::new();
-        let visit = |WalkEntry { path, attr }| {
+        let visit = |WalkEntry { path, attr, .. }| {
             let path = if path.is_empty() { root.to_vec() } else { [root, &path].join(&b'/') };
             list.memory_bytes += size_of::<FileToWarm>() + path.len();
             if list.memory_bytes > WARM_LIST_BYTES_MAX {
@@ -112,7 +112,7 @@ impl FileSystem {
             }
             Ok(())
         };
-        self.walk_from(self.resolve_following_symlinks(root).await?, visit).await?;
+        self.walk_from(self.resolve_following_symlinks(root).await?, true, visit).await?;
         for path in links {
             match self.resolve_following_symlinks(&path).await {
                 Ok(attr) if attr.kind == FileKind::File => {

@@ -540,7 +540,7 @@ pub enum ControlReply {
     /// the count is incomplete, the second value is the chunk from which the caller should ask
     /// again.
     FileUsage(FileUsage, Option<ChunkIndex>),
-    /// Reply to `Fetch`.
+    /// Reply to `Fetch`. Also to `Warm` and `Keep`, if their GET has brought the headers.
     Fetched(#[rkyv(with = Needs<3>)] FetchOutcome),
 }
 

@@ -13,7 +13,7 @@ const COUNTER_NAMES: [&str; 4] =
     ["prefetched_files", "prefetched_bytes", "prefetch_used_bytes", "prefetch_wasted_bytes"];
 
 /// What the present metadata leaders have had the data nodes fetch before any client asked for it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct PrefetchTotals {
     /// The number of prefetched files.
     pub files: u64,
@@ -30,6 +30,17 @@ impl PrefetchTotals {
     pub fn to_counters(self) -> impl Iterator<Item = (String, u64)> {
         let values = [self.files, self.bytes, self.used_bytes, self.wasted_bytes];
         COUNTER_NAMES.map(String::from).into_iter().zip(values)
+    }
+
+    /// Returns the growth since `earlier`. A new leader counts from 0, which gives too little.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Self {
+        Self {
+            files: self.files.saturating_sub(earlier.files),
+            bytes: self.bytes.saturating_sub(earlier.bytes),
+            used_bytes: self.used_bytes.saturating_sub(earlier.used_bytes),
+            wasted_bytes: self.wasted_bytes.saturating_sub(earlier.wasted_bytes),
+        }
     }
 
     /// Takes the totals from the counters of the status. A missing counter is 0.

@@ -111,7 +111,7 @@ const RESERVED_REQUESTS: usize = 1024;
 const REMEMBERED_DROPPED_INODES_MAX: usize = 65_536;
 /// Default for the maximum number of concurrent S3 uploads of one core. The limit applies
 /// separately to small PUTs and to large uploads (see [`CoreLimits::uploads_in_flight_max`]).
-const UPLOADS_IN_FLIGHT_MAX: usize = 16;
+const UPLOADS_IN_FLIGHT_MAX: usize = 48;
 /// How long a client should wait before it retries a request that was answered `Busy`, in ms. Some
 /// causes of `Busy` have their own delay in `placement.rs`.
 const BUSY_RETRY_AFTER_MS: u32 = 20;

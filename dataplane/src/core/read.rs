@@ -58,7 +58,6 @@ impl<B: Buffer> Core<B> {
             );
         }
         let read_pattern = if header.has_flag(FLAG_SEQUENTIAL_READ) {
-            self.cache_fills.readahead.record_sequential_read(header.inode, at);
             ReadPattern::Sequential
         } else if at == 0 && !header.has_flag(FLAG_RANDOM_READ) {
             ReadPattern::FromStart

@@ -28,9 +28,9 @@
 //!
 //! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test both rules.
 
-use super::Buffer;
+use super::fill::CacheFillTask;
 use super::parts::CacheFiller;
-use ebb_dataplane_protocol::hash::HashMap;
+use super::{Buffer, FetchPurpose};
 use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
 use ebb_dataplane_protocol::{ChunkIndex, FileLayout, InodeId};
 use std::collections::VecDeque;
@@ -44,15 +44,11 @@ const WAITING_HINTS_MAX: usize = 512;
 /// A miss reads nothing ahead while the core has this many cache fills. So readahead can't use up
 /// the limit on cache fills.
 const CACHE_FILLS_TO_STOP_READAHEAD: usize = 512;
-/// Maximum number of ranges of 8 MiB that were fetched for hints, and are not read yet.
-const UNREAD_HINTS_MAX: usize = 4096;
-/// On a full device, those ranges may take 1/32 of the capacity. That is less than the shortest of
-/// the store's eviction queues holds.
+/// On a full device, hints end while 1/32 of it is unread. That is less than the shortest of the
+/// store's eviction queues holds.
 const CAPACITY_TO_UNREAD_HINTS_RATIO: u64 = 32;
 /// A device counts as full if less than 1/8 of it is free.
 const CAPACITY_TO_FREE_RATIO_WHEN_FULL: u64 = 8;
-/// After this many ms, a hinted range no longer counts as unread: its reader has probably stopped.
-const UNREAD_HINT_TTL_MS: u64 = 60_000;
 /// For this many ms after fetched blocks could not be cached, nothing is read ahead.
 const READAHEAD_PAUSE_MS: u64 = 1000;
 
@@ -71,9 +67,6 @@ pub(crate) enum ReadPattern {
 pub(crate) struct ReadaheadState {
     /// The file and the offset of each hint that is not followed yet, oldest first.
     waiting_hints: VecDeque<(InodeId, Arc<FileLayout>, u64)>,
-    /// When each unread hinted range was requested, in ms. The key is the file, and the range's
-    /// offset divided by 8 MiB.
-    unread_hints: HashMap<(InodeId, u64), u64>,
     paused_until_ms: u64,
 }
 
@@ -89,27 +82,9 @@ impl ReadaheadState {
         !self.waiting_hints.is_empty()
     }
 
-    /// Records that a sequential reader has reached the offset `at` of a file.
-    pub(crate) fn record_sequential_read(&mut self, inode: InodeId, at: u64) {
-        self.unread_hints.remove(&(inode, at / SEQUENTIAL_GET_BYTES));
-    }
-
     /// Stops all readahead for a while, because fetched blocks could not be cached.
     pub(super) fn pause(&mut self, now_ms: u64) {
         self.paused_until_ms = now_ms + READAHEAD_PAUSE_MS;
-    }
-
-    /// Counts the 8 MiB around the offset `at` as unread. Returns `false` if `limit` ranges are
-    /// unread already.
-    fn try_add_unread_hint(&mut self, inode: InodeId, at: u64, limit: usize, now_ms: u64) -> bool {
-        if self.unread_hints.len() >= limit {
-            self.unread_hints.retain(|_, since_ms| now_ms < *since_ms + UNREAD_HINT_TTL_MS);
-        }
-        let fits = self.unread_hints.len() < limit;
-        if fits {
-            self.unread_hints.insert((inode, at / SEQUENTIAL_GET_BYTES), now_ms);
-        }
-        fits
     }
 }
 
@@ -164,36 +139,24 @@ impl<B: Buffer> CacheFiller<'_, B> {
             return;
         }
         let ranges = self.unfetched_ranges(inode, layout, sequential_get_range(at));
-        if ranges.is_empty() {
-            return;
-        }
-        let space = self.store.stats();
-        let mut limit = UNREAD_HINTS_MAX;
-        if space.free_bytes < space.capacity_bytes / CAPACITY_TO_FREE_RATIO_WHEN_FULL {
-            let bytes = space.capacity_bytes / CAPACITY_TO_UNREAD_HINTS_RATIO;
-            limit = limit.min((bytes / SEQUENTIAL_GET_BYTES) as usize);
-        }
-        if self.cache_fills.readahead.try_add_unread_hint(inode, at, limit, self.now_ms) {
+        if !ranges.is_empty() && self.has_room_for_hint() {
             ranges
                 .into_iter()
                 .for_each(|range| self.fetch_with_one_get(inode, layout, range, None));
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unread_hints_are_limited_until_they_are_read_or_old() {
-        let (mut state, file) = (ReadaheadState::default(), InodeId(1));
-        let hint = |state: &mut ReadaheadState, number: u64, now_ms| {
-            state.try_add_unread_hint(file, number * SEQUENTIAL_GET_BYTES, 2, now_ms)
+    fn has_room_for_hint(&self) -> bool {
+        let space = self.store.stats();
+        if space.free_bytes >= space.capacity_bytes / CAPACITY_TO_FREE_RATIO_WHEN_FULL {
+            return true;
+        }
+        let is_hinted = |fill: &&CacheFillTask<B>| {
+            fill.is_unrequested && fill.purpose() != FetchPurpose::Prefetch
         };
-        assert!(hint(&mut state, 0, 0) && hint(&mut state, 1, 0) && !hint(&mut state, 2, 0));
-        state.record_sequential_read(file, 4096);
-        assert!(hint(&mut state, 2, 0) && !hint(&mut state, 3, UNREAD_HINT_TTL_MS - 1));
-        assert!(hint(&mut state, 3, UNREAD_HINT_TTL_MS));
+        let on_the_way = self.cache_fills.tasks.values().filter(is_hinted).map(|f| f.byte_range());
+        let unread = on_the_way.map(|range| range.end - range.start).sum::<u64>()
+            + self.store.bytes_read_ahead();
+        unread + SEQUENTIAL_GET_BYTES <= space.capacity_bytes / CAPACITY_TO_UNREAD_HINTS_RATIO
     }
 }

@@ -17,7 +17,8 @@ use super::readahead::{ReadPattern, sequential_get_range};
 use super::{BUSY_RETRY_AFTER_MS, Buffer, Core, FetchPurpose};
 use ebb_dataplane_protocol::control::{ControlReply, FetchOutcome, ObjectHeaders};
 use ebb_dataplane_protocol::{
-    ByteRange, CHUNK_BYTES, ChunkIndex, FileAccessGrant, FileLayout, InodeId, Opcode, ReplyStatus,
+    ByteRange, CHUNK_BYTES, ChunkIndex, FileAccessGrant, FileLayout, Header, InodeId, Opcode,
+    ProtocolChange, ReplyStatus,
 };
 use ebb_store::{BLOCK_SIZE, BlockDataSource};
 use std::collections::VecDeque;
@@ -84,7 +85,7 @@ pub(crate) struct CacheWarmTaskId(u64);
 pub(crate) struct CacheWarmTask {
     reply_to: ReplyTo,
     kind: WarmKind,
-    /// For a `Fetch`: the size of its own fetches, and the headers of its GET of the first bytes.
+    /// The size of its own fetches, and the headers of its GET of the first bytes.
     fetched_bytes: u64,
     headers: Option<ObjectHeaders>,
     inode: InodeId,
@@ -263,6 +264,10 @@ impl<B: Buffer> Core<B> {
                     Some(_) => FetchOutcome::Failed,
                 }),
                 (_, Some(status)) => ControlReply::Refused(describe_fetch_failure(status).into()),
+                (_, None) if task.headers.is_some() => ControlReply::Fetched(FetchOutcome::Done {
+                    bytes: task.fetched_bytes,
+                    headers: task.headers.take(),
+                }),
                 (_, None) => ControlReply::Done,
             };
             if let Some(queue) = self.warm_queues.of_kind(task.kind) {
@@ -296,16 +301,18 @@ impl<B: Buffer> Core<B> {
         let Some(task) = self.cache_warm_tasks.get_mut(&id) else { return };
         let valid_bytes = layout.object_or_inline_valid_bytes();
         task.fetched_bytes += ranges.iter().map(|r| r.end.min(valid_bytes) - r.start).sum::<u64>();
-        let leader_fetch = match task.kind {
+        let (kind, Header { opcode, version, .. }) = (task.kind, task.reply_to.header);
+        let takes_headers = opcode != Opcode::Read && version.has(ProtocolChange::LeaderPrefetches);
+        let leader_fetch = match kind {
             WarmKind::Fetch(purpose) => Some((id, purpose)),
-            _ => None,
+            _ => (at == 0 && takes_headers).then_some((id, FetchPurpose::Open)),
         };
         self.with_cache_filler(|filler| {
             for range in ranges {
                 filler.fetch_with_one_get(inode, layout, range, leader_fetch);
             }
         });
-        if leader_fetch.is_some() {
+        if let WarmKind::Fetch(_) = kind {
             return;
         }
         for chunk in ChunkIndex::of_offset(at).0..=ChunkIndex::of_offset(end - 1).0 {

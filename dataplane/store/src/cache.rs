@@ -66,6 +66,8 @@ const RECENCY_BIAS_MAX: i8 = 16;
 /// The eviction queues are not cleaned up while they have at most this many outdated entries, such
 /// as those of deleted chunks.
 const STALE_QUEUE_ENTRIES_TOLERATED: usize = 4096;
+/// Maximum number of chunks of each queue that are searched for unread bytes.
+const NEWEST_CHUNKS_MAX: usize = 1024;
 
 /// A time on the cache's logical clock, which advances by one with each use of a chunk. The clock
 /// wraps around, so only differences have a meaning.
@@ -143,6 +145,12 @@ impl ChunkEvictionState {
                 self.prefetched_pieces & bit != 0,
             ))
         })
+    }
+
+    /// Returns the unread bytes of a chunk that no reader has reached, unless it was prefetched.
+    pub(crate) fn bytes_read_ahead(&self) -> u64 {
+        let is_ahead = self.unread_pieces & 1 != 0 && self.prefetched_pieces == 0;
+        if is_ahead { u64::from(self.unread_pieces.count_ones()) << 20 } else { 0 }
     }
 
     /// Whether the chunk is cached only because of a guess, which no read has confirmed.
@@ -363,6 +371,16 @@ impl EvictionPolicy {
         self.small_queue.retain(|key| stays(key, EvictionQueueKind::Small));
         self.main_queue.retain(|key| stays(key, EvictionQueueKind::Main));
         self.returning_queue.retain(|(key, _)| stays(key, EvictionQueueKind::Returning));
+    }
+
+    /// Returns the latest chunks of the two queues that evict a chunk at its first turn.
+    pub(crate) fn newest_chunks(&self) -> impl Iterator<Item = &ChunkKey> {
+        let returning = self.returning_queue.iter().rev().map(|(key, _)| key);
+        self.small_queue
+            .iter()
+            .rev()
+            .take(NEWEST_CHUNKS_MAX)
+            .chain(returning.take(NEWEST_CHUNKS_MAX))
     }
 
     /// Picks the next chunk to evict, and takes the chunk out of its eviction queue. Returns

@@ -106,6 +106,14 @@ impl Store {
         }
     }
 
+    /// Returns how many bytes were lately cached ahead of a reader, and are still unread. Those
+    /// of a reader that has stopped count until later chunks have taken their place.
+    pub fn bytes_read_ahead(&self) -> u64 {
+        let chunks = self.index.eviction_policy.newest_chunks();
+        let chunks = chunks.filter_map(|key| self.index.chunks.get(key));
+        chunks.map(|chunk| chunk.eviction_state.bytes_read_ahead()).sum()
+    }
+
     /// Takes the marks of [`Self::mark_blocks_unread`] that `blocks` overlap. Returns the byte
     /// range in the file of each, and whether it was prefetched.
     pub fn take_unread_pieces(

@@ -29,6 +29,7 @@ use crate::bucket::BucketManager;
 use crate::clients::ClientServices;
 use crate::flush::Flusher;
 use crate::nodes::DataNodeManager;
+use crate::prefetch::Prefetcher;
 use crate::users::UserServices;
 use buckets::BucketAdmin;
 use dump::MetadataDump;
@@ -56,11 +57,12 @@ impl AdminServices {
         bucket_manager: &Arc<BucketManager>,
         nodes: &Arc<DataNodeManager>,
         flusher: &Arc<Flusher>,
+        prefetcher: &Arc<Prefetcher>,
         clients: &ClientServices,
         users: &UserServices,
     ) -> Self {
         let ClientServices { sessions, delegations, lookups, unlinked_files, .. } = clients;
-        let warmer = Arc::new(Warmer::new(context, bucket_manager, nodes, flusher, lookups));
+        let warmer = Arc::new(Warmer::new(context, bucket_manager, prefetcher, flusher, lookups));
         Self {
             buckets: BucketAdmin::new(
                 context,

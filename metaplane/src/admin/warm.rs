@@ -1,13 +1,14 @@
 //! Preloads a subtree from S3 into the data nodes' caches (`ebb warm`, PROTOCOL R218).
 //!
-//! A walk over the subtree puts its files into a queue. Each stripe of these files becomes a call
-//! to its primary, and all primaries fetch at once. `warm_runs.rs` keeps the progress.
+//! A walk over the subtree gives each stripe to the prefetcher, and needs no credit for that.
+//! `warm_runs.rs` keeps the progress.
 //!
-//! **R218 `ebb warm` uses all primaries at once.** Each stripe is a call to its primary, and each
-//! core fetches 192 MiB or 96 files at a time. The progress is only in the leader's memory. A
-//! caller whose run the leader doesn't know begins a new one, which fetches only what is missing. A
-//! failed call goes to the group's new primary if it has one. Otherwise it is repeated for a few
-//! seconds, which count once for the whole run: the node may restart, or lack the newest map.
+//! **R218 `ebb warm` uses all primaries at once.** Each stripe is a call to its primary, which also
+//! brings the file's attributes (R296). All runs take turns in one window of each core. The
+//! progress is only in the leader's memory. A caller whose run the leader doesn't know begins a new
+//! one, which fetches only what is missing. A failed call goes to the group's new primary if it has
+//! one. Otherwise it is repeated for a few seconds, which count once for the whole run: the node
+//! may restart, or lack the newest map.
 //!
 //! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test this rule.
 
@@ -17,8 +18,8 @@ use crate::bucket::BucketManager;
 use crate::clients::NO_SESSION;
 use crate::clients::lookups::Lookups;
 use crate::flush::Flusher;
-use crate::nodes::DataNodeManager;
-use crate::nodes::cores::{self, DataNodeCallError, WARM_CALLS_PER_CORE_MAX};
+use crate::nodes::cores::{self, DataNodeCallError};
+use crate::prefetch::{Prefetcher, Window};
 use ebb_dataplane_protocol::control::ControlRequest;
 use ebb_dataplane_protocol::{
     ByteRange, CoreRef, FileAccessGrant, InodeId, MapVersion, STRIPE_BYTES, StripeIndex,
@@ -28,15 +29,12 @@ use ebb_metaplane_protocol::warm::WarmProgress;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult};
 use ebb_namespace::{DirPage, S3ListingState};
 use ebb_rpc::awake::Instant;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Maximum number of files that the walk has found, and whose fetch has not begun.
-const QUEUED_FILES_MAX: usize = 2_000;
-/// Maximum number of calls of one run that are in flight, or wait for their core.
+/// Maximum number of calls of one run that are in flight.
 const WARM_CALLS_MAX: usize = 4_096;
 /// How often a file is looked up again, if its inode is evicted before its turn.
 const EVICTED_FILE_LOOKUPS_MAX: usize = 4;
@@ -71,9 +69,8 @@ impl FirstFailures {
 }
 
 /// A file as the walk has found it.
-struct QueuedFile {
+struct FoundFile {
     inode: InodeId,
-    size: u64,
     /// The file's directory and name. `None` if the run is for this one file.
     place: Option<(InodeId, Vec<u8>)>,
 }
@@ -82,7 +79,7 @@ struct QueuedFile {
 pub(crate) struct Warmer {
     context: Arc<ShardContext>,
     bucket_manager: Arc<BucketManager>,
-    nodes: Arc<DataNodeManager>,
+    prefetcher: Arc<Prefetcher>,
     flusher: Arc<Flusher>,
     lookups: Arc<Lookups>,
     runs: WarmRuns,
@@ -92,14 +89,14 @@ impl Warmer {
     pub(crate) fn new(
         context: &Arc<ShardContext>,
         bucket_manager: &Arc<BucketManager>,
-        nodes: &Arc<DataNodeManager>,
+        prefetcher: &Arc<Prefetcher>,
         flusher: &Arc<Flusher>,
         lookups: &Arc<Lookups>,
     ) -> Self {
         Self {
             context: Arc::clone(context),
             bucket_manager: Arc::clone(bucket_manager),
-            nodes: Arc::clone(nodes),
+            prefetcher: Arc::clone(prefetcher),
             flusher: Arc::clone(flusher),
             lookups: Arc::clone(lookups),
             runs: WarmRuns::default(),
@@ -111,7 +108,7 @@ impl Warmer {
         self.runs.progress_of(root, self.context.voter.leading_term())
     }
 
-    /// Begins to warm the subtree of `root` in the background. The fetches wait for
+    /// Begins to warm the subtree of `root` in the background. The run waits for
     /// `nodes_started`. `guard` is dropped at the end.
     pub(crate) fn start_run(
         self: &Arc<Self>,
@@ -136,25 +133,29 @@ impl Warmer {
         keep: Option<u64>,
         nodes_started: impl Future<Output = FsResult<()>>,
     ) {
-        let (queue, files) = mpsc::channel(QUEUED_FILES_MAX);
-        let (queued, fetched) = tokio::join!(
-            self.queue_files_to_warm(root, run, queue),
-            self.fetch_queued_files(files, run, keep, nodes_started)
-        );
-        let error = fetched.and(queued).err().map(|e| e.to_string());
+        let mut calls = JoinSet::new();
+        let walked = async {
+            nodes_started.await?;
+            self.walk(root, run, keep, &mut calls).await
+        };
+        let error = walked.await.err().map(|e| e.to_string());
+        while calls.join_next().await.is_some() {}
         if let Some(error) = &error {
             tracing::warn!(%root, error, "warming stopped");
         }
         run.end(error);
     }
 
-    /// Sends each file below `root` into `queue`, and adds it to the run's totals.
-    async fn queue_files_to_warm(
-        &self,
+    /// Adds each file below `root` to the run's totals, and begins its calls.
+    async fn walk(
+        self: &Arc<Self>,
         root: InodeId,
         run: &WarmRun,
-        queue: mpsc::Sender<QueuedFile>,
+        keep: Option<u64>,
+        calls: &mut JoinSet<()>,
     ) -> FsResult<()> {
+        let (term, failures) = (self.context.voter.leading_term(), Arc::default());
+        let (kept_files_max, mut file_count) = (self.bucket_manager.kept_files_max(), 0);
         self.bucket_manager.list_uncounted_objects(root, true).await?;
         let found = self.context.voter.read_local_state(|_, r| r.attr_and_is_incomplete(root));
         let mut entries: Vec<(Attr, _)> = vec![(found.map_err(fs_error)??.0, None)];
@@ -163,22 +164,46 @@ impl Warmer {
         loop {
             let of_kind = |kind| entries.iter().filter(move |(attr, _)| attr.kind == kind);
             dirs.extend(of_kind(FileKind::Directory).rev().map(|(dir, _)| (dir.inode, Vec::new())));
-            // This keeps the whole page from being evicted while it waits for the queue (R198).
-            for (file, _) in of_kind(FileKind::File) {
-                self.bucket_manager.record_file_opened(file.inode);
-            }
             entries.retain(|(attr, _)| attr.kind == FileKind::File);
-            for (attr, place) in entries {
-                run.add_file(attr.size);
-                let file = QueuedFile { inode: attr.inode, size: attr.size, place };
-                if queue.send(file).await.is_err() {
+            for (file, _) in &entries {
+                // This keeps the whole page from being evicted while it waits for its turn (R198).
+                self.bucket_manager.record_file_opened(file.inode);
+                run.add_file(file.size);
+            }
+            run.progress().is_listed = dirs.is_empty();
+            for (Attr { inode, size, .. }, place) in entries {
+                file_count += 1;
+                // More would be evicted from the metadata, and each run would fetch them again.
+                if keep.is_some() && file_count > kept_files_max {
+                    run.progress().first_error.get_or_insert(format!(
+                        "it has more than {kept_files_max} files: keep fewer, or raise `inodes_max`"
+                    ));
                     return Ok(());
+                } else if keep.is_some() {
+                    self.bucket_manager.record_file_kept(inode);
+                }
+                let file = Arc::new(FoundFile { inode, place });
+                for stripe in (0..StripeIndex::count_for_bytes(size)).map(StripeIndex) {
+                    if calls.len() >= WARM_CALLS_MAX {
+                        calls.join_next().await;
+                    }
+                    self.context.check_still_leader(term)?;
+                    let start = stripe.start_offset();
+                    let range = ByteRange { start, end: size.min(start + STRIPE_BYTES) };
+                    let place_in_window =
+                        self.prefetcher.wait_for_window(Window::Warms, inode, range).await;
+                    let (warmer, failures, run, file) =
+                        (Arc::clone(self), Arc::clone(&failures), run.clone(), Arc::clone(&file));
+                    calls.spawn(async move {
+                        let result =
+                            warmer.warm_stripe(&failures, &file, stripe, range, keep).await;
+                        let describe = |why| format!("{}: {why}", warmer.context.path_text(inode));
+                        run.record_fetch(range.end - range.start, result.map_err(describe));
+                        drop(place_in_window);
+                    });
                 }
             }
-            let Some((dir, after)) = dirs.pop() else {
-                run.progress().is_listed = true;
-                return Ok(());
-            };
+            let Some((dir, after)) = dirs.pop() else { return Ok(()) };
             let page = match self.read_page_to_warm(dir, &after).await {
                 // The directory was deleted meanwhile.
                 Err(FsError::Stale | FsError::NotFound) => {
@@ -208,63 +233,9 @@ impl Warmer {
         Ok(DirPage { entries, is_last_page })
     }
 
-    /// Has the primaries fetch each file of the queue. Returns when all calls have ended.
-    async fn fetch_queued_files(
-        self: &Arc<Self>,
-        mut files: mpsc::Receiver<QueuedFile>,
-        run: &WarmRun,
-        keep: Option<u64>,
-        nodes_started: impl Future<Output = FsResult<()>>,
-    ) -> FsResult<()> {
-        let term = self.context.voter.leading_term();
-        nodes_started.await?;
-        let (map, failures) = (self.context.cluster_map()?, Arc::<Mutex<FirstFailures>>::default());
-        let primaries: HashSet<CoreRef> = map.pgs.iter().filter_map(|pg| pg.primary()).collect();
-        // A core has twice `concurrency` GETs, and a quarter of them must stay for readers.
-        let per_core =
-            (2 * self.context.config.bucket.concurrency * 3 / 4).clamp(1, WARM_CALLS_PER_CORE_MAX);
-        let calls_max = (primaries.len().max(1) * per_core).min(WARM_CALLS_MAX);
-        let (mut calls, mut call_count) = (JoinSet::new(), 0);
-        let (kept_files_max, mut file_count) = (self.bucket_manager.kept_files_max(), 0);
-        while let Some(file) = files.recv().await {
-            file_count += 1;
-            // More would be evicted from the metadata, and each run would fetch them again.
-            if keep.is_some() && file_count > kept_files_max {
-                run.progress().first_error.get_or_insert(format!(
-                    "it has more than {kept_files_max} files: keep fewer, or raise `inodes_max`"
-                ));
-                break;
-            }
-            let (inode, size, file) = (file.inode, file.size, Arc::new(file));
-            if keep.is_some() {
-                self.bucket_manager.record_file_kept(inode);
-            }
-            for stripe in (0..StripeIndex::count_for_bytes(size)).map(StripeIndex) {
-                if calls.len() >= calls_max {
-                    calls.join_next().await;
-                }
-                call_count += 1;
-                if call_count % calls_max == 0 {
-                    self.context.check_still_leader(term)?;
-                }
-                let (warmer, failures, run) =
-                    (Arc::clone(self), Arc::clone(&failures), run.clone());
-                let (file, start) = (Arc::clone(&file), stripe.start_offset());
-                let range = ByteRange { start, end: size.min(start + STRIPE_BYTES) };
-                calls.spawn(async move {
-                    let result = warmer.warm_stripe(&failures, &file, stripe, range, keep).await;
-                    let describe = |why| format!("{}: {why}", warmer.context.path_text(inode));
-                    run.record_fetch(range.end - range.start, result.map_err(describe));
-                });
-            }
-        }
-        while calls.join_next().await.is_some() {}
-        Ok(())
-    }
-
-    /// Returns a grant to read a queued file, or `None` if the file was deleted. Imports the file
+    /// Returns a grant to read a file, or `None` if the file was deleted. Imports the file
     /// again if its inode was evicted meanwhile (R199).
-    async fn grant_for_queued_file(&self, file: &QueuedFile) -> FsResult<Option<FileAccessGrant>> {
+    async fn grant_for_file(&self, file: &FoundFile) -> FsResult<Option<FileAccessGrant>> {
         let mut inode = file.inode;
         for _ in 0..=EVICTED_FILE_LOOKUPS_MAX {
             let grant =
@@ -287,7 +258,7 @@ impl Warmer {
     async fn warm_stripe(
         &self,
         failures: &Mutex<FirstFailures>,
-        file: &QueuedFile,
+        file: &FoundFile,
         stripe: StripeIndex,
         range: ByteRange,
         keep: Option<u64>,
@@ -295,7 +266,7 @@ impl Warmer {
         let cluster_map = || self.context.cluster_map().map_err(|e| e.to_string());
         let (mut refused_object, mut failure) = (None, String::new());
         for _ in 0..WARM_ATTEMPTS_PER_STRIPE_MAX {
-            let grant = self.grant_for_queued_file(file).await.map_err(|e| e.to_string())?;
+            let grant = self.grant_for_file(file).await.map_err(|e| e.to_string())?;
             let Some(grant) = grant else { return Ok(()) };
             if refused_object.as_ref() == Some(&grant.layout.backing_object) {
                 break;
@@ -308,11 +279,10 @@ impl Warmer {
                 Some(last_removal) => ControlRequest::Keep { grant: signed, range, last_removal },
                 None => ControlRequest::Warm(signed, range),
             };
-            let connections = &self.nodes.core_connections;
             let unreachable;
             (failure, unreachable) =
-                match connections.send_transfer_rpc_with_keepalive(&map, core, &request).await {
-                    Ok(_) => return Ok(()),
+                match self.prefetcher.send_warm(core, grant.inode, range, &request).await {
+                    Ok(()) => return Ok(()),
                     Err(DataNodeCallError::Refused { why, .. }) => (why, None),
                     Err(e) => (e.to_string(), Some(core)),
                 };

@@ -38,11 +38,6 @@ const LARGE_UPLOAD_CALLS_PER_CORE_MAX: usize = 32;
 /// Above this many connections for added buckets, a new one closes those that are idle.
 const ADDED_BUCKET_CONNECTIONS_KEPT_MAX: usize = 256;
 
-/// Maximum number of bytes that one core fetches at once for `ebb warm`: 24 long GETs.
-const WARM_BYTES_PER_CORE_MAX: u64 = 192 << 20;
-/// Maximum number of concurrent calls of `ebb warm` to one core. This limits small files.
-pub(crate) const WARM_CALLS_PER_CORE_MAX: usize = 96;
-
 /// The error of a call from the leader to a data node's core.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DataNodeCallError {
@@ -73,7 +68,6 @@ struct CoreConnection {
     address_and_connection: tokio::sync::Mutex<Option<(String, Connection)>>,
     part_upload_permits: Semaphore,
     large_put_permits: Semaphore,
-    warm_byte_permits: Semaphore,
 }
 
 impl Default for CoreConnection {
@@ -83,7 +77,6 @@ impl Default for CoreConnection {
             address_and_connection: Default::default(),
             part_upload_permits: parts,
             large_put_permits: large_puts,
-            warm_byte_permits: Semaphore::new(WARM_BYTES_PER_CORE_MAX as usize),
         }
     }
 }
@@ -233,11 +226,6 @@ impl CoreConnections {
                 if items.iter().any(|i| i.size > SMALL_PUT_BYTES_MAX) =>
             {
                 slot.large_put_permits.acquire().await.ok()
-            }
-            ControlRequest::Warm(_, range) | ControlRequest::Keep { range, .. } => {
-                let least = WARM_BYTES_PER_CORE_MAX / WARM_CALLS_PER_CORE_MAX as u64;
-                let bytes = (range.end - range.start).clamp(least, WARM_BYTES_PER_CORE_MAX);
-                slot.warm_byte_permits.acquire_many(bytes as u32).await.ok()
             }
             _ => None,
         };

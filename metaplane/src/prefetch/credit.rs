@@ -32,6 +32,8 @@ const STEPS_PER_FILE: u64 = 8;
 const STEPS_PER_LIST: u64 = 16;
 /// Maximum number of entries that one call of [`CreditTable::next_step`] looks at.
 const STEPS_PER_CALL_MAX: usize = 256;
+/// Maximum number of HEADs or LISTs that a directory pays for beyond its latest wait.
+const ENTRIES_AHEAD_MAX: usize = 1_024;
 /// A miss forgives this part of its size. So data that is never read doesn't end a walk for ever.
 /// Shuffled epochs over more than the cache waste the same part of their traffic.
 const MISSED_TO_FORGIVEN_BYTES_RATIO: u64 = 32;
@@ -71,9 +73,11 @@ pub(super) struct Policy {
     pub(super) entries_to_qualify: usize,
     /// A miss among the visited names begins the walk anew, if that has rested for this many ms.
     pub(super) restart_after_ms: u64,
-    /// Whether the walk serves only scans in the order of names, of which only the waits are known.
-    /// Such a walk doesn't wrap around, and a wait out of order ends a directory's credit. A wait
-    /// for the very entry at which the credit has ended shows that all before it was used.
+    /// Whether only the waits are known of the uses. A wait for an entry that the walk has reached
+    /// then shows that all before it was used.
+    pub(super) sees_only_waits: bool,
+    /// Whether the walk serves only scans in the order of names. It then doesn't wrap around, and a
+    /// wait out of order ends a directory's credit.
     pub(super) is_for_scans: bool,
 }
 
@@ -153,9 +157,9 @@ struct Dir {
     /// What this directory has paid for, and the same with all directories below it.
     own_unread: Amount,
     unread: Amount,
-    /// The entry for which the credit has not sufficed, and what was fetched on the way to it.
-    frontier: Option<InodeId>,
-    before_frontier: Amount,
+    /// With [`Policy::sees_only_waits`]: the entries that it has paid for since its latest wait, in
+    /// their order, and then the one for which the credit has not sufficed.
+    ahead: VecDeque<InodeId>,
     stopped_until_ms: u64,
 }
 
@@ -171,8 +175,7 @@ impl Dir {
             visited_at_ms: 0,
             own_unread: Amount::default(),
             unread: Amount::default(),
-            frontier: None,
-            before_frontier: Amount::default(),
+            ahead: VecDeque::new(),
             stopped_until_ms: 0,
         }
     }
@@ -334,13 +337,13 @@ impl CreditTable {
             let left = settled.minus(dir.own_unread);
             let mut taken = settled.minus(left);
             settled = left;
-            if policy.is_for_scans && !was_prefetched {
-                let before = std::mem::take(&mut dir.before_frontier);
-                if dir.frontier.take() == Some(inode) {
-                    (taken, amount) = (before, amount.plus(before));
-                }
+            if let Some(passed) = dir.ahead.iter().position(|entry| *entry == inode) {
+                dir.ahead.drain(..=passed);
+                let passed = Amount { files: passed as u64, bytes: 0 };
+                (taken, amount) = (taken.plus(passed), amount.plus(passed));
+            } else if !was_prefetched {
+                dir.ahead.clear();
             }
-            dir.before_frontier = dir.before_frontier.minus(taken);
             let Period { used, used_in_largest_subdir: largest, .. } = &mut dir.periods[0];
             *used = used.plus(amount);
             *largest = largest.plus(used_in_subdir.minus(*largest));
@@ -537,12 +540,14 @@ impl CreditTable {
         let is_paid =
             fits && self.lineage(payer).iter().all(has_credit) && self.pay_steps(payer, 1).is_ok();
         let dir = self.dirs.get_mut(&payer).ok_or(Halt::NoCredit)?;
-        if !is_paid {
-            dir.frontier = Some(inode);
+        if self.policy.sees_only_waits && dir.ahead.back() != Some(&inode) {
+            dir.ahead.truncate(ENTRIES_AHEAD_MAX);
+            dir.ahead.push_back(inode);
+        }
+        if !is_paid || dir.ahead.len() > ENTRIES_AHEAD_MAX {
             return Err(Halt::NoCredit);
         }
         dir.own_unread = dir.own_unread.plus(amount);
-        dir.before_frontier = dir.before_frontier.plus(amount);
         self.change_unread(payer, |unread| unread.plus(amount));
         Ok(())
     }

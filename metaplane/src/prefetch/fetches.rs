@@ -3,7 +3,7 @@
 use super::credit::{Amount, Fetch, PERIOD_MS};
 use super::walk::PAUSE_AFTER_FAILURE_MS;
 use super::{Kind, Prefetcher, lock};
-use crate::nodes::cores::{self, unpack_reply};
+use crate::nodes::cores::{self, DataNodeCallError, unpack_reply};
 use ebb_bucket::ObjectInfo;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, FetchOutcome};
 use ebb_dataplane_protocol::hash::HashMap;
@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 const OPEN_FETCH_BYTES_MAX: u64 = 4 << 20;
 /// Maximum number of fetches for opens at one core. A further open sends a HEAD.
 const OPEN_FETCHES_PER_CORE_MAX: usize = 32;
-/// The size of one core's window for prefetches: 96 small GETs, or 24 long ones.
+/// The size of one core's window for prefetches, or `ebb warm`: 96 small GETs, or 24 long ones.
 const PREFETCH_UNITS_PER_CORE: usize = 96;
 /// A GET takes one unit of that window for each of these bytes in its buffer.
 const PREFETCH_UNIT_BYTES: u64 = 256 << 10;
@@ -70,23 +70,33 @@ impl Drop for RunningFetch {
     }
 }
 
-/// The windows of each core: one for prefetches (`true`), and one for opens.
+/// Whom a fetch is for. Each has its own window at each core, so guesses block no other fetch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Window {
+    Opens,
+    Prefetches,
+    Warms,
+}
+
 #[derive(Default)]
-pub(super) struct CoreWindows(Mutex<HashMap<(CoreRef, bool), Arc<Semaphore>>>);
+pub(super) struct CoreWindows(Mutex<HashMap<(CoreRef, Window), Arc<Semaphore>>>);
 
 impl CoreWindows {
-    fn of_core(&self, core: CoreRef, is_prefetch: bool) -> Arc<Semaphore> {
+    fn of_core(&self, core: CoreRef, window: Window) -> Arc<Semaphore> {
         let mut all = lock(&self.0);
-        if !all.contains_key(&(core, is_prefetch)) {
+        if !all.contains_key(&(core, window)) {
             all.retain(|_, window| Arc::strong_count(window) > 1);
         }
-        let size = if is_prefetch { PREFETCH_UNITS_PER_CORE } else { OPEN_FETCHES_PER_CORE_MAX };
-        Arc::clone(all.entry((core, is_prefetch)).or_insert_with(|| Arc::new(Semaphore::new(size))))
+        let size = match window {
+            Window::Opens => OPEN_FETCHES_PER_CORE_MAX,
+            Window::Prefetches | Window::Warms => PREFETCH_UNITS_PER_CORE,
+        };
+        Arc::clone(all.entry((core, window)).or_insert_with(|| Arc::new(Semaphore::new(size))))
     }
 }
 
 /// A fetch of a part of one stripe, which has its place in the window of that stripe's primary.
-pub(super) struct AdmittedFetch {
+pub(crate) struct AdmittedFetch {
     inode: InodeId,
     range: ByteRange,
     core: CoreRef,
@@ -107,11 +117,13 @@ pub(super) enum Fetched {
 }
 
 impl Prefetcher {
-    /// Returns the primary of the stripe at `offset`, if the cluster's nodes take such fetches.
-    fn primary_for_fetch(&self, inode: InodeId, offset: u64) -> Option<CoreRef> {
-        self.context.voter.cluster_version().has(ProtocolChange::LeaderPrefetches).then_some(())?;
+    fn primary_at(&self, inode: InodeId, offset: u64) -> Option<CoreRef> {
         let stripe = StripeIndex((offset / STRIPE_BYTES) as u32);
         cores::primary_of_stripe(&*self.context.cluster_map().ok()?, inode, stripe)
+    }
+
+    fn do_nodes_take_fetches(&self) -> bool {
+        self.context.voter.cluster_version().has(ProtocolChange::LeaderPrefetches)
     }
 
     /// Returns the size of a file whose GET takes little longer than a HEAD.
@@ -124,11 +136,13 @@ impl Prefetcher {
     /// a GET would bring no attributes.
     pub(super) fn start_fetch_for_open(self: &Arc<Self>, inode: InodeId) -> Option<()> {
         let bucket = self.bucket_manager.bucket_of_object(inode);
-        (bucket.config().store.has_attributes_in_gets() && bucket.breaker().is_closed())
-            .then_some(())?;
+        (self.do_nodes_take_fetches()
+            && bucket.config().store.has_attributes_in_gets()
+            && bucket.breaker().is_closed())
+        .then_some(())?;
         let size = self.small_file_size(inode)?;
-        let core = self.primary_for_fetch(inode, 0)?;
-        let _permit = self.windows.of_core(core, false).try_acquire_owned().ok()?;
+        let core = self.primary_at(inode, 0)?;
+        let _permit = self.windows.of_core(core, Window::Opens).try_acquire_owned().ok()?;
         let running = self.running.try_begin(inode, Kind::Bytes)?;
         let range = ByteRange { start: 0, end: size };
         let fetch = AdmittedFetch { inode, range, core, is_prefetch: false, _permit };
@@ -144,26 +158,35 @@ impl Prefetcher {
     }
 
     /// Waits for a place in the window of the range's primary. `None`: it has no primary.
-    pub(super) async fn admit_prefetch(
+    pub(crate) async fn wait_for_window(
         &self,
+        window: Window,
         inode: InodeId,
         range: ByteRange,
     ) -> Option<AdmittedFetch> {
-        let (core, bytes) = (self.primary_for_fetch(inode, range.start)?, range.end - range.start);
+        let (core, bytes) = (self.primary_at(inode, range.start)?, range.end - range.start);
         let units_per_get = bytes.min(GET_BUFFER_BYTES_MAX).div_ceil(PREFETCH_UNIT_BYTES);
         // A core has twice `concurrency` GETs. With fewer than by default, each takes more units.
         let gets_max = (2 * self.context.config.bucket.concurrency * 3 / 4).max(1);
         let units_per_get = units_per_get.max(PREFETCH_UNITS_PER_CORE.div_ceil(gets_max) as u64);
         let units = (units_per_get * bytes.div_ceil(SEQUENTIAL_GET_BYTES))
             .min(PREFETCH_UNITS_PER_CORE as u64) as u32;
-        let _permit = self.windows.of_core(core, true).acquire_many_owned(units).await.ok()?;
-        Some(AdmittedFetch { inode, range, core, is_prefetch: true, _permit })
+        let _permit = self.windows.of_core(core, window).acquire_many_owned(units).await.ok()?;
+        Some(AdmittedFetch {
+            inode,
+            range,
+            core,
+            is_prefetch: window == Window::Prefetches,
+            _permit,
+        })
     }
 
     /// Waits for a place in a window, and then carries out a walk's fetch in the background.
     pub(super) async fn start_prefetch(self: &Arc<Self>, fetch: Fetch, scope: InodeId) {
         let Fetch { inode, amount, payer } = fetch;
-        let admitted = self.admit_prefetch(inode, ByteRange { start: 0, end: amount.bytes }).await;
+        let admitted = self
+            .wait_for_window(Window::Prefetches, inode, ByteRange { start: 0, end: amount.bytes })
+            .await;
         let (running, prefetcher) = (self.running.try_begin(inode, Kind::Bytes), Arc::clone(self));
         tokio::spawn(Box::pin(async move {
             let fetched = match admitted {
@@ -211,25 +234,56 @@ impl Prefetcher {
             totals.bytes += bytes;
         }
         let has_fee = headers.as_ref().is_some_and(ObjectInfo::has_retrieval_fee);
-        if let Some(running) = running.filter(|_| self.lacks_attrs_now(inode)) {
-            let found = match headers.filter(|_| sent_at.elapsed() < HEADERS_AGE_MAX) {
-                Some(info) => Some(self.bucket_manager.attrs_from_get(inode, info).await),
-                None if is_prefetch && bytes > 0 => {
-                    Some(self.bucket_manager.fetch_attrs_with_s3_head(inode).await)
-                }
-                None => None,
-            };
-            // After an error the attributes are still missing, and a lookup sends its own HEAD.
-            if let Some(Ok(outcome)) = found {
-                let _ = self.commit_soon(outcome, running).await;
-            }
-        }
+        self.commit_attrs(running, headers, sent_at, is_prefetch && bytes > 0).await;
         if has_fee { Fetched::Unwelcome } else { Fetched::Bytes(bytes) }
+    }
+
+    /// Sends a call of `ebb warm` for `range` to a core, and also loads the file's attributes.
+    pub(crate) async fn send_warm(
+        self: &Arc<Self>,
+        core: CoreRef,
+        inode: InodeId,
+        range: ByteRange,
+        request: &ControlRequest,
+    ) -> Result<(), DataNodeCallError> {
+        let running = (range.start == 0).then(|| self.running.try_begin(inode, Kind::Bytes));
+        let (connections, sent_at) = (&self.nodes.core_connections, Instant::now());
+        let map = self.context.cluster_map().map_err(|_| DataNodeCallError::Unknown(core))?;
+        let headers =
+            match connections.send_transfer_rpc_with_keepalive(&map, core, request).await? {
+                ControlReply::Fetched(FetchOutcome::Done { headers, .. }) => headers,
+                _ => None,
+            };
+        self.commit_attrs(running.flatten(), headers.map(ObjectInfo::from), sent_at, true).await;
+        Ok(())
+    }
+
+    /// Logs the attributes of a fetched file, if it lacks them. `headers` are those of its GET.
+    async fn commit_attrs(
+        self: &Arc<Self>,
+        running: Option<RunningFetch>,
+        headers: Option<ObjectInfo>,
+        sent_at: Instant,
+        may_send_head: bool,
+    ) {
+        let Some(running) = running.filter(|it| self.lacks_attrs_now(it.inode)) else { return };
+        let found = match headers.filter(|_| sent_at.elapsed() < HEADERS_AGE_MAX) {
+            Some(info) => self.bucket_manager.attrs_from_get(running.inode, info).await,
+            None if may_send_head => {
+                self.bucket_manager.fetch_attrs_with_s3_head(running.inode).await
+            }
+            None => return,
+        };
+        // After an error the attributes are still missing, and a lookup sends its own HEAD.
+        if let Ok(outcome) = found {
+            let _ = self.commit_soon(outcome, running).await;
+        }
     }
 
     /// Returns `None` if the core gives no answer.
     async fn call_core(&self, fetch: &AdmittedFetch) -> Option<FetchOutcome> {
         let AdmittedFetch { inode, range, core, is_prefetch, .. } = *fetch;
+        self.do_nodes_take_fetches().then_some(())?;
         let grant = self.context.read_state(|r| r.make_read_grant_for_leader(inode));
         let Some(grant) = grant.ok().filter(|grant| grant.layout.backing_object.is_some()) else {
             return Some(FetchOutcome::Changed);

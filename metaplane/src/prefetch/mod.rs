@@ -22,6 +22,8 @@ mod models;
 mod visited;
 mod walk;
 
+pub(crate) use fetches::Window;
+
 use crate::base::ShardContext;
 use crate::bucket::BucketManager;
 use crate::nodes::DataNodeManager;
@@ -30,7 +32,8 @@ use ebb_dataplane_protocol::{InodeId, NodeId};
 use ebb_metaplane_protocol::node::{FIRST_READS_PER_REPORT_MAX, FirstRead};
 use ebb_metaplane_protocol::prefetch::{PREFETCH_FACTOR_DEFAULT, PrefetchTotals};
 use ebb_metaplane_protocol::shards::shard_of_inode;
-use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
+use ebb_namespace::StateReader;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -52,18 +55,28 @@ const BYTES_POLICY: Policy = Policy {
     factor: PREFETCH_FACTOR_DEFAULT as u64,
     entries_to_qualify: 8,
     restart_after_ms: 5_000,
+    sees_only_waits: false,
     is_for_scans: false,
 };
 /// `ls -l` and `find` go in the order of names, and the leader doesn't see what they use.
-const METADATA_POLICY: Policy =
-    Policy { factor: 8, entries_to_qualify: 2, restart_after_ms: 0, is_for_scans: true };
+const METADATA_POLICY: Policy = Policy {
+    factor: 8,
+    entries_to_qualify: 2,
+    restart_after_ms: 0,
+    sees_only_waits: true,
+    is_for_scans: true,
+};
+/// Directories are looked up in any order. Python's `os.walk` goes from the last one to the first.
+const DIR_ATTRS_POLICY: Policy =
+    Policy { entries_to_qualify: 3, is_for_scans: false, ..METADATA_POLICY };
 
 /// What a walk fetches. Each kind is earned only by uses of its own kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// A file's first stripe, with its attributes.
     Bytes,
-    Attrs,
+    FileAttrs,
+    DirAttrs,
     /// The first page of a directory's listing.
     Listing,
 }
@@ -79,7 +92,7 @@ pub(crate) struct Prefetcher {
     nodes: Arc<DataNodeManager>,
     began_at: Instant,
     /// One table for each [`Kind`]. Lock it only after the state machine's view was taken.
-    credit: [Mutex<CreditTable>; 3],
+    credit: [Mutex<CreditTable>; 4],
     /// How many unread bytes a core of each node can keep, as it has last reported.
     room_bytes_by_node: Mutex<BTreeMap<NodeId, u64>>,
     running: Arc<fetches::RunningFetches>,
@@ -96,7 +109,7 @@ impl Prefetcher {
         nodes: &Arc<DataNodeManager>,
     ) -> Self {
         let bytes = Policy { factor: context.config.prefetch_factor.into(), ..BYTES_POLICY };
-        let policies = [bytes, METADATA_POLICY, METADATA_POLICY];
+        let policies = [bytes, METADATA_POLICY, DIR_ATTRS_POLICY, METADATA_POLICY];
         Self {
             context: Arc::clone(context),
             bucket_manager: Arc::clone(bucket_manager),
@@ -149,9 +162,16 @@ impl Prefetcher {
             self.start_fetch_for_open(inode);
         }
         let running = self.running.join(inode);
-        let is_head_running = matches!(running, Some((Kind::Attrs, _)));
+        let is_dir =
+            |r: StateReader<'_>| Ok(r.attr_and_is_incomplete(inode)?.0.kind == FileKind::Directory);
+        let kind = if self.context.read_state(is_dir) == Ok(true) {
+            Kind::DirAttrs
+        } else {
+            Kind::FileAttrs
+        };
+        let is_head_running = running.as_ref().is_some_and(|(other, _)| *other == kind);
         if is_head_running {
-            self.record_wait(Kind::Attrs, inode, true);
+            self.record_wait(kind, inode, true);
         }
         // A HEAD would be back long before the first stripe of a large file.
         if let Some((_, mut ended)) =
@@ -166,7 +186,7 @@ impl Prefetcher {
             let _ = tokio::time::timeout(limit, ended.changed()).await;
         }
         if !is_head_running && self.lacks_attrs_now(inode) {
-            self.record_wait(Kind::Attrs, inode, false);
+            self.record_wait(kind, inode, false);
         }
         // This sends nothing if the fetch has brought the attributes.
         let refusals = self.bucket_manager.fetch_attrs_collecting_refusals(vec![inode]).await?;
@@ -211,7 +231,7 @@ impl Prefetcher {
             }
             self.record_use(Kind::Bytes, used);
             if !is_near_inode_limit && !self.credit(Kind::Bytes).is_stopped_near(used.places) {
-                self.credit(Kind::Attrs).stop_near(used.places, HEAD_PAUSE_AFTER_READ_MS);
+                self.credit(Kind::FileAttrs).stop_near(used.places, HEAD_PAUSE_AFTER_READ_MS);
             }
         }
     }

@@ -5,7 +5,7 @@
 //! one guess in ten minutes that no read confirms.
 
 use super::credit::{PERIOD_MS, Use, scope_of};
-use super::fetches::Fetched;
+use super::fetches::{Fetched, Window};
 use super::{Kind, Prefetcher, lock};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ByteRange, InodeId, STRIPE_BYTES};
@@ -146,7 +146,7 @@ impl Prefetcher {
     }
 
     async fn fetch_stripe(self: &Arc<Self>, (inode, range): (InodeId, ByteRange)) -> Fetched {
-        let Some(admitted) = self.admit_prefetch(inode, range).await else {
+        let Some(admitted) = self.wait_for_window(Window::Prefetches, inode, range).await else {
             return Fetched::Failed;
         };
         let running = (range.start == 0).then(|| self.running.try_begin(inode, Kind::Bytes));

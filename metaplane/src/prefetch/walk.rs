@@ -47,7 +47,8 @@ impl Prefetcher {
         // Near the limit of inodes, a file would be evicted before it is used (R207).
         let may_go_on = self.context.voter.leading_term().is_some()
             && self.bucket_manager.bucket_of_entries(scope).breaker().is_closed()
-            && (kind == Kind::Attrs || !self.bucket_manager.is_near_inode_limit());
+            && (matches!(kind, Kind::FileAttrs | Kind::DirAttrs)
+                || !self.bucket_manager.is_near_inode_limit());
         let room_bytes = self.room_bytes();
         let step = may_go_on.then(|| {
             self.context.read_state(|r| {
@@ -86,10 +87,14 @@ impl Prefetcher {
             Kind::Bytes if entry.clean_object_bytes > 0 => {
                 Visit::Fetch { bytes: entry.clean_object_bytes.min(STRIPE_BYTES) }
             }
-            Kind::Attrs if self.lacks_attrs(r, entry.inode) && is_idle() => {
+            Kind::FileAttrs if entry.is_dir && !entry.is_unlisted => Visit::Enter,
+            Kind::FileAttrs | Kind::DirAttrs
+                if entry.is_dir == (kind == Kind::DirAttrs)
+                    && self.lacks_attrs(r, entry.inode)
+                    && is_idle() =>
+            {
                 Visit::Fetch { bytes: 0 }
             }
-            Kind::Attrs if entry.is_dir && !entry.is_unlisted => Visit::Enter,
             Kind::Listing if entry.is_unlisted && is_idle() => Visit::Fetch { bytes: 0 },
             Kind::Listing if entry.has_subdirs => Visit::Enter,
             _ => Visit::Skip,

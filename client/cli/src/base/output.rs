@@ -5,6 +5,7 @@
 //! later. The tidy test refuses other ways to print.
 
 use super::exit::CliError;
+use ebb_metaplane_protocol::prefetch::PrefetchTotals;
 use indicatif::ProgressStyle;
 use serde::Serialize;
 use std::io::Write;
@@ -80,6 +81,15 @@ pub fn format_count(n: u64, noun: &str) -> String {
         Some(stem) => format!("{n} {stem}ories"),
         None => format!("{n} {noun}s"),
     }
+}
+
+/// Says what was prefetched, used and wasted. `None`: nothing was.
+pub fn format_prefetch(totals: PrefetchTotals) -> Option<String> {
+    let PrefetchTotals { files, bytes, used_bytes, wasted_bytes } = totals;
+    let [all, used, wasted] = [bytes, used_bytes, wasted_bytes].map(format_bytes);
+    let files = format_count(files, "file");
+    (totals != PrefetchTotals::default())
+        .then(|| format!("{all} of {files}; {used} used, {wasted} wasted"))
 }
 
 /// Formats a number of bytes for people, such as "1.5 GiB".

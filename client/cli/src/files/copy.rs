@@ -7,7 +7,7 @@ use ebb_cli::exit::CliError;
 use ebb_cli::output::ProgressBar;
 use ebb_client::{
     Advice, Attr, CopyStats, FileKind, FileOwner, FileReplaceCondition, FileSystem, InodeId,
-    OpenFlags, OpenResult, SetAttr, TimeChange, UnixNanos,
+    OpenFlags, OpenResult, SetAttr, TimeChange, UnixNanos, WalkEntry,
 };
 use ebb_metaplane_protocol::FsError;
 use std::collections::HashSet;
@@ -88,7 +88,7 @@ pub(crate) struct Copier {
     fs: FileSystem,
     progress_bar: ProgressBar,
     copy_permits: Arc<Semaphore>,
-    copy_tasks: JoinSet<Result<u64, CliError>>,
+    copy_tasks: JoinSet<Result<Option<u64>, CliError>>,
     copied_totals: CopyStats,
     preserves_owner: bool,
     /// The inode numbers of the directories that this copy writes into.
@@ -150,7 +150,7 @@ impl Copier {
 
     async fn spawn_file_copy<F>(&mut self, work: F) -> Result<(), CliError>
     where
-        F: Future<Output = Result<u64, CliError>> + Send + 'static,
+        F: Future<Output = Result<Option<u64>, CliError>> + Send + 'static,
     {
         self.wait_for_copies(QUEUED_COPIES_MAX).await?;
         let permits = Arc::clone(&self.copy_permits);
@@ -171,8 +171,8 @@ impl Copier {
         while self.copy_tasks.len() > in_flight_max {
             match self.copy_tasks.join_next().await {
                 Some(Ok(Ok(bytes))) => {
-                    self.copied_totals.file_count += 1;
-                    self.copied_totals.total_bytes += bytes;
+                    self.copied_totals.file_count += u64::from(bytes.is_some());
+                    self.copied_totals.total_bytes += bytes.unwrap_or(0);
                 }
                 Some(Ok(Err(e))) => return Err(e),
                 Some(Err(e)) => return Err(CliError::new(format!("a copy task failed: {e}"))),
@@ -222,6 +222,7 @@ impl Copier {
                     .spawn_file_copy(async move {
                         copy_file_into_cluster(&fs, &bar, &source, &meta, parent, &name, keep_owner)
                             .await
+                            .map(Some)
                     })
                     .await;
             }
@@ -302,10 +303,11 @@ impl Copier {
         if root.kind == FileKind::File && is_char_device_or_pipe(target) {
             let sink = std::fs::OpenOptions::new().write(true).open(target);
             let sink = sink.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?;
-            self.copied_totals.total_bytes +=
-                copy_file_out_of_cluster(&self.fs, &self.progress_bar, &root, source, target, sink)
-                    .await?
-                    .0;
+            let file = self.fs.open_listed_file(root.inode, source).await;
+            let file = file.map_err(|e| failed(e.to_string()))?;
+            let copied =
+                copy_file_out_of_cluster(&self.fs, &self.progress_bar, &file, target, sink);
+            self.copied_totals.total_bytes += copied.await?.0;
             self.copied_totals.file_count += 1;
             return Ok(());
         }
@@ -313,7 +315,7 @@ impl Copier {
         let tree = Arc::new(tree.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?);
         let mut entries = Vec::new();
         self.fs
-            .walk(source, |e| {
+            .walk_with_partial_attrs(source, |e| {
                 entries.push(e);
                 Ok(())
             })
@@ -329,53 +331,82 @@ impl Copier {
             } else {
                 target.join(OsStr::from_bytes(&entry.path))
             };
-            let with_path = |e: std::io::Error| CliError::new(format!("{}: {e}", path.display()));
-            match entry.attr.kind {
-                FileKind::Directory => {
-                    tree.create_directory(&entry.path).map_err(with_path)?;
-                    self.copied_totals.directory_count += 1;
-                    directories.push((path, entry));
-                }
-                FileKind::Symlink => {
-                    let link = self.fs.readlink(entry.attr.inode).await;
-                    let link = link.map_err(|e| failed(e.to_string()))?;
-                    tree.create_symlink(&entry.path, &link, &entry.attr).map_err(with_path)?;
-                    self.copied_totals.file_count += 1;
-                }
-                FileKind::Fifo | FileKind::Socket => {
-                    tree.create_pipe_or_socket(&entry.path, &entry.attr).map_err(with_path)?;
-                    self.copied_totals.file_count += 1;
-                }
-                FileKind::CharDevice | FileKind::BlockDevice => {
-                    let why = "devices are left out; `cp -a` from a mount copies them";
-                    self.progress_bar.print_note(&format!("ebb: {}: {why}", path.display()));
-                }
-                FileKind::File | FileKind::HardLink => {
-                    let (fs, bar, tree) =
-                        (self.fs.clone(), self.progress_bar.clone(), Arc::clone(&tree));
-                    let from = [source, b"/", &entry.path[..]].concat();
-                    self.spawn_file_copy(async move {
-                        let with_path = |e| CliError::new(format!("{}: {e}", path.display()));
-                        let (temporary, file) =
-                            tree.create_temporary(&entry.path).map_err(with_path)?;
-                        let (bytes, file) =
-                            copy_file_out_of_cluster(&fs, &bar, &entry.attr, &from, &path, file)
-                                .await?;
-                        tree.set_owner_mode_and_times(&file, &entry.attr).map_err(with_path)?;
-                        temporary.rename_into_place().map_err(with_path)?;
-                        Ok(bytes)
-                    })
-                    .await?;
-                }
+            let from = [source, b"/", &entry.path[..]].concat();
+            if entry.attr.kind == FileKind::Directory {
+                tree.create_directory(&entry.path)
+                    .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
+                self.copied_totals.directory_count += 1;
+                directories.push((from, path, entry));
+                continue;
             }
+            let (fs, bar, tree) = (self.fs.clone(), self.progress_bar.clone(), Arc::clone(&tree));
+            self.spawn_file_copy(async move {
+                copy_entry_out_of_cluster(&fs, &bar, &tree, entry, &from, &path).await
+            })
+            .await?;
         }
         self.wait_for_copies(0).await?;
-        for (path, entry) in directories.iter().rev() {
+        for (from, path, mut entry) in directories.into_iter().rev() {
+            if !entry.is_complete {
+                entry.attr = self.fs.resolve(&from).await.map_err(|e| failed(e.to_string()))?;
+            }
             tree.set_directory_attributes(&entry.path, &entry.attr)
                 .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
         }
         Ok(())
     }
+}
+
+/// Copies an entry that is no directory from `from` to `path`. Returns its bytes, or `None` if it is
+/// left out.
+async fn copy_entry_out_of_cluster(
+    fs: &FileSystem,
+    bar: &ProgressBar,
+    tree: &LocalCopyTarget,
+    mut entry: WalkEntry,
+    from: &[u8],
+    path: &Path,
+) -> Result<Option<u64>, CliError> {
+    let with_path = |e: std::io::Error| CliError::new(format!("{}: {e}", path.display()));
+    let source_error = |e| CliError::from(e).context(format!("the source of {}", path.display()));
+    let mut opened = None;
+    if !entry.is_complete {
+        // The open brings the attributes with the first bytes (R296). A link can't be opened.
+        opened = fs.open(entry.attr.inode, OpenFlags::default()).await.ok();
+        if let Some(other) = opened.take_if(|file| file.attr.kind != FileKind::File) {
+            fs.release(other.handle).await.map_err(source_error)?;
+        }
+        if opened.is_none() {
+            entry.attr = fs.resolve(from).await.map_err(source_error)?;
+        }
+    }
+    match entry.attr.kind {
+        FileKind::File | FileKind::HardLink => {
+            let source = match opened {
+                Some(file) => file,
+                None => fs.open_listed_file(entry.attr.inode, from).await.map_err(source_error)?,
+            };
+            let (temporary, file) = tree.create_temporary(&entry.path).map_err(with_path)?;
+            let (bytes, file) = copy_file_out_of_cluster(fs, bar, &source, path, file).await?;
+            tree.set_owner_mode_and_times(&file, &source.attr).map_err(with_path)?;
+            temporary.rename_into_place().map_err(with_path)?;
+            return Ok(Some(bytes));
+        }
+        FileKind::Symlink => {
+            let link = fs.readlink(entry.attr.inode).await.map_err(source_error)?;
+            tree.create_symlink(&entry.path, &link, &entry.attr).map_err(with_path)?;
+        }
+        FileKind::Fifo | FileKind::Socket => {
+            tree.create_pipe_or_socket(&entry.path, &entry.attr).map_err(with_path)?;
+        }
+        FileKind::CharDevice | FileKind::BlockDevice => {
+            let why = "devices are left out; `cp -a` from a mount copies them";
+            bar.print_note(&format!("ebb: {}: {why}", path.display()));
+            return Ok(None);
+        }
+        FileKind::Directory => return Err(source_error(FsError::IsDirectory.into())),
+    }
+    Ok(Some(0))
 }
 
 /// Bytes of all files below a path.
@@ -540,20 +571,18 @@ async fn replace_with_special_file(
 async fn copy_file_out_of_cluster(
     fs: &FileSystem,
     bar: &ProgressBar,
-    attr: &Attr,
-    source: &[u8],
+    file: &OpenResult,
     path: &Path,
     local: std::fs::File,
 ) -> Result<(u64, std::fs::File), CliError> {
     use tokio::io::AsyncWriteExt;
     let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", path.display()));
-    if path.symlink_metadata().is_ok_and(|target| is_same_file(&target, attr)) {
-        return Err(with_path(&"the source is the same file"));
-    }
     let source_error = |e| CliError::from(e).context(format!("the source of {}", path.display()));
-    let file = fs.open_listed_file(attr.inode, source).await.map_err(source_error)?;
     let result: Result<_, CliError> = async {
-        fs.advise(file.handle, 0..attr.size, Advice::Sequential).map_err(|e| with_path(&e))?;
+        if path.symlink_metadata().is_ok_and(|target| is_same_file(&target, &file.attr)) {
+            return Err(with_path(&"the source is the same file"));
+        }
+        fs.advise(file.handle, 0..file.attr.size, Advice::Sequential).map_err(|e| with_path(&e))?;
         let mut local = tokio::fs::File::from_std(local);
         let mut at = 0u64;
         loop {

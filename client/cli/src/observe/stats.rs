@@ -76,7 +76,7 @@ fn find_containing_mount_point(path: &Path) -> Result<PathBuf, CliError> {
 }
 
 fn read_mount_stats(mount: &Path) -> Result<MountStats, CliError> {
-    MountStats::read(mount).map_err(|e| {
+    MountStats::read(mount).map(|stats| stats.with_prefetch(mount)).map_err(|e| {
         let name = mount.display();
         CliError::new(match e.raw_os_error() {
             Some(nix::libc::ENOTCONN | nix::libc::ECONNABORTED) => {
@@ -296,6 +296,9 @@ fn format_stats_table(
         text,
         "\nbuffer scale    {scale} (its machine or the option `memory` allows {limit})"
     );
+    if let Some(totals) = stats.prefetch.and_then(output::format_prefetch) {
+        let _ = write!(text, "\nprefetched      {totals} (by the cluster, for all clients)");
+    }
     if c.queues_changes {
         text.push_str("\nnowsync         a close or rename may return before it is durable");
     }

@@ -49,6 +49,10 @@ const PREFETCH_LOOKAHEAD_ENTRIES_MAX: usize = 512;
 /// of a slower program would be too old before it needs them.
 const BACKGROUND_PREFETCH_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
+/// A prefetch also renews what would expire within this time. Otherwise a second pass over a tree
+/// would follow the expiring leases and listings, and renew one or two with each request.
+const PREFETCH_USE_DELAY: Duration = Duration::from_millis(500);
+
 /// The files around an opened file in a delegated directory, in the order of their names. The
 /// metadata cache has no listing of such a directory.
 #[derive(Debug, Default)]
@@ -216,6 +220,7 @@ impl LeasedMetadataCache {
         }
         let files_max =
             (2 * self.sequential_open_detector.sequential_access_count).min(PREFETCH_FILES_MAX);
+        let now = now + PREFETCH_USE_DELAY;
         let missing = neighbours.after.iter().filter(|f| !self.has_cached_lease(**f, now, age_max));
         let mut next = Vec::from_iter(missing.copied().take(files_max as usize));
         let mut at = self.parent_and_name_from_listing(inode).filter(|_| next.is_empty());
@@ -255,10 +260,12 @@ impl LeasedMetadataCache {
         }
     }
 
-    /// Whether the open of `inode` should start the next prefetch. That is so only once.
+    /// Whether the open of `inode` should start the next prefetch. That is so only once. A listing
+    /// that has needed a request is a reason, too, because only opens fetch listings ahead.
     pub fn take_prefetch_trigger(&mut self, inode: InodeId) -> bool {
         let cached = self.open_leases.cached_leases_by_inode.get_mut(inode);
         cached.is_some_and(|cached| std::mem::take(&mut cached.starts_next_prefetch))
+            | std::mem::take(&mut self.has_missed_listing)
     }
 
     /// Caches the complete directory listings that the leader has sent along with its reply to an

@@ -98,7 +98,8 @@ impl Program {
     fn read(&mut self, file: InodeId) {
         self.now += Duration::from_micros(200);
         self.cache.record_open_for_read(file, &NeighbourFiles::default(), self.now);
-        if self.cache.open_cached(file, self.now, AGE_MAX).is_none() {
+        let is_cached = self.cache.open_cached(file, self.now, AGE_MAX).is_some();
+        if !is_cached || self.cache.take_prefetch_trigger(file) {
             let mut ahead = self.cache.plan_next_files_prefetch(
                 file,
                 &NeighbourFiles::default(),
@@ -120,9 +121,10 @@ impl Program {
                 }
             }
             assert!(self.cache.try_store_open_lease(ticket, lease, &leased_file(file)));
-            self.cache
-                .open_under_new_lease(leased_file(file), self.now)
-                .expect("its open lease is cached");
+            if !is_cached {
+                let opened = self.cache.open_under_new_lease(leased_file(file), self.now);
+                opened.expect("its open lease is cached");
+            }
         }
         self.cache.release_open_lease(file);
     }
@@ -168,6 +170,19 @@ fn a_walk_through_a_tree_needs_one_request_for_ten_files() {
             program.read_tree(TOP, files_first);
             let requests = program.requests as usize;
             assert!(requests <= FILES / 10, "seed {seed}, {files_first}: {requests} requests");
+        }
+    }
+}
+
+#[test]
+fn a_second_walk_needs_no_more_requests_however_old_the_leases_are() {
+    for (seed, _, mut program) in programs() {
+        for pause_ms in (0..1_200).step_by(50) {
+            let before = program.requests;
+            program.now += Duration::from_millis(pause_ms);
+            program.read_tree(TOP, false);
+            let requests = (program.requests - before) as usize;
+            assert!(requests <= FILES / 10, "seed {seed}, {pause_ms} ms: {requests} requests");
         }
     }
 }

@@ -122,6 +122,8 @@ pub struct LeasedMetadataCache {
     pub(super) open_leases: OpenLeases,
     /// When the last reply with prefetched files has arrived.
     pub(super) last_prefetch_at: Option<Instant>,
+    /// Whether a listing has needed a request since the last open from the cache.
+    pub(super) has_missed_listing: bool,
     pub(super) sequential_open_detector: DirScanDetector,
     pub(super) sequential_lookup_detector: DirScanDetector,
     pub(super) open_after_lookup: OpenAfterLookupDetector,
@@ -613,6 +615,7 @@ impl LeasedMetadataCache {
         page: &LeasedDirPage,
     ) {
         let is_all = page.is_revalidated_against_s3 && page.is_last_page && after.is_empty();
+        self.has_missed_listing = true;
         self.store_listing_entries(request_start, page.cache_lease, dir, &page.entries, is_all);
         if page.is_revalidated_against_s3 && !is_all {
             self.mark_files_revalidated_against_s3(&page.entries, request_start.request_sent_at);

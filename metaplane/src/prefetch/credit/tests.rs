@@ -1,6 +1,6 @@
 //! The table against a model of a tree and of the nodes' cache, with seeded readers.
 
-use super::super::{BYTES_POLICY, METADATA_POLICY};
+use super::super::{BYTES_POLICY, DIR_ATTRS_POLICY, METADATA_POLICY};
 use super::*;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -20,6 +20,10 @@ struct Model {
     cache: VecDeque<InodeId>,
     cached: BTreeSet<InodeId>,
     unread: BTreeSet<InodeId>,
+    /// The prefetched files whose readers come early enough to wait for them.
+    in_flight: BTreeSet<InodeId>,
+    /// 0 for the policies of HEADs and LISTs.
+    file_bytes: u64,
     capacity: usize,
     room_bytes: u64,
     gets: usize,
@@ -37,6 +41,8 @@ impl Model {
             cache,
             cached,
             unread,
+            in_flight: BTreeSet::new(),
+            file_bytes: if policy.sees_only_waits { 0 } else { FILE_BYTES },
             capacity,
             room_bytes,
             gets: 0,
@@ -79,14 +85,14 @@ impl Model {
         if !self.cached.contains(&inode) {
             self.waits += 1;
             self.fetch(inode);
-        } else if !was_prefetched || policy.is_for_scans {
+        } else if !was_prefetched || policy.sees_only_waits && !self.in_flight.remove(&inode) {
             return;
         }
         let place_of = |inode| self.place_by_inode.get(&inode).cloned();
         let places =
             Vec::from_iter(std::iter::successors(place_of(inode), |(dir, _)| place_of(*dir)));
-        let amount = Amount { files: 1, bytes: FILE_BYTES };
-        let mut find = |dir, from: &[u8]| find(&self.entries, dir, from);
+        let amount = Amount { files: 1, bytes: self.file_bytes };
+        let mut find = |dir, from: &[u8]| find(&self.entries, self.file_bytes, dir, from);
         if let Some(scope) =
             self.table.record_use(Use { inode, places: &places, amount, was_prefetched }, &mut find)
         {
@@ -95,7 +101,7 @@ impl Model {
     }
 
     fn step(&mut self, scope: InodeId) -> bool {
-        let mut find = |dir, from: &[u8]| find(&self.entries, dir, from);
+        let mut find = |dir, from: &[u8]| find(&self.entries, self.file_bytes, dir, from);
         let Some(step) = self.table.next_step(scope, self.room_bytes, &mut find) else {
             return false;
         };
@@ -126,11 +132,16 @@ impl Model {
     }
 }
 
-fn find(entries: &BTreeMap<(InodeId, Vec<u8>), InodeId>, dir: InodeId, from: &[u8]) -> Found {
+fn find(
+    entries: &BTreeMap<(InodeId, Vec<u8>), InodeId>,
+    bytes: u64,
+    dir: InodeId,
+    from: &[u8],
+) -> Found {
     match entries.range((dir, from.to_vec())..).next() {
         Some(((parent, name), inode)) if *parent == dir => {
             let is_dir = inode.0 < FIRST_FILE;
-            let visit = if is_dir { Visit::Enter } else { Visit::Fetch { bytes: FILE_BYTES } };
+            let visit = if is_dir { Visit::Enter } else { Visit::Fetch { bytes } };
             Found::Entry(name.clone(), *inode, visit)
         }
         _ => Found::End,
@@ -177,6 +188,25 @@ fn ranks_that_each_read_an_eighth_in_order_seldom_wait() {
     let files = model.add_set(1, 16_000);
     model.read_all(&Vec::from_iter((0..16_000).map(|n| files[n % 8 * 2_000 + n / 8])));
     assert!(model.gets == 16_000 && model.waits < 100, "{} {}", model.gets, model.waits);
+}
+
+#[test]
+fn a_search_that_stops_early_and_a_lone_rank_fetch_at_most_ninefold() {
+    for (files_read, step) in [(100, 1), (2_000, 8)] {
+        let mut model = Model::new(BYTES_POLICY);
+        let files = model.add_set(1, 50_000);
+        model.read_all(&Vec::from_iter(files.into_iter().step_by(step).take(files_read)));
+        assert!(model.gets <= 9 * files_read && model.waits < 20, "{} {}", model.gets, model.waits);
+    }
+}
+
+#[test]
+fn endless_random_reads_waste_the_room_once_and_then_little() {
+    let (mut model, mut rng) = (Model::new(BYTES_POLICY), StdRng::seed_from_u64(1));
+    (model.capacity, model.room_bytes) = (2_000, 1_000 * FILE_BYTES);
+    let files = model.add_set(1, 200_000);
+    (0..20_000).for_each(|_| model.read(files[rng.random_range(0..files.len())]));
+    assert!(model.gets <= 20_000 + 1_000 + 20_000 / 16, "{}", model.gets);
 }
 
 #[test]
@@ -246,11 +276,34 @@ fn a_scan_whose_uses_are_not_seen_waits_seldom_and_wastes_at_most_eightfold() {
         let files = model.add_set(200, 100);
         model.read_all(&files[..stops_after]);
         assert!(
-            model.gets <= 9 * stops_after && model.waits <= 20,
+            model.gets <= (9 * stops_after).min(stops_after + 2 * ENTRIES_AHEAD_MAX)
+                && model.waits <= 20 + stops_after / ENTRIES_AHEAD_MAX,
             "{stops_after}: {} {}",
             model.gets,
             model.waits
         );
+    }
+}
+
+#[test]
+fn a_scan_that_keeps_catching_up_with_its_heads_gets_further_ahead() {
+    let mut model = Model::new(METADATA_POLICY);
+    let files = model.add_set(1, 10_000);
+    model.in_flight.extend(files.iter().step_by(9));
+    model.read_all(&files[..100]);
+    assert!((700..=900).contains(&model.gets), "{}", model.gets);
+}
+
+#[test]
+fn directories_that_are_looked_up_backwards_or_shuffled_seldom_wait() {
+    for is_shuffled in [false, true] {
+        let mut model = Model::new(DIR_ATTRS_POLICY);
+        let entries = Vec::from_iter(model.add_set(1, 900).into_iter().rev());
+        let entries = if is_shuffled { shuffled(entries, 1) } else { entries };
+        model.read_all(&entries[..10]);
+        assert!(model.gets <= 90, "{}", model.gets);
+        model.read_all(&entries[10..]);
+        assert!(model.waits <= 120, "{}", model.waits);
     }
 }
 

@@ -6,7 +6,7 @@ use crate::cluster::upgrade::describe_programs;
 use crate::observe::watch::{
     ClusterOverview, OperatorOverview, TruncatedJsonList, node_state_label,
 };
-use ebb_cli::output::{format_bytes, format_count, format_duration_ms};
+use ebb_cli::output::{format_bytes, format_count, format_duration_ms, format_prefetch};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_metaplane_protocol::ClusterStatus;
@@ -120,15 +120,8 @@ fn render_s3_section(text: &mut StyledText, cluster: &OperatorOverview) {
     let all =
         format_s3_request_counts(status.totals.s3.by_kind().into_iter(), status.totals.s3.errors);
     render_section_item(text, &format!("since the leader was elected: {all}"));
-    let PrefetchTotals { files, bytes, used_bytes, wasted_bytes } =
-        PrefetchTotals::from_counters(&status.counters);
-    if files > 0 {
-        let [all, used, wasted] = [bytes, used_bytes, wasted_bytes].map(format_bytes);
-        let files = format_count(files, "file");
-        render_section_item(
-            text,
-            &format!("prefetched: {all} of {files}; {used} used, {wasted} wasted"),
-        );
+    if let Some(totals) = format_prefetch(PrefetchTotals::from_counters(&status.counters)) {
+        render_section_item(text, &format!("prefetched: {totals}"));
     }
     let of_nodes = status.nodes.iter().map(|node| (format!("node {}", node.node), &node.s3_error));
     for (server, last) in [("the leader".into(), &status.s3_error)].into_iter().chain(of_nodes) {

@@ -4,7 +4,10 @@ use super::client::Client;
 use super::rig::{MIB, MINUTE, Rig, only_if, plan, random_bytes, run, wait_for};
 use crate::common::SECOND;
 use ebb_bucket::Operation::{self, Get, Head, List, UploadPart};
-use ebb_metaplane_protocol::FileKind;
+use ebb_client::{ClientConfig, Cluster, FileSystem};
+use ebb_dataplane_protocol::token::Token;
+use ebb_metaplane_protocol::user_table::UserTableChange;
+use ebb_metaplane_protocol::{AdminCall, AdminReply, FileKind};
 use ebb_sim::cluster::{ClusterPlan, Edit};
 use ebb_sim::os::now;
 use ebb_sim::s3::{ArrivedRequest, FaultKind, Object};
@@ -281,6 +284,179 @@ fn a_refusal_or_a_retrieval_fee_ends_prefetch_and_is_no_error() {
             assert!(count_when_quiet(rig, Get, top).await <= 72, "{top}");
         }
         assert!(rig.status().await.nodes.iter().all(|node| node.s3_error.is_none()));
+    });
+}
+
+#[test]
+fn slow_down_pauses_prefetch_and_reads_earn_it_again() {
+    run(async |rig| {
+        let keys = put_set(rig, "set", 1, 1_000, 9);
+        let m = start(rig, plan()).await;
+        find(&m, "set").await;
+        let first_unread = keys[8].clone();
+        rig.choose_faults(move |r| {
+            only_if(r.operation == Get && r.key >= first_unread, FaultKind::SlowDown).or(Some(FAR))
+        });
+        read_all(&m, &keys[..8]).await;
+        sleep(20 * SECOND).await;
+        let gets = rig.seen(Get, "set/").len();
+        assert!((9..=72).contains(&gets), "{gets}");
+        rig.choose_faults(|_| Some(FAR));
+        sleep(MINUTE).await;
+        read_all(&m, &keys[8..]).await;
+        assert!(rig.counter("prefetched_files").await > 900);
+    });
+}
+
+#[test]
+fn headers_that_arrive_late_are_not_taken_for_fresh() {
+    run(async |rig| {
+        let keys = put_set(rig, "set", 1, 20, 9);
+        let m = start(rig, plan()).await;
+        find(&m, "set").await;
+        let (late, slow) = (keys[15].clone(), FaultKind::DelayReply { ms: 5_000 });
+        rig.choose_faults(move |r| only_if(r.operation == Get && r.key == late, slow.clone()));
+        read_all(&m, &keys[..10]).await;
+        sleep(10 * SECOND).await;
+        assert_eq!([14, 15].map(|n| rig.seen(Head, &keys[n]).len()), [0, 1]);
+    });
+}
+
+#[test]
+fn a_directory_that_asks_for_a_check_at_each_open_gets_it_after_a_prefetch() {
+    run(async |rig| {
+        let keys = put_set(rig, "set", 1, 50, 9);
+        let m = start(rig, plan()).await;
+        m.set_xattr("set", b"user.ebb.outside", b"open").await;
+        find(&m, "set").await;
+        read_all(&m, &keys[..10]).await;
+        assert_eq!(count_when_quiet(rig, Get, &keys[40]).await, 1);
+        rig.put(&keys[40], "the other tool's");
+        m.expect(&keys[40], "the other tool's").await;
+    });
+}
+
+#[test]
+fn opens_that_are_refused_earn_nothing() {
+    run(async |rig| {
+        let keys = put_set(rig, "set", 1, 100, 9);
+        let m = start(rig, plan()).await;
+        find(&m, "set").await;
+        let (name, is_admin) = ("ada".into(), None);
+        let add = UserTableChange::AddUser { name, is_admin, logins: Vec::new(), job_limits: None };
+        rig.admin(AdminCall::Change(add)).await;
+        let AdminReply::Token(text) = rig.admin(AdminCall::Token("ada".into())).await else {
+            panic!("no token");
+        };
+        let (addresses, token) =
+            (rig.cluster().meta_addresses(), Token::parse(&text).expect("valid"));
+        let config = ClientConfig { registers_for_shutdown_cleanup: false, ..Default::default() };
+        let session = Box::pin(Cluster::connect(addresses, token, "ada", config)).await;
+        let ada = FileSystem::new(&session.expect("a session"));
+        let (entries, _) =
+            m.fs.readdir_with_partial_attrs(m.stat("set/000").await.inode, b"", 100)
+                .await
+                .expect("a page");
+        assert_eq!(entries.len(), keys.len());
+        for entry in entries {
+            Box::pin(ada.open(entry.attr.inode, Default::default())).await.expect_err("no right");
+        }
+        assert_eq!(count_when_quiet(rig, Get, "set/").await, 0);
+    });
+}
+
+#[test]
+fn eight_reads_restart_the_walk_under_a_new_leader() {
+    run(async |rig| {
+        let keys = put_set(rig, "set", 1, 300, 9);
+        let m = start(rig, ClusterPlan { servers: 3, voters: 3, ..plan() }).await;
+        find(&m, "set").await;
+        read_all(&m, &keys[..8]).await;
+        assert_eq!(count_when_quiet(rig, Get, "set/").await, 72);
+        let leader = rig.cluster().leader(0).await;
+        leader.kill();
+        Box::pin(rig.cluster().leader(0)).await;
+        leader.start();
+        sleep(20 * SECOND).await;
+        read_all(&m, &keys[200..207]).await;
+        assert_eq!(count_when_quiet(rig, Get, "set/").await, 72 + 7);
+        m.read(&keys[207]).await;
+        assert_eq!(count_when_quiet(rig, Get, "set/").await, 2 * 72);
+    });
+}
+
+/// The autoscaler adds a node for `ghost_bytes`: misses that a larger cache would have avoided.
+#[test]
+fn data_that_was_evicted_unread_is_no_reason_to_add_a_node() {
+    run(async |rig| {
+        let keys = put_set(rig, "set", 1, 40, MIB / 2);
+        let m = start(rig, ClusterPlan { node_capacity_bytes: 64 << 20, ..plan() }).await;
+        find(&m, "set").await;
+        read_all(&m, &keys[..8]).await;
+        assert_eq!(count_when_quiet(rig, Get, "set/").await, 40);
+        rig.put_in_parts("flood", &random_bytes(72 * MIB));
+        m.read("flood").await;
+        let ghost_bytes = async || {
+            sleep(3 * SECOND).await;
+            let nodes = rig.status().await.nodes;
+            nodes.iter().flat_map(|node| &node.cores).map(|core| core.ghost_bytes).sum::<u64>()
+        };
+        let before = ghost_bytes().await;
+        read_all(&m, &keys[20..]).await;
+        assert!(rig.seen(Get, "set/").len() >= 60, "the files were not evicted");
+        assert_eq!(ghost_bytes().await, before);
+        read_all(&rig.mount().await, &keys[..8]).await;
+        assert!(ghost_bytes().await > before, "files that were read are a reason");
+    });
+}
+
+#[test]
+fn a_greedy_reader_leaves_another_volume_its_turns() {
+    run(async |rig| {
+        let (vast, modest) = (put_set(rig, "a", 1, 6_000, 9), put_set(rig, "b", 1, 300, 9));
+        let m = start(rig, plan()).await;
+        find(&m, "a").await;
+        find(&m, "b").await;
+        let other = rig.mount().await;
+        let modest_seconds = async {
+            sleep(SECOND / 2).await;
+            let began = now();
+            read_all(&other, &modest).await;
+            (now() - began, rig.seen(Get, "a/").len())
+        };
+        let vast = shuffled(vast);
+        let (_, (took, vast_gets)) =
+            tokio::join!(read_with_eight_workers(&m, &vast), modest_seconds);
+        // Without prefetch, 300 reads would take 7.5 s.
+        assert!(took < SECOND && vast_gets < 6_000, "{took:?}, {vast_gets} GETs");
+    });
+}
+
+#[test]
+fn a_warm_brings_the_attributes_with_the_bytes() {
+    run(async |rig| {
+        let keys = put_set(rig, "set", 2, 150, 70_000);
+        let m = start(rig, plan()).await;
+        rig.warm(m.stat("set").await.inode).await;
+        let gets = rig.seen(Get, "set/");
+        assert!(most_in_flight(&gets, Duration::from_millis(25)) >= 64);
+        read_all(&m, &keys).await;
+        let heads = rig.seen(Head, "set/").into_iter().filter(|head| !head.key.ends_with('/'));
+        assert_eq!((count_when_quiet(rig, Get, "set/").await, heads.count()), (300, 0));
+    });
+}
+
+#[test]
+fn directories_that_are_looked_up_backwards_wait_for_few_requests() {
+    run(async |rig| {
+        put_set(rig, "set", 100, 1, 9);
+        let m = start(rig, plan()).await;
+        let (dirs, began) = (m.names("set").await, now());
+        for dir in dirs.iter().rev() {
+            m.stat(&format!("set/{dir}")).await;
+        }
+        // One by one, each would wait for a HEAD and a LIST: 5 s.
+        assert!(now() - began < 3 * SECOND / 2, "{:?}", now() - began);
     });
 }
 
