@@ -7,9 +7,11 @@ import random
 import re
 import stat
 import subprocess
+import threading
 from collections import Counter
 
-from harness import check, cluster, wait_for
+from front import refuse
+from harness import HANG_SECONDS, check, cluster, wait_for
 
 NOBODY, OWNER = 65534, 4711
 
@@ -122,6 +124,32 @@ def test_ebb_cp_takes_modes_and_links_from_its_gets():
         heads = requests_for(c, "HEAD", keys).total()
         check(heads <= len(keys) / 3, f"{heads} HEADs for {len(keys)} files")
         return f"{heads} HEADs"
+
+
+def test_ebb_cp_outlasts_changes_since_its_listing():
+    with cluster(start=False, s3="any", nodes=1) as c:
+        put_files(c, ["set/a/secret", "set/gone", "set/slow"])
+        c.s3.put("set/a/", b"", Metadata={"file-permissions": f"{stat.S_IFDIR | 0o700:07o}"})
+        c.up()
+        m, copy, is_swapped = c.mount(), c.dir.parent / "copy", threading.Event()
+        os.listdir(m / "set")
+
+        def rule(r):
+            if r.op in ("GET", "HEAD") and r.key == "set/gone":
+                return refuse(404, "NoSuchKey")
+            if r.op == "GET" and r.key == "set/slow":
+                is_swapped.wait(HANG_SECONDS)
+
+        c.s3.front.rule = rule
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            copying = pool.submit(c.ebb, "cp", "-r", "ebb:/set", copy)
+            wait_for("the copy of a/secret", lambda: copying.done() or (copy / "a/secret").exists())
+            os.rename(m / "set/a", m / "set/old")
+            os.symlink("old", m / "set/a")
+            is_swapped.set()
+            copying.result()
+        check(sorted(os.listdir(copy)) == ["a", "slow"], os.listdir(copy))
+        check((copy / "a").lstat().st_mode == stat.S_IFDIR | 0o700, (copy / "a").lstat())
 
 
 def test_find_and_a_long_listing_fetch_no_file():

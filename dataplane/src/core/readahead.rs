@@ -47,6 +47,8 @@ const CACHE_FILLS_TO_STOP_READAHEAD: usize = 512;
 /// On a full device, hints end while 1/32 of it is unread. That is less than the shortest of the
 /// store's eviction queues holds.
 const CAPACITY_TO_UNREAD_HINTS_RATIO: u64 = 32;
+/// The same limit for a large device. The store counts no more than 4 GiB in a queue.
+const UNREAD_HINT_BYTES_MAX: u64 = 3 << 30;
 /// A device counts as full if less than 1/8 of it is free.
 const CAPACITY_TO_FREE_RATIO_WHEN_FULL: u64 = 8;
 /// For this many ms after fetched blocks could not be cached, nothing is read ahead.
@@ -157,6 +159,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         let on_the_way = self.cache_fills.tasks.values().filter(is_hinted).map(|f| f.byte_range());
         let unread = on_the_way.map(|range| range.end - range.start).sum::<u64>()
             + self.store.bytes_read_ahead();
-        unread + SEQUENTIAL_GET_BYTES <= space.capacity_bytes / CAPACITY_TO_UNREAD_HINTS_RATIO
+        let room = space.capacity_bytes / CAPACITY_TO_UNREAD_HINTS_RATIO;
+        unread + SEQUENTIAL_GET_BYTES <= room.min(UNREAD_HINT_BYTES_MAX)
     }
 }

@@ -147,9 +147,10 @@ impl ChunkEvictionState {
         })
     }
 
-    /// Returns the unread bytes of a chunk that no reader has reached, unless it was prefetched.
+    /// Returns the unread bytes of a chunk that no reader has reached, unless it was prefetched,
+    /// or has only one piece, as a small file does.
     pub(crate) fn bytes_read_ahead(&self) -> u64 {
-        let is_ahead = self.unread_pieces & 1 != 0 && self.prefetched_pieces == 0;
+        let is_ahead = self.unread_pieces & 0b11 == 0b11 && self.prefetched_pieces == 0;
         if is_ahead { u64::from(self.unread_pieces.count_ones()) << 20 } else { 0 }
     }
 

@@ -325,6 +325,15 @@ impl Copier {
             entries.iter().filter(|e| e.attr.kind == FileKind::File).map(|e| e.attr.size).sum(),
         );
         let mut directories = Vec::new();
+        let is_due = |e: &&mut WalkEntry| e.attr.kind == FileKind::Directory && !e.is_complete;
+        for dir in entries.iter_mut().filter(is_due) {
+            let from = [source, b"/", &dir.path[..]].concat();
+            let failed =
+                |e| CliError::from(e).context(format!("ebb:{}", String::from_utf8_lossy(&from)));
+            let found = attr_of_listed(&self.fs, &dir.attr, &from).await.map_err(failed)?;
+            let found = found.filter(|attr| attr.kind == FileKind::Directory);
+            dir.attr = found.ok_or_else(|| failed(FsError::NotFound.into()))?;
+        }
         for entry in entries {
             let path = if entry.path.is_empty() {
                 target.to_owned()
@@ -336,7 +345,7 @@ impl Copier {
                 tree.create_directory(&entry.path)
                     .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
                 self.copied_totals.directory_count += 1;
-                directories.push((from, path, entry));
+                directories.push((path, entry));
                 continue;
             }
             let (fs, bar, tree) = (self.fs.clone(), self.progress_bar.clone(), Arc::clone(&tree));
@@ -346,15 +355,26 @@ impl Copier {
             .await?;
         }
         self.wait_for_copies(0).await?;
-        for (from, path, mut entry) in directories.into_iter().rev() {
-            if !entry.is_complete {
-                entry.attr = self.fs.resolve(&from).await.map_err(|e| failed(e.to_string()))?;
-            }
+        for (path, entry) in directories.iter().rev() {
             tree.set_directory_attributes(&entry.path, &entry.attr)
                 .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
         }
         Ok(())
     }
+}
+
+/// Returns all attributes of an entry that a listing has shown at `path`. `None`: it is gone. The
+/// path counts only if the inode was removed or evicted, because renames may have reused it.
+async fn attr_of_listed(
+    fs: &FileSystem,
+    listed: &Attr,
+    path: &[u8],
+) -> ebb_client::Result<Option<Attr>> {
+    let found = match fs.getattr(listed.inode).await {
+        Err(e) if e.errno() == nix::libc::ESTALE => fs.resolve(path).await,
+        found => found,
+    };
+    found.map(Some).or_else(|e| if e.errno() == nix::libc::ENOENT { Ok(None) } else { Err(e) })
 }
 
 /// Copies an entry that is no directory from `from` to `path`. Returns its bytes, or `None` if it is
@@ -372,12 +392,20 @@ async fn copy_entry_out_of_cluster(
     let mut opened = None;
     if !entry.is_complete {
         // The open brings the attributes with the first bytes (R296). A link can't be opened.
-        opened = fs.open(entry.attr.inode, OpenFlags::default()).await.ok();
+        opened = match fs.open(entry.attr.inode, OpenFlags::default()).await {
+            Err(e) if e.is_outage() => return Err(source_error(e)),
+            result => result.ok(),
+        };
         if let Some(other) = opened.take_if(|file| file.attr.kind != FileKind::File) {
             fs.release(other.handle).await.map_err(source_error)?;
         }
         if opened.is_none() {
-            entry.attr = fs.resolve(from).await.map_err(source_error)?;
+            let Some(attr) = attr_of_listed(fs, &entry.attr, from).await.map_err(source_error)?
+            else {
+                bar.print_note(&format!("ebb: {}: its source is gone", path.display()));
+                return Ok(None);
+            };
+            entry.attr = attr;
         }
     }
     match entry.attr.kind {
