@@ -377,8 +377,8 @@ async fn attr_of_listed(
     found.map(Some).or_else(|e| if e.errno() == nix::libc::ENOENT { Ok(None) } else { Err(e) })
 }
 
-/// Copies an entry that is no directory from `from` to `path`. Returns its bytes, or `None` if it is
-/// left out.
+/// Copies an entry that is no directory from `from` to `path`. Returns its bytes, or `None` if it
+/// is left out.
 async fn copy_entry_out_of_cluster(
     fs: &FileSystem,
     bar: &ProgressBar,

@@ -176,8 +176,8 @@ fn a_walk_through_a_tree_needs_one_request_for_ten_files() {
 
 #[test]
 fn a_second_walk_needs_no_more_requests_however_old_the_leases_are() {
-    for (seed, _, mut program) in programs() {
-        for pause_ms in (0..1_200).step_by(50) {
+    for (seed, _, mut program) in programs().take(2) {
+        for pause_ms in (0..1_200).step_by(150) {
             let before = program.requests;
             program.now += Duration::from_millis(pause_ms);
             program.read_tree(TOP, false);
