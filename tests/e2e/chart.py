@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Draws the README's chart from the first table of docs/use/PERFORMANCE.md."""
+"""Draws the README's chart from the first two tables of docs/use/PERFORMANCE.md."""
 
 import re
 from pathlib import Path
@@ -22,9 +22,12 @@ PANEL_WIDTH, PANEL_HEIGHT, BAR_WIDTH_MAX, BAR_PITCH, MARGIN = 370, 100, 200, 18,
 def table():
     """Returns {row: {side: text}}, without the markup."""
     page = (ROOT / "docs/use/PERFORMANCE.md").read_text()
-    lines = re.sub("[*`†]", "", re.search(r"(^\|.*\n)+", page, re.M)[0]).splitlines()
-    head, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
-    return {row[0]: dict(zip(head, row)) for row in rows}
+    cells = {}
+    for text in re.findall(r"(?:^\|.*\n)+", page, re.M)[:2]:
+        lines = re.sub("[*`†]", "", text).splitlines()
+        head, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
+        cells |= {row[0]: dict.fromkeys(COLOURS, "") | dict(zip(head, row)) for row in rows}
+    return cells
 
 
 def panel(title, cells):

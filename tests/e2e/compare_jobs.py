@@ -57,7 +57,7 @@ def dlio_command(options, output, *settings):
         f"train.computation_time={DLIO_BATCH_FILES * file_mib / DLIO_MIB_PER_S:.4f}",
         *settings,
     ]
-    mpirun = "mpirun --quiet --allow-run-as-root --bind-to none -np 1"
+    mpirun = "mpirun --allow-run-as-root --bind-to none -np 1"
     words = ["workload=unet3d_a100", f"hydra.run.dir={output}"]
     words += [f"++workload.{setting}" for setting in settings]
     return f"{mpirun} {DLIO} {shlex.join(words)}"
