@@ -382,6 +382,22 @@ def test_a_revoked_user_keeps_no_request_by_a_body_that_never_ends():
 
 
 @slow
+def test_each_request_of_a_failed_upload_gets_the_reason() -> None:
+    """An SDK sends several parts at once, and reports only the first error."""
+    with cluster(nodes=1) as c:
+        his = client(c, key=key_of(c, team(c)[1]))
+        c.ebb("volume", "quota", "/users/bob", "--bytes", "8MiB")
+        upload = Upload(his, "users/bob/u")
+        upload.part(1, bytes(5 * MIB))
+        codes = [
+            code_of(his.upload_part, **upload.names, PartNumber=2, Body=bytes(30 * MIB)),
+            code_of(his.upload_part, **upload.names, PartNumber=3, Body=b"last"),
+            code_of(lambda **_: upload.complete()),
+        ]
+        check(codes == ["QuotaExceeded"] * 3, codes)
+        his.abort_multipart_upload(**upload.names)
+
+
 def test_an_unfinished_upload_ends_with_its_users_right():
     with cluster(nodes=1) as c:
         ada, bob = team(c)

@@ -57,9 +57,7 @@ fn validate_parts(
     declared: &mut UploadCompletionRequest,
 ) -> S3Result<(Vec<UploadedPart>, CompletedUpload)> {
     let state = lock(&upload.state);
-    if state.has_failed_write {
-        return Err(s3_error!(NoSuchUpload, "a write of this upload has failed: begin it again"));
-    }
+    state.check_no_write_has_failed()?;
     if !declared.parts.is_sorted_by(|a, b| a.part_number <= b.part_number) {
         return Err(s3_error!(InvalidPartOrder));
     }
@@ -217,7 +215,7 @@ impl S3RequestHandler {
                 // misplaced parts into the file that holds the other parts. So it may have
                 // overwritten uploaded parts that this request didn't list, but that a retry might
                 // list.
-                assembled.inspect_err(|_| lock(&upload.state).has_failed_write = true)?
+                assembled.inspect_err(|error| lock(&upload.state).record_failed_write(error))?
             }
         };
         *assembled_file = Some((outcome.clone(), Arc::clone(&file)));

@@ -53,13 +53,12 @@ impl Upload {
         write: impl Future<Output = ebb_client::Result<()>>,
     ) -> S3Result<()> {
         let is_open = self.is_open.read().await;
-        if !*is_open || lock(&self.state).has_failed_write {
+        lock(&self.state).check_no_write_has_failed()?;
+        if !*is_open {
             return Err(no_such_upload());
         }
-        write.await.map_err(|e| {
-            lock(&self.state).has_failed_write = true;
-            from_client_error(e)
-        })
+        let written = write.await.map_err(from_client_error);
+        written.inspect_err(|error| lock(&self.state).record_failed_write(error))
     }
 
     /// Returns the stride: the distance in bytes between the file offsets of consecutive parts of

@@ -39,7 +39,8 @@ use crate::tree::OpenFile;
 use crate::upload_lists::{ListedUpload, UPLOADS_PER_PAGE_MAX, UploadPageRequest};
 use ebb_dataplane_protocol::ids::FILE_BYTES_MAX;
 use ebb_metaplane_protocol::object::{Etag, S3ObjectHeaders};
-use s3s::{S3Result, s3_error};
+use hyper::StatusCode;
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -137,9 +138,31 @@ pub(crate) struct CompletedUpload {
 pub(crate) struct UploadState {
     pub(crate) part_offset_allocator: PartLocationAllocator,
     pub(crate) parts: BTreeMap<u16, UploadedPart>,
-    /// Whether a write to the upload's files has failed. It is unknown which part lost data, so the
-    /// upload can't be completed.
-    pub(crate) has_failed_write: bool,
+    /// The code, status and message of the first failed write to the upload's files. It is unknown
+    /// which part lost data, so the upload can't be completed.
+    failed_write: Option<(S3ErrorCode, Option<StatusCode>, String)>,
+}
+
+impl UploadState {
+    /// Marks the upload as broken by a write that has failed with `error`.
+    pub(crate) fn record_failed_write(&mut self, error: &S3Error) {
+        let why = error.message().unwrap_or(error.code().as_str()).to_owned();
+        self.failed_write.get_or_insert((error.code().clone(), error.status_code(), why));
+    }
+
+    /// Fails if the upload is broken. Each request gets the reason, because an SDK sends several
+    /// parts at once, and reports only the first error.
+    pub(crate) fn check_no_write_has_failed(&self) -> S3Result<()> {
+        let Some((code, status, why)) = &self.failed_write else { return Ok(()) };
+        let message = format!("a write of this upload has failed, so begin it again: {why}");
+        // SDKs repeat a request after 500 or 503, which can't mend the upload.
+        let Some(status) = status.filter(|status| !matches!(status.as_u16(), 500 | 503)) else {
+            return Err(s3_error!(NoSuchUpload, "{message}"));
+        };
+        let mut error = S3Error::with_message(code.clone(), message);
+        error.set_status_code(status);
+        Err(error)
+    }
 }
 
 /// The user, bucket and key of a multipart upload. Each request for the upload must match all
@@ -191,7 +214,7 @@ struct UploadTable {
     recently_completed_by_id: [HashMap<String, (UploadTarget, CompletedUpload)>; 2],
 }
 
-fn too_many_uploads_error() -> s3s::S3Error {
+fn too_many_uploads_error() -> S3Error {
     s3_error!(SlowDown, "too many unfinished uploads: complete or abort some")
 }
 
@@ -203,7 +226,7 @@ pub(crate) struct Uploads {
     part_count_limit: FairShareLimit,
 }
 
-pub(crate) fn no_such_upload() -> s3s::S3Error {
+pub(crate) fn no_such_upload() -> S3Error {
     s3_error!(NoSuchUpload, "the upload was completed or aborted, or its gateway has restarted")
 }
 
