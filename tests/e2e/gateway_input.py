@@ -115,6 +115,20 @@ def peak_mib(pid):
     return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) >> 10
 
 
+def test_an_oversized_xml_body_is_the_clients_mistake() -> None:
+    """SDKs repeat a request after status 500."""
+    with cluster(nodes=1) as c:
+        signer, path = Signer(c), "/ebb?delete="
+        xml = b"<Delete><Object><Key>k</Key></Object></Delete>".ljust(4 * MIB)
+        check(signer.ask("POST", path, xml) == 200, "the largest body")
+        for how, message in {
+            "whole": signer.head("POST", path, len(xml) + 1) + xml + b" ",
+            "only its start": signer.head("POST", path, len(xml) + 1) + xml[:100],
+        }.items():
+            code = signer.send(message)
+            check(code == "MaxMessageLengthExceeded", f"{how}: {code}")
+
+
 def test_a_bad_request_is_refused_and_changes_nothing():
     with cluster(nodes=1) as c:
         m, s3, signer = c.mount(), client(c), Signer(c)

@@ -63,6 +63,8 @@ struct RequestState {
     /// Whether the request body was polled. If so, hyper has sent "100 Continue" to a client that
     /// expects it.
     was_body_polled: bool,
+    /// Number of the request body's bytes that have arrived.
+    received_bytes: u64,
     /// Number of the request body's bytes that the S3 library s3s currently buffers.
     buffered_bytes: usize,
     /// The request's reservation in the gateway's limit on buffer memory. It covers
@@ -180,9 +182,17 @@ impl RequestContext {
         state.xml_parse_permits.clone().filter(|_| is_large)
     }
 
-    /// Charges a `piece` of the body to the memory limit, and returns it for s3s.
-    fn charge_piece(&self, piece: Bytes) -> S3Result<Bytes> {
+    /// Charges a `piece` of the body to the memory limit, and returns it for s3s. The client has
+    /// announced `following_bytes` more. Refuses an XML body that is too large, for which s3s would
+    /// reply 500.
+    fn charge_piece(&self, piece: Bytes, following_bytes: u64) -> S3Result<Bytes> {
         let mut state = lock(&self.0);
+        state.received_bytes += piece.len() as u64;
+        let body_bytes = state.received_bytes.saturating_add(following_bytes);
+        if state.xml_parse_permits.is_some() && body_bytes > XML_BODY_BYTES_MAX as u64 {
+            let why = "an XML body has at most 4 MiB: send fewer entries in one request";
+            return Err(s3_error!(MaxMessageLengthExceeded, "{why}"));
+        }
         let is_accumulating = state.buffered_bytes > 0;
         state.buffered_bytes += piece.len() + PIECE_OVERHEAD_BYTES;
         if !state.try_resize_buffer_reservation() {
@@ -260,6 +270,7 @@ impl hyper::body::Body for IdleAndMemoryLimitedBody {
             return Poll::Ready(Some(Err(this.request_context.record_body_error(late))));
         };
         this.is_idle_timer_running = false;
+        let following_bytes = this.size_hint().lower();
         let Some(frame) = next else {
             this.body = None;
             return Poll::Ready(None);
@@ -267,7 +278,7 @@ impl hyper::body::Body for IdleAndMemoryLimitedBody {
         let frame = frame.map_err(|e| s3_error!(IncompleteBody, "the body ended early: {e}"));
         let was_large_xml = this.request_context.semaphore_if_large_xml().is_some();
         let frame = frame.and_then(|frame| match frame.into_data() {
-            Ok(piece) => this.request_context.charge_piece(piece).map(Frame::data),
+            Ok(piece) => this.request_context.charge_piece(piece, following_bytes).map(Frame::data),
             Err(trailers) => Ok(trailers),
         });
         match frame {
