@@ -372,7 +372,8 @@ impl ClusterDir {
     /// Reads `cluster.toml` and `voters.json`.
     pub fn load_config(&self) -> Result<ClusterConfig, Error> {
         let path = self.config_path();
-        let text = std::fs::read_to_string(&path).map_err(Error::wrap_io_error("read", &path))?;
+        let text =
+            ebb_values::read_small_file(&path).map_err(Error::wrap_io_error("read", &path))?;
         let config: ClusterConfig =
             toml::from_str(&text).map_err(|e| Error::BadConfig { path, reason: e.to_string() })?;
         let voters = LocalVoters::load(self)?.map(|v| v.voters).unwrap_or_default();
@@ -382,7 +383,8 @@ impl ClusterDir {
     /// Reads the cluster key.
     pub fn load_cluster_key(&self) -> Result<ClusterKey, Error> {
         let path = self.cluster_key_path();
-        let text = std::fs::read_to_string(&path).map_err(Error::wrap_io_error("read", &path))?;
+        let text =
+            ebb_values::read_small_file(&path).map_err(Error::wrap_io_error("read", &path))?;
         ClusterKey::from_hex(&text).map_err(|e| Error::BadConfig { path, reason: e.to_string() })
     }
 

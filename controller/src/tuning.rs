@@ -7,6 +7,7 @@ use ebb_dataplane_protocol::disk::{TransferMemory, default_index_bytes};
 use ebb_dataplane_protocol::io::IoSetting;
 use ebb_metaplane_protocol::prefetch::{PREFETCH_FACTOR_DEFAULT, is_default_prefetch_factor};
 use ebb_metaplane_protocol::zones::{ZONE_NAME_RULE, is_valid_zone_name};
+use ebb_values::setting;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -40,9 +41,11 @@ fn default_core_count(processors: u64, memory_bytes: u64, nodes: u32, node_bytes
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterTuning {
     /// Dirty data goes to S3 after this many milliseconds.
+    #[serde(deserialize_with = "setting::ms")]
     pub flush_after_ms: u64,
     /// Files that are still open for writing, or keep changing, go to S3 after this many
     /// milliseconds at the latest.
+    #[serde(deserialize_with = "setting::ms")]
     pub flush_after_max_ms: u64,
     /// Writes are refused while fewer copies than this are in sync.
     pub min_in_sync: u8,
@@ -56,14 +59,18 @@ pub struct ClusterTuning {
     pub pg_count: u16,
     /// Bytes of I/O buffers for each core (thread) of a data node. File data passes through these
     /// buffers between the network and the device.
+    #[serde(deserialize_with = "setting::bytes")]
     pub arena_bytes: u64,
     /// Bytes of RAM for the indexes of each data node; 0: as many as its devices need.
+    #[serde(deserialize_with = "setting::bytes")]
     pub index_bytes: u64,
     /// Bytes of RAM of each data node for copies of blocks that are read often; 0: none.
+    #[serde(deserialize_with = "setting::bytes")]
     pub dram_bytes: u64,
     /// Size in bytes of the RAM-backed data node, which holds the temporary files of
     /// latency-sensitive jobs. With 0 there is no such node, and those files go to ordinary data
     /// nodes.
+    #[serde(deserialize_with = "setting::bytes")]
     pub memory_bytes: u64,
     /// Maximum number of clients. 0: as many as the memory and the limit of open files allow.
     pub clients_max: u64,
@@ -72,6 +79,7 @@ pub struct ClusterTuning {
     /// Data nodes run on other machines. `ebb up` starts none.
     pub nodes_elsewhere: bool,
     /// Program that starts and stops data nodes on other machines. Empty: operators start them.
+    #[serde(deserialize_with = "setting::path")]
     pub exec: PathBuf,
     /// Number of metadata shards. It can only change between `ebb down` and `ebb up`.
     pub meta_shards: u8,
@@ -89,12 +97,14 @@ pub struct ClusterTuning {
     pub inodes_max: u64,
     /// How long the cluster trusts its metadata about an S3 object, in ms. If a client uses older
     /// metadata, the leader revalidates it against the bucket, to notice changes by other programs.
+    #[serde(deserialize_with = "setting::ms")]
     pub outside_ms: u64,
     /// Maximum number of LISTs a second for these revalidations.
     pub outside_lists_per_s: u32,
     /// How many inodes all clients together may cache. 0: follows the memory.
     pub leases_max: u64,
     /// Interval between two usage scans of the data nodes, for the bill.
+    #[serde(deserialize_with = "setting::ms")]
     pub usage_scan_ms: u64,
     /// Address of the S3 gateway, with or without a port. Empty: no gateway.
     pub gateway: String,
@@ -163,7 +173,7 @@ pub(crate) fn parse_socket_address(setting: &str, port: u16) -> Option<SocketAdd
 impl ClusterTuning {
     /// Reads the settings from a TOML file, and refuses values that can't work.
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let text = std::fs::read_to_string(path).map_err(Error::wrap_io_error("read", path))?;
+        let text = ebb_values::read_small_file(path).map_err(Error::wrap_io_error("read", path))?;
         let bad = |reason: String| Error::Tuning { path: path.to_owned(), reason };
         let mut tuning: Self = toml::from_str(&text).map_err(|e| bad(e.to_string()))?;
         tuning.nodes_elsewhere |= tuning.exec != Path::new("");

@@ -7,6 +7,7 @@ use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::disk::{TransferMemory, default_index_bytes, disk_bytes_to_keep_free};
 use ebb_dataplane_protocol::io::IoSetting;
 use ebb_metaplane_protocol::zones::{ZONE_NAME_RULE, is_valid_zone_name};
+use ebb_values::setting;
 use serde::{Deserialize, Serialize};
 use std::io::{Seek, SeekFrom};
 use std::path::PathBuf;
@@ -52,10 +53,11 @@ const SHUTDOWN_HANDOVER_TIMEOUT_S_DEFAULT: u64 = 60;
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
     /// Directory of the device files; created if missing.
+    #[serde(deserialize_with = "setting::path")]
     pub dir: PathBuf,
     /// Block devices (disks, partitions, volumes) to use whole instead of files in `dir`, one per
     /// core, in order. A new device must be blank.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::paths")]
     pub devices: Vec<PathBuf>,
     /// Set this if `dir` is on tmpfs. A reboot then loses the node's data, so the node gets only
     /// the temporary files of jobs (`ebb job run`) that are marked as latency-sensitive. The
@@ -72,7 +74,7 @@ pub struct NodeConfig {
     pub zone: String,
     /// How long a node that is told to stop may take to hand its placement groups over, in seconds.
     /// 0: it stops at once, and keeps its groups.
-    #[serde(default = "default_shutdown_handover_s")]
+    #[serde(default = "default_shutdown_handover_s", deserialize_with = "setting::seconds")]
     pub hand_over_s: u64,
     /// Address to listen on.
     #[serde(default = "default_listen_address")]
@@ -103,30 +105,30 @@ pub struct NodeConfig {
     pub io: IoSetting,
     /// The total size in bytes of the device files in `dir`. It matters only when these files are
     /// created. It is ignored if the node uses whole block devices (the setting `devices`).
-    #[serde(default = "default_device_capacity_bytes")]
+    #[serde(default = "default_device_capacity_bytes", deserialize_with = "setting::bytes")]
     pub capacity_bytes: u64,
     /// If set, new device files take at most this percentage of their disk, even if that is less
     /// than `capacity_bytes`. The space that must stay free doesn't count as part of the disk.
     #[serde(default)]
     pub disk_percent_max: Option<u8>,
     /// Bytes of buffers for each core.
-    #[serde(default = "default_arena_bytes")]
+    #[serde(default = "default_arena_bytes", deserialize_with = "setting::bytes")]
     pub arena_bytes: u64,
     /// RAM for copies of blocks that are read often (the `dram` tier), for all cores; 0: none. It
     /// is allocated as needed, in addition to buffers and indexes.
-    #[serde(default = "default_dram_cache_bytes")]
+    #[serde(default = "default_dram_cache_bytes", deserialize_with = "setting::bytes")]
     pub dram_bytes: u64,
     /// RAM for uploads to other buckets, while one that doesn't answer holds the usual RAM for
     /// uploads. It is for all cores, and is allocated as needed. A core needs 18 MiB for each such
     /// bucket, and gets at least that.
-    #[serde(default = "default_extra_upload_bytes")]
+    #[serde(default = "default_extra_upload_bytes", deserialize_with = "setting::bytes")]
     pub extra_upload_bytes: u64,
     /// Bytes of RAM for the block indexes of all cores together. A small file needs about 400
     /// bytes, and a large file 1.1 KiB for each MiB. When this RAM is used up, the node evicts
     /// clean data. Dirty data must be flushed to S3 before it can be evicted.
     ///
     /// 0, the default: [`Self::size_index_by_devices`] chooses the number.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::bytes")]
     pub index_bytes: u64,
     /// Maximum number of clients' connections to each core. A client that reads or writes has one
     /// to three. 0: as many as an eighth of the memory and the limit of open files allow.
@@ -137,20 +139,21 @@ pub struct NodeConfig {
     #[serde(default)]
     pub cluster: String,
     /// File of the cluster key.
+    #[serde(deserialize_with = "setting::path")]
     pub key_file: PathBuf,
     /// Metadata servers, host:port.
     pub meta: Vec<String>,
     /// Bytes per second that each core scrubs in the background; 0: no scrub.
-    #[serde(default = "default_scrub_bytes_per_s")]
+    #[serde(default = "default_scrub_bytes_per_s", deserialize_with = "setting::bytes")]
     pub scrub_bytes_per_s: u64,
     /// Seconds between two scrubs of a device.
-    #[serde(default = "default_scrub_pause_s")]
+    #[serde(default = "default_scrub_pause_s", deserialize_with = "setting::seconds")]
     pub scrub_rest_s: u64,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
     pub metrics: Option<std::net::SocketAddr>,
     /// File to write when the node serves: JSON with node, host, ports, metrics, pid.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::path")]
     pub ready_file: Option<PathBuf>,
 }
 
@@ -382,7 +385,7 @@ impl NodeConfig {
     /// Reads the cluster key.
     pub fn read_cluster_key(&self) -> Result<ClusterKey, ConfigError> {
         let path = || self.key_file.clone();
-        let text = std::fs::read_to_string(&self.key_file)
+        let text = ebb_values::read_small_file(&self.key_file)
             .map_err(|source| ConfigError::Read { path: path(), source })?;
         ClusterKey::from_hex(&text).map_err(|source| ConfigError::Key { path: path(), source })
     }

@@ -11,6 +11,7 @@ use ebb_metaplane_protocol::zones::{ZONE_NAME_RULE, is_valid_zone_name};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_namespace::limits::SESSIONS_MAX;
 use ebb_rpc::server::RESERVED_CONNECTIONS;
+use ebb_values::setting;
 use ebb_voter::VoterConfig;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -48,6 +49,7 @@ pub(crate) const OTHER_SHARDS_DIR_NAME: &str = "shards";
 #[serde(deny_unknown_fields)]
 pub struct MetaConfig {
     /// The directory of the Raft log, the state store and the snapshots.
+    #[serde(deserialize_with = "setting::path")]
     pub dir: PathBuf,
     /// host:port to listen on; port 0 takes a free one.
     pub listen: String,
@@ -75,6 +77,7 @@ pub struct MetaConfig {
     #[serde(default)]
     pub cluster: String,
     /// The file with the cluster key.
+    #[serde(deserialize_with = "setting::path")]
     pub key_file: PathBuf,
     /// The number of metadata shards, each a Raft group of its own. Fixed when the cluster is
     /// formatted.
@@ -153,7 +156,7 @@ pub struct MetaConfig {
     pub inodes_max: u64,
     /// Maximum total bytes of small files that a metadata shard keeps until S3 has them. Further
     /// files go to the data nodes. Fixed when the cluster is formatted. 0: 256 MiB.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::bytes")]
     pub inline_bytes_max: u64,
     /// With this many deletes that wait for uploads in one volume or top-level directory, removals
     /// there wait, and get ENOSPC after 60 s.
@@ -167,13 +170,13 @@ pub struct MetaConfig {
     pub metrics: Option<std::net::SocketAddr>,
     /// The path of a file that the server writes once it is ready for requests. The file has the
     /// server's address and process id, as JSON.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::path")]
     pub ready_file: Option<PathBuf>,
     /// How long the server waits at its start for an S3 that is unavailable, in seconds.
-    #[serde(default = "s3_start_timeout_s_default")]
+    #[serde(default = "s3_start_timeout_s_default", deserialize_with = "setting::seconds")]
     pub s3_start_timeout_s: u64,
     /// Bytes of the state store's cache.
-    #[serde(default = "state_db_cache_bytes_default")]
+    #[serde(default = "state_db_cache_bytes_default", deserialize_with = "setting::bytes")]
     pub cache_bytes: usize,
     /// Maximum number of clients: of their sessions, and of their connections to each metadata
     /// shard. 0: as many as a quarter of the memory and the limit of open files allow.
@@ -181,7 +184,7 @@ pub struct MetaConfig {
     pub clients_max: u64,
     /// Minimum number of bytes appended to the Raft log between two snapshots. If the last snapshot
     /// is larger than this, the snapshot's size applies instead, as far as the disk has space.
-    #[serde(default = "snapshot_log_threshold_default")]
+    #[serde(default = "snapshot_log_threshold_default", deserialize_with = "setting::bytes")]
     pub snapshot_log_bytes: u64,
     /// The server's intervals and timeouts.
     #[serde(default)]
@@ -195,35 +198,46 @@ pub struct MetaConfig {
 #[serde(default, deny_unknown_fields)]
 pub struct MetaServerTimings {
     /// An inode is flushed to S3 this many ms after it became dirty.
+    #[serde(deserialize_with = "setting::ms")]
     pub flush_after_ms: u64,
     /// A file that is still open for writing, or keeps changing, is flushed after this time at the
     /// latest.
+    #[serde(deserialize_with = "setting::ms")]
     pub flush_after_max_ms: u64,
     /// Default maximum time in ms until clients see a change that another program has made in the
     /// S3 bucket. A mount's own cache can add up to one more second. It takes longer if more is in
     /// use than `outside_lists_per_s` can compare, and while S3 is slow or unavailable.
+    #[serde(deserialize_with = "setting::ms")]
     pub outside_ms: u64,
     /// Time between two scans of the data nodes' storage usage, which is the basis for billing.
+    #[serde(deserialize_with = "setting::ms")]
     pub usage_scan_ms: u64,
     /// The duration of a data node's lease, counted from when the node sent its heartbeat.
+    #[serde(deserialize_with = "setting::ms")]
     pub lease_ms: u64,
     /// How long the leader's background loops, such as the flush loop, sleep when no event wakes
     /// them, in ms.
+    #[serde(deserialize_with = "setting::ms")]
     pub tick_ms: u64,
     /// If an S3 request got no reply, and a HEAD shows no effect of it, the request counts as
     /// failed after this time at the earliest.
+    #[serde(deserialize_with = "setting::ms")]
     pub resolve_after_ms: u64,
     /// How long S3 accepts a signed request (Signature Version 4: 15 minutes). A request whose
     /// reply was lost may be applied until then.
+    #[serde(deserialize_with = "setting::ms")]
     pub request_valid_ms: u64,
     /// The same for Google and Azure, whose requests expire only with their tokens (R235). The
     /// larger of the two times counts.
+    #[serde(deserialize_with = "setting::ms")]
     pub token_valid_ms: u64,
     /// Pause before each step of a rename between metadata shards. 0, except in tests that stop a
     /// server at each step.
+    #[serde(deserialize_with = "setting::ms")]
     pub rename_rest_ms: u64,
     /// The cluster version rises when all servers have supported the next one for this long. Until
     /// then the previous release can be put back.
+    #[serde(deserialize_with = "setting::ms")]
     pub finish_upgrade_after_ms: u64,
 }
 
@@ -464,9 +478,8 @@ impl MetaConfig {
 
     /// Reads the cluster key from `key_file`.
     pub fn read_cluster_key(&self) -> Result<ClusterKey, MetaError> {
-        let failed = |why: String| MetaError::Key { path: self.key_file.clone(), why };
-        let text = std::fs::read_to_string(&self.key_file).map_err(|e| failed(e.to_string()))?;
-        ClusterKey::from_hex(&text).map_err(|e| failed(e.to_string()))
+        ebb_rpc::read_key_file(&self.key_file)
+            .map_err(|why| MetaError::Key { path: self.key_file.clone(), why })
     }
 
     /// Checks the ranges of the settings and their consistency, which deserialization doesn't

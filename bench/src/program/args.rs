@@ -4,7 +4,8 @@ use clap::{Args, Parser, Subcommand};
 use ebb_bench::chunk::Operation;
 use ebb_bench::crowd::Work;
 use ebb_bench::engines::{Engine, Job};
-use ebb_cli::target::{GlobalOptions, parse_bytes, version};
+use ebb_cli::target::{GlobalOptions, version};
+use ebb_values::{parse_bytes, parse_seconds};
 use std::path::PathBuf;
 
 /// Benchmark a running cluster, and compare it with other programs
@@ -59,7 +60,7 @@ pub(crate) struct Chunk {
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1u32, 16])]
     pub depth: Vec<u32>,
     /// Duration of each measurement, in seconds
-    #[arg(long, value_name = "S", default_value_t = 5)]
+    #[arg(long, value_name = "S", default_value_t = 5, value_parser = parse_seconds)]
     pub seconds: u64,
     /// Size of the test file (/.ebb-bench, removed afterwards)
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = parse_bytes)]
@@ -102,7 +103,7 @@ pub(crate) struct Mount {
     #[arg(long, value_name = "N", default_value_t = 5000)]
     pub files: u32,
     /// Duration of the random-read test, in seconds
-    #[arg(long, value_name = "S", default_value_t = 3)]
+    #[arg(long, value_name = "S", default_value_t = 3, value_parser = parse_seconds)]
     pub seconds: u64,
 }
 
@@ -184,7 +185,7 @@ pub(crate) struct Files {
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [1u32, 16], value_parser = clap::value_parser!(u32).range(1..=256))]
     pub clients: Vec<u32>,
     /// Duration of each measurement, in seconds
-    #[arg(long, value_name = "S", default_value_t = 3)]
+    #[arg(long, value_name = "S", default_value_t = 3, value_parser = parse_seconds)]
     pub seconds: u64,
     /// Number of runs; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
@@ -227,10 +228,10 @@ pub(crate) struct Crowd {
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=99))]
     pub epochs: u32,
     /// Pause after the work, in seconds, in which the clients give up their leases
-    #[arg(long, value_name = "S", default_value_t = 7)]
+    #[arg(long, value_name = "S", default_value_t = 7, value_parser = parse_seconds)]
     pub settle: u64,
     /// How long the idle clients are measured after that pause, in seconds; 0 skips both
-    #[arg(long, value_name = "S", default_value_t = 20)]
+    #[arg(long, value_name = "S", default_value_t = 20, value_parser = parse_seconds)]
     pub seconds: u64,
     /// Then keep the clients until you press Enter, for example to stop a server meanwhile
     #[arg(long)]
@@ -250,7 +251,7 @@ pub(crate) struct Gateway {
     #[arg(long, value_name = "s3://BUCKET[/PREFIX]")]
     pub bucket: Option<String>,
     /// Duration of each measurement, in seconds
-    #[arg(long, value_name = "S", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
+    #[arg(long, value_name = "S", default_value_t = 3, value_parser = |text: &str| ebb_cli::target::parse_interval_s(text, 600))]
     pub seconds: u64,
     /// Number of runs; the median is reported
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=99))]
@@ -268,7 +269,7 @@ pub(crate) struct Engines {
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub connections: u32,
     /// Duration of each measurement, in seconds
-    #[arg(long, value_name = "S", default_value_t = 5)]
+    #[arg(long, value_name = "S", default_value_t = 5, value_parser = parse_seconds)]
     pub seconds: u64,
     /// Size of each of the two test files (/.ebb-bench-engines, and one in --dir; removed
     /// afterwards)
@@ -286,7 +287,7 @@ pub(crate) struct Engines {
 #[derive(Args, Debug)]
 pub(crate) struct History {
     /// How long the clients run, in seconds
-    #[arg(long, value_name = "S", default_value_t = 10)]
+    #[arg(long, value_name = "S", default_value_t = 10, value_parser = parse_seconds)]
     pub seconds: u64,
     /// Number of clients that use the client library, each with its own session
     #[arg(long, value_name = "N", default_value_t = 4)]

@@ -4,6 +4,7 @@ use crate::cluster::bucket_options::HIDDEN_OPTIONS_HINT;
 use crate::{bench, cluster, files, jobs, mount, observe, restore, serve, users};
 use clap::{Parser, Subcommand};
 use ebb_cli::target::{GlobalOptions, version};
+use ebb_values::expand_home;
 use std::ops::Deref;
 use std::path::PathBuf;
 
@@ -38,15 +39,15 @@ impl Cli {
             let source = mount.target.remove(0);
             mount.source = Some(source.clone());
             if source.contains('/') {
-                (self.target.dir, self.target.cluster) = (Some(source.into()), None);
+                (self.target.dir, self.target.cluster) = (Some(expand_home(source)), None);
             } else {
                 self.target.cluster = Some(source);
             }
         }
         mount.options.retain(|option| {
             match option.split_once('=') {
-                Some(("key_file", file)) => self.target.key_file = Some(file.into()),
-                Some(("token_file", file)) => self.target.token_file = Some(file.into()),
+                Some(("key_file", file)) => self.target.key_file = Some(expand_home(file)),
+                Some(("token_file", file)) => self.target.token_file = Some(expand_home(file)),
                 _ => return true,
             }
             false

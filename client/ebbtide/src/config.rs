@@ -4,6 +4,7 @@ use crate::{Error, ErrorKind, Result};
 use ebb_client::{BufferScaleLimit, Credential, LocalCacheConfig};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::Token;
+use ebb_values::{expand_home, read_small_file};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ impl Config {
     /// `ebb up` keeps the key in `~/.ebb/key` by default.
     pub fn new(servers: &str, key_file: impl AsRef<Path>) -> Result<Self> {
         let path = key_file.as_ref();
-        let key = std::fs::read_to_string(path);
+        let key = read_small_file(path);
         let key = key.map_err(|e| no_cluster_error(format!("key file {}: {e}", path.display())))?;
         Self::with_key(servers, &key)
     }
@@ -134,13 +135,13 @@ impl Config {
     /// the environment. A given directory overrides both `EBB_CLUSTER` and `EBB_DIR`. A given
     /// cluster overrides only `EBB_CLUSTER`: if no key file or token is set, the key is still read
     /// from the cluster directory. A given key or token overrides all keys and tokens of the
-    /// environment.
+    /// environment. Each path may begin with `~`.
     pub fn find(given: ConfigOverrides) -> Result<Self> {
         let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         let text = |name| set(name).map(|value| value.to_string_lossy().into_owned());
         let dir = || {
             let dir = given.directory.clone().or_else(|| set("EBB_DIR").map(PathBuf::from));
-            let dir = dir.or_else(|| Some(std::env::home_dir()?.join(".ebb")));
+            let dir = dir.map(expand_home).or_else(|| Some(std::env::home_dir()?.join(".ebb")));
             dir.ok_or_else(|| no_cluster_error("no cluster directory: set EBB_DIR or HOME".into()))
         };
         let cluster = given.cluster.or(text("EBB_CLUSTER").filter(|_| given.directory.is_none()));
@@ -154,9 +155,9 @@ impl Config {
         };
         let servers = cluster.map_or_else(|| Self::read_local_meta_addresses(&dir()?), Ok)?;
         match secrets {
-            (Some(file), ..) => Self::with_token_file(&servers, file),
+            (Some(file), ..) => Self::with_token_file(&servers, expand_home(file)),
             (None, Some(token), _) => Self::with_token(&servers, &token),
-            (None, None, Some(file)) => Self::new(&servers, file),
+            (None, None, Some(file)) => Self::new(&servers, expand_home(file)),
             (None, None, None) => Self::new(&servers, dir()?.join("key")),
         }
     }

@@ -26,7 +26,9 @@ struct LoadedCertificate {
 }
 
 fn read_pem_files(files: &[PathBuf; 2]) -> Result<[Vec<u8>; 2], String> {
-    let one = |file: &PathBuf| std::fs::read(file).map_err(|e| format!("{}: {e}", file.display()));
+    let one = |file: &PathBuf| {
+        ebb_values::read_small_file_bytes(file).map_err(|e| format!("{}: {e}", file.display()))
+    };
     Ok([one(&files[0])?, one(&files[1])?])
 }
 

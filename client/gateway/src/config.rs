@@ -1,5 +1,6 @@
 //! The configuration of a gateway. docs/use/GATEWAY.md explains each key.
 
+use ebb_values::setting;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -13,15 +14,16 @@ pub struct GatewayConfig {
     /// The addresses of the metadata servers, each as `host:port`.
     pub meta: Vec<String>,
     /// The file with the cluster's key.
+    #[serde(deserialize_with = "setting::path")]
     pub key_file: PathBuf,
     /// The cluster's bucket, `s3://BUCKET[/PREFIX]`. S3 clients that use this bucket name at the
     /// gateway see the whole file system. Any other bucket name means a top-level directory.
     pub bucket: String,
     /// PEM file with the certificate and its chain. Without it, the gateway speaks plain HTTP.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::path")]
     pub certificate_file: Option<PathBuf>,
     /// PEM file with the certificate's private key.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::path")]
     pub private_key_file: Option<PathBuf>,
     /// The domain for virtual-hosted-style requests: a request to the host `BUCKET.DOMAIN` is for
     /// the bucket BUCKET.
@@ -37,7 +39,7 @@ pub struct GatewayConfig {
     pub peer_port: u16,
     /// Seconds for which a gateway that is told to stop goes on with its multipart uploads, at
     /// most. Their requests must then come through another gateway. Default: 0.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::seconds")]
     pub hand_over_s: u64,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
@@ -51,13 +53,13 @@ pub struct GatewayConfig {
     #[serde(default)]
     pub page_hosts: Vec<String>,
     /// The gateway writes this file when it serves: `{"address": "host:port"}`.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::path")]
     pub ready_file: Option<PathBuf>,
     /// The directory of a cache of clean file data on this machine. Default: none.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::path")]
     pub cache_dir: Option<PathBuf>,
     /// The size of that cache in bytes. Default: 10 GiB.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::bytes")]
     pub cache_size: Option<u64>,
     /// The OIDC providers whose JWTs are exchanged for tokens.
     #[serde(default)]
@@ -75,6 +77,7 @@ pub struct OidcIssuerConfig {
     pub audience: String,
     /// File with the provider's public keys, as a JSON Web Key Set. It is read again when it
     /// changes.
+    #[serde(deserialize_with = "setting::path")]
     pub keys_file: PathBuf,
 }
 

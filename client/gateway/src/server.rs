@@ -226,8 +226,7 @@ impl GatewayEnvironment {
     async fn from_config(config: &GatewayConfig) -> Result<Self, StartError> {
         let bad = StartError::Config;
         let file = config.key_file.display();
-        let key = std::fs::read_to_string(&config.key_file).map_err(|e| e.to_string());
-        let key = key.and_then(|text| ClusterKey::from_hex(&text).map_err(|e| e.to_string()));
+        let key = ebb_rpc::read_key_file(&config.key_file);
         let key = key.map_err(|e| bad(format!("key_file {file}: {e}")))?;
         let own = advertised_ip(config).await;
         let own = own.map_err(|e| bad(format!("no route to the metadata servers: {e}")))?;

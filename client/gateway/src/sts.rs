@@ -38,7 +38,7 @@ type CachedIssuerKeys = Mutex<(Arc<IssuerKeys>, Instant)>;
 pub(crate) struct OidcIssuers(Vec<(OidcIssuerConfig, CachedIssuerKeys)>);
 
 fn read_issuer_keys(issuer: &OidcIssuerConfig) -> Result<Arc<IssuerKeys>, String> {
-    let text = std::fs::read(&issuer.keys_file).map_err(|e| e.to_string());
+    let text = ebb_values::read_small_file_bytes(&issuer.keys_file).map_err(|e| e.to_string());
     let keys = text.and_then(|text| IssuerKeys::from_jwks_json(&text)).map(Arc::new);
     keys.map_err(|e| format!("keys_file {}: {e}", issuer.keys_file.display()))
 }

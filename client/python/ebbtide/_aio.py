@@ -318,7 +318,7 @@ class AsyncFiles(PathScope):
         """Whether there is a file or directory."""
         return await run(_steps.exists(*self._resolve(path)))
 
-    async def wait_for(self, path: Path, timeout: float | None = None) -> Meta:
+    async def wait_for(self, path: Path, timeout: float | str | None = None) -> Meta:
         """Waits until a file exists. Raises `TimeoutError` after `timeout` seconds."""
         connection, path = self._resolve(path)
         limit = None if timeout is None else duration(timeout)
@@ -417,10 +417,10 @@ class AsyncClient(ClientBase, AsyncFiles):
         token_file: Path | None = None,
         key_file: Path | None = None,
         directory: Path | None = None,
-        timeout: float = 60,
+        timeout: float | str = 60,
         cache_dir: Path | None = None,
-        cache_size: float | None = None,
-        memory: float | None = None,
+        cache_size: float | str | None = None,
+        memory: float | str | None = None,
     ) -> None:
         settings = Settings.find(
             cluster,
@@ -441,8 +441,8 @@ class AsyncClient(ClientBase, AsyncFiles):
         *,
         latency_sensitive: bool = False,
         concurrency: int = 0,
-        capacity: float = 0,
-        peak: float = 0,
+        capacity: float | str = 0,
+        peak: float | str = 0,
     ) -> Opening[AsyncJob]:
         """Begins a job, with `await` or `async with`: see `Client.job`."""
         hints = job_hints(latency_sensitive, concurrency, capacity, peak)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from . import _steps
 from ._io import Reader, ReadState, TextWriter, Writer, WriteState
-from ._session import PathScope, Session, Settings, duration
+from ._session import PathScope, Session, Settings, byte_count, duration
 from ._steps import Meter, Range, run
 from ._types import (
     Buffer,
@@ -209,7 +209,7 @@ class Files(PathScope):
         """Whether there is a file or directory."""
         return run(_steps.exists(*self._resolve(path)))
 
-    def wait_for(self, path: Path, timeout: float | None = None) -> Meta:
+    def wait_for(self, path: Path, timeout: float | str | None = None) -> Meta:
         """Waits until a file exists. Raises `TimeoutError` after `timeout` seconds."""
         connection, path = self._resolve(path)
         limit = None if timeout is None else duration(timeout)
@@ -281,11 +281,13 @@ def whole_files(scope: PathScope, paths: Iterable[Path]) -> list[tuple[str, None
     return [(scope._path(path), None, None) for path in paths]
 
 
-def job_hints(latency_sensitive: bool, *numbers: float) -> JobHints:
-    concurrency, capacity, peak = map(int, numbers)
-    if min(numbers) < 0 or concurrency >> 32 or max(numbers) >= 1 << 64:
-        raise ValueError("a hint is out of range: leave it at 0 if you don't know it")
-    return JobHints(bool(latency_sensitive), concurrency, capacity, peak)
+def job_hints(
+    latency_sensitive: bool, concurrency: int, capacity: float | str, peak: float | str
+) -> JobHints:
+    if not 0 <= concurrency < 1 << 32:
+        raise ValueError("concurrency is out of range: leave it at 0 if you don't know it")
+    sizes = byte_count("capacity", capacity), byte_count("peak", peak)
+    return JobHints(bool(latency_sensitive), int(concurrency), *sizes)
 
 
 def _from_session(kind: type[P], session: Session, prefix: str = "") -> P:
@@ -391,6 +393,8 @@ class Client(ClientBase, Files):
     Paths begin at the root, and are the same as in a mount and in the bucket. Calls release the
     GIL, and Ctrl-C ends them. A pickle of a client or job has its secret.
 
+    Sizes and timeouts may also be texts with a unit, such as "4GiB" and "5m".
+
     Args:
         cluster: the metadata servers, `host:port[,…]`.
         token: a token of `ebb token create`.
@@ -417,10 +421,10 @@ class Client(ClientBase, Files):
         token_file: Path | None = None,
         key_file: Path | None = None,
         directory: Path | None = None,
-        timeout: float = 60,
+        timeout: float | str = 60,
         cache_dir: Path | None = None,
-        cache_size: float | None = None,
-        memory: float | None = None,
+        cache_size: float | str | None = None,
+        memory: float | str | None = None,
     ) -> None:
         settings = Settings.find(
             cluster,
@@ -442,8 +446,8 @@ class Client(ClientBase, Files):
         *,
         latency_sensitive: bool = False,
         concurrency: int = 0,
-        capacity: float = 0,
-        peak: float = 0,
+        capacity: float | str = 0,
+        peak: float | str = 0,
     ) -> Job:
         """Begins a job. The hints limit nothing, and 0 means unknown.
 
@@ -451,7 +455,7 @@ class Client(ClientBase, Files):
             label: 1 to 64 ASCII letters, digits, `.`, `_` or `-`. It need not be unique.
             latency_sensitive: keep its files in memory, if there is room.
             concurrency: the number of its workers.
-            capacity: the bytes of its files.
+            capacity: the bytes of its files, or a size such as "4GiB".
             peak: the most bytes per second that it reads and writes.
         """
         hints = job_hints(latency_sensitive, concurrency, capacity, peak)

@@ -16,6 +16,8 @@ __all__ = [
     "disconnect_all",
     "disconnect_at_sigterm",
     "find",
+    "parse_bytes",
+    "parse_seconds",
 ]
 
 __version__: str
@@ -98,5 +100,7 @@ def find(
     token_file: AnyPath | None,
     key_file: AnyPath | None,
 ) -> tuple[str, bool, str, Path | None]: ...
+def parse_bytes(text: str) -> int: ...
+def parse_seconds(text: str) -> float: ...
 def disconnect_all() -> Call | None: ...
 def disconnect_at_sigterm() -> None: ...

@@ -17,7 +17,20 @@ SECONDS_MAX = 1e9
 _TOKEN = re.compile(r"ebb1\.[\w.-]{64,}")
 
 
-def duration(seconds: float) -> datetime.timedelta:
+def byte_count(name: str, size: float | str) -> int:
+    """Checks the argument `name`: a number of bytes, or a size such as "4GiB"."""
+    try:
+        size = _native.parse_bytes(size) if isinstance(size, str) else size
+    except ValueError as e:
+        raise ValueError(f"{name}={e}") from None
+    if not 0 <= size < 2**63:
+        raise ValueError(f'{name} is out of range: give bytes, or a size such as "4GiB"')
+    return int(size)
+
+
+def duration(timeout: float | str) -> datetime.timedelta:
+    """Checks a timeout: a number of seconds, or a duration such as "5m"."""
+    seconds = _native.parse_seconds(timeout) if isinstance(timeout, str) else timeout
     if not seconds >= 0:
         raise ValueError(f"a timeout is a number of seconds, not {seconds}")
     return datetime.timedelta(seconds=min(seconds, SECONDS_MAX))
@@ -42,10 +55,10 @@ class Settings:
         token_file: Path | None = None,
         key_file: Path | None = None,
         directory: Path | None = None,
-        timeout: float = 60,
+        timeout: float | str = 60,
         cache_dir: Path | None = None,
-        cache_size: float | None = None,
-        memory: float | None = None,
+        cache_size: float | str | None = None,
+        memory: float | str | None = None,
     ) -> Self:
         if sum(secret is not None for secret in (token, token_file, key_file)) > 1:
             raise ValueError("give only one of token, token_file and key_file")
@@ -56,10 +69,8 @@ class Settings:
             raise ValueError("this is a token, and no path: pass it as token=")
         if not duration(timeout):
             raise ValueError("the timeout must be more than 0 seconds")
-        if cache_size is not None and (cache_dir is None or not 0 <= cache_size < 2**63):
-            raise ValueError("cache_size is a number of bytes, and needs cache_dir")
-        if memory is not None and (isinstance(memory, str) or not 0 <= memory < 2**63):
-            raise ValueError("memory is a number of bytes, such as 4 * 2**30")
+        if cache_size is not None and cache_dir is None:
+            raise ValueError("cache_size needs cache_dir")
         paths = [
             p if p is None else os.path.expanduser(p) for p in (directory, token_file, key_file)
         ]
@@ -68,8 +79,8 @@ class Settings:
             access,
             duration(timeout),
             None if cache_dir is None else os.path.expanduser(cache_dir),
-            None if cache_size is None else int(cache_size),
-            None if memory is None else int(memory),
+            None if cache_size is None else byte_count("cache_size", cache_size),
+            None if memory is None else byte_count("memory", memory),
         )
 
     def __repr__(self) -> str:

@@ -25,7 +25,22 @@ mod file;
 mod process;
 mod raw;
 
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use std::time::Duration;
+
+/// Parses a size such as "1GiB" into bytes. Raises `ValueError` for another text.
+#[pyfunction]
+fn parse_bytes(text: &str) -> PyResult<u64> {
+    ebb_values::parse_bytes(text).map_err(|why| PyValueError::new_err(format!("{text:?}: {why}")))
+}
+
+/// Parses a duration such as "5s" into seconds. Raises `ValueError` for another text.
+#[pyfunction]
+fn parse_seconds(text: &str) -> PyResult<f64> {
+    let duration = ebb_values::parse_duration(text, Some(Duration::from_secs(1)));
+    Ok(duration.map_err(|why| PyValueError::new_err(format!("{text:?}: {why}")))?.as_secs_f64())
+}
 
 #[pymodule]
 #[pyo3(name = "_native")]
@@ -37,6 +52,8 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<connection::Connection>()?;
     module.add_class::<file::Reader>()?;
     module.add_class::<file::Writer>()?;
+    module.add_function(wrap_pyfunction!(parse_bytes, module)?)?;
+    module.add_function(wrap_pyfunction!(parse_seconds, module)?)?;
     module.add_function(wrap_pyfunction!(connection::find, module)?)?;
     module.add_function(wrap_pyfunction!(process::disconnect_all, module)?)?;
     module.add_function(wrap_pyfunction!(process::disconnect_at_sigterm, module)?)

@@ -13,6 +13,7 @@ import threading
 import time
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from unittest import mock
 
 import fsspec
@@ -347,8 +348,22 @@ def test_a_wrong_name_with_the_number_of_a_job_does_not_end_it(client):
         assert job.get("part") == b"1"
 
 
+def test_sizes_and_timeouts_may_have_units(tmp_path: Path, top: str) -> None:
+    with ebbtide.Client(
+        cache_dir=tmp_path, cache_size="1GiB", memory="1Gi", timeout="2m"
+    ) as client:
+        settings = client._session.settings
+        assert settings.cache_size == settings.memory == 1 << 30
+        assert settings.timeout.total_seconds() == 120
+        client.job(capacity="1.5G", peak="10MB").end()
+        with pytest.raises(TimeoutError):
+            client.wait_for(f"{top}/never", "10ms")
+        with pytest.raises(ValueError, match="with its unit"):
+            client.wait_for(f"{top}/never", "soon")
+
+
 def test_memory_is_checked_and_goes_with_a_pickle(top):
-    for wrong in 100, -1, float("nan"), "4GiB":
+    for wrong in 100, -1, float("nan"), "much":
         with pytest.raises((ValueError, OSError), match="memory"):
             ebbtide.Client(memory=wrong)
     with ebbtide.Client(memory=4e9) as client:

@@ -46,7 +46,7 @@ impl LocalCacheConfig {
         dir: Option<PathBuf>,
         size_bytes: Option<u64>,
     ) -> Result<Option<Self>, &'static str> {
-        match (dir, size_bytes) {
+        match (dir.map(ebb_values::expand_home), size_bytes) {
             (None, None) => Ok(None),
             (None, Some(_)) => Err("cache_size needs cache_dir"),
             (Some(dir), _) if !dir.is_absolute() => Err("cache_dir must be an absolute path"),

@@ -5,6 +5,7 @@
 
 use std::{fmt, path::PathBuf, time::Duration};
 
+use ebb_values::setting;
 use serde::{Deserialize, Serialize};
 
 use crate::attributes::{PosixAttributes, TimestampNanos};
@@ -226,14 +227,18 @@ pub(crate) const ARCHIVE_STORAGE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"
 #[serde(default, deny_unknown_fields)]
 pub struct Timeouts {
     /// Timeout for connecting, including the TLS handshake.
+    #[serde(deserialize_with = "setting::ms")]
     pub connect_ms: u64,
     /// Timeout from the first byte of a request to the headers of its reply. Uploads and copies of
     /// parts get extra time for their bytes, and the completion of a multipart upload for its
     /// parts.
+    #[serde(deserialize_with = "setting::ms")]
     pub request_ms: u64,
     /// Maximum time between two pieces of a GET's body.
+    #[serde(deserialize_with = "setting::ms")]
     pub idle_ms: u64,
     /// How long a request is repeated while S3 asks for fewer requests.
+    #[serde(deserialize_with = "setting::ms")]
     pub throttled_ms: u64,
 }
 

@@ -47,6 +47,12 @@ impl From<Token> for Credential {
     }
 }
 
+/// Reads the cluster key from a file. The error doesn't name the file.
+pub fn read_key_file(file: &Path) -> Result<ClusterKey, String> {
+    let text = ebb_values::read_small_file(file).map_err(|e| e.to_string())?;
+    ClusterKey::from_hex(&text).map_err(|e| e.to_string())
+}
+
 fn read_token_file(file: &Path) -> Result<Token, String> {
     // A token that was passed as the file name must not appear in the error.
     if file.to_str().is_some_and(|name| Token::parse(name).is_ok()) {

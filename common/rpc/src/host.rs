@@ -36,7 +36,7 @@ pub trait Host: Sync {
     fn look_up<'a>(&'a self, host: &'a str) -> BoxFuture<'a, Vec<IpAddr>>;
     /// Returns the counters of all established TCP connections of the network namespace.
     fn tcp_counters(&self) -> BoxFuture<'_, io::Result<Vec<TcpCounters>>>;
-    /// Reads a small text file, such as a token file.
+    /// Reads a small text file, such as a token file. Fails above 1 MiB.
     fn read_text_file(&self, path: &Path) -> io::Result<String>;
     /// Starts work that may block its thread.
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>);
@@ -227,7 +227,7 @@ impl Host for OperatingSystem {
     }
 
     fn read_text_file(&self, path: &Path) -> io::Result<String> {
-        std::fs::read_to_string(path)
+        ebb_values::read_small_file(path)
     }
 
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {

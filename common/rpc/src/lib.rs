@@ -49,7 +49,7 @@ mod users;
 mod writer;
 
 pub use connection::Connection;
-pub use credential::Credential;
+pub use credential::{Credential, read_key_file};
 pub use error::RpcError;
 pub use frame::Frame;
 pub use handshake::CallerIdentity;

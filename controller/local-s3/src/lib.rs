@@ -42,6 +42,7 @@ use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
 use ebb_bucket::{BucketConfig, TimestampNanos};
 use ebb_http::{access, port};
+use ebb_values::setting;
 use s3s::{auth::SimpleAuth, service::S3ServiceBuilder};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, task::JoinHandle};
@@ -55,6 +56,7 @@ use crate::fault::FaultInjector;
 #[serde(deny_unknown_fields)]
 pub struct ServerConfig {
     /// The directory for the objects, created if missing. Only one server may use it at a time.
+    #[serde(deserialize_with = "setting::path")]
     pub dir: PathBuf,
     /// The address to listen on; with port 0 the system chooses one.
     pub listen: SocketAddr,

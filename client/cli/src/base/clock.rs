@@ -1,6 +1,6 @@
 //! The wall clock, for the times in tokens and bills, and the argument of `--at`.
 
-use super::target::parse_seconds;
+use ebb_values::parse_period_s;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -9,20 +9,23 @@ pub fn now_s() -> u64 {
     std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
-/// Parses a time into ms since 1970. It is as in RFC 3339 with optional seconds, a day (its start
-/// in UTC), or a duration with "ago".
+/// Parses a time into ms since 1970. It is as in RFC 3339 with optional seconds, a day or
+/// "today" (its start in UTC), or a duration with "ago".
 pub fn parse_time_ms(text: &str) -> Result<i64, String> {
     unix_ms_of(text.trim(), now_s()).ok_or_else(|| {
         "write a time with its zone (2026-12-28T09:00Z, 2026-12-28T10:00:07+01:00), a day \
-         (2026-12-28), or \"2h ago\" with the unit s, m, h or d"
+         (2026-12-28), or \"2h ago\" with the unit s, m, h, d or w"
             .to_owned()
     })
 }
 
 fn unix_ms_of(text: &str, now_s: u64) -> Option<i64> {
     if let Some(duration) = text.strip_suffix("ago") {
-        let seconds = now_s.checked_sub(parse_seconds(duration.trim()).ok()?)?;
+        let seconds = now_s.checked_sub(parse_period_s(duration).ok()?)?;
         return i64::try_from(seconds).ok()?.checked_mul(1000);
+    }
+    if text == "today" {
+        return i64::try_from(now_s - now_s % 86_400).ok()?.checked_mul(1000);
     }
     let complete = match text.split_at_checked("2026-12-28T09:00".len()) {
         None => format!("{text}T00:00:00Z"),
@@ -48,6 +51,8 @@ mod tests {
             ("2026-12-28 10:00+01:00", 0),
             ("2026-12-28T09:00:07.25Z", 7_250),
             ("2026-12-28", -9 * 3_600_000),
+            ("today", -9 * 3_600_000),
+            ("1 week ago", -7 * 24 * 3_600_000),
             ("2h ago", -2 * 3_600_000),
             ("90s ago", -90_000),
         ] {

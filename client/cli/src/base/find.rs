@@ -6,13 +6,14 @@
 use super::exit::CliError;
 use super::target::GlobalOptions;
 use ebb_controller::{ClusterDir, ControllerError, process};
-use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::token::Token;
 use ebb_gateway::S3Credentials;
 use ebb_rpc::{CallerIdentity, Credential, MetaClient};
+use ebb_values::{expand_home, read_small_file};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// The default paths of the servers' configuration files (docs/run/OPERATIONS.md).
 pub const SERVER_CONFIG_FILES: [&str; 2] = ["/etc/ebb/meta.toml", "/etc/ebb/data.toml"];
@@ -25,12 +26,12 @@ pub fn default_to_servers_of_this_machine(target: &mut GlobalOptions) {
         return;
     }
     let (mut addresses, mut key_file) = (BTreeSet::new(), None);
-    for text in SERVER_CONFIG_FILES.iter().filter_map(|file| std::fs::read_to_string(file).ok()) {
+    for text in SERVER_CONFIG_FILES.iter().filter_map(|file| read_small_file(file).ok()) {
         // Only the servers' environment has the values of variables.
         let lines = Vec::from_iter(text.lines().filter(|line| !line.contains("${")));
         let Ok(config) = lines.join("\n").parse::<toml::Table>() else { continue };
         addresses.extend(meta_addresses_in_server_config(&config));
-        key_file = key_file.or(config.get("key_file").and_then(|v| v.as_str()).map(PathBuf::from));
+        key_file = key_file.or(config.get("key_file").and_then(|v| v.as_str()).map(expand_home));
     }
     if !addresses.is_empty() {
         target.cluster = Some(Vec::from_iter(addresses).join(","));
@@ -93,9 +94,7 @@ pub fn meta_addresses_and_credential(
         return Ok((addresses, token));
     }
     let key = match &target.key_file {
-        Some(path) => std::fs::read_to_string(path)
-            .map_err(|e| e.to_string())
-            .and_then(|t| ClusterKey::from_hex(&t).map_err(|e| e.to_string()))
+        Some(path) => ebb_rpc::read_key_file(path)
             .map_err(|e| CliError::no_cluster(format!("key file {}: {e}", path.display())))?,
         None => cluster_dir.load_cluster_key().map_err(|e| {
             as_permission_denied_error(&e).unwrap_or_else(|| {

@@ -1,7 +1,8 @@
 //! Options that `ebb` and `ebb-bench` share: which cluster, and the format of the output.
 
 use clap::Args;
-use clap::builder::{OsStringValueParser, TypedValueParser};
+use clap::builder::{OsStringValueParser, PathBufValueParser, TypedValueParser};
+use ebb_values::expand_home;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
@@ -43,10 +44,14 @@ pub struct GlobalOptions {
     pub json: bool,
 }
 
-/// Parses a path that may be empty. Clap's own parser refuses an empty path, even one from the
-/// environment.
+/// Parses a path that may begin with `~`.
+pub fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().map(expand_home)
+}
+
+/// Like [`path_parser`], but the path may be empty, as that of an empty variable is.
 pub fn maybe_empty_path_parser() -> impl TypedValueParser<Value = PathBuf> {
-    OsStringValueParser::new().map(PathBuf::from)
+    OsStringValueParser::new().map(expand_home)
 }
 
 impl GlobalOptions {
@@ -60,50 +65,8 @@ impl GlobalOptions {
     }
 }
 
-/// Parses a number of bytes: "4096", "64KiB", "1.5GiB", "10MB".
-pub fn parse_bytes(text: &str) -> Result<u64, String> {
-    let split = text.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(text.len());
-    let (number, unit) = text.split_at(split);
-    let factor: u64 = match unit.trim().to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "k" | "kib" => 1 << 10,
-        "m" | "mib" => 1 << 20,
-        "g" | "gib" => 1 << 30,
-        "t" | "tib" => 1 << 40,
-        "kb" => 1000,
-        "mb" => 1_000_000,
-        "gb" => 1_000_000_000,
-        "tb" => 1_000_000_000_000,
-        other => return Err(format!("unknown unit {other:?}: use KiB, MiB, GiB, TiB")),
-    };
-    let value: f64 = number.parse().map_err(|_| format!("{number:?} is not a number"))?;
-    let bytes = value * factor as f64;
-    if !(0.0..=1e15).contains(&bytes) {
-        return Err("out of range".into());
-    }
-    Ok(bytes as u64)
-}
-
-/// Parses a duration, and returns its seconds: "90s", "15m", "8h", "30d".
-pub fn parse_seconds(text: &str) -> Result<u64, String> {
-    let units = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
-    let seconds = units.into_iter().find_map(|(unit, factor)| {
-        text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor).filter(|s| *s > 0)
-    });
-    seconds.ok_or_else(|| "a whole number with its unit, such as 90s, 15m, 8h or 30d".into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sizes_parse_as_people_write_them() {
-        assert_eq!(parse_bytes("4096"), Ok(4096));
-        assert_eq!(parse_bytes("64KiB"), Ok(65536));
-        assert_eq!(parse_bytes("1.5g"), Ok(3 << 29));
-        assert_eq!(parse_bytes("10MB"), Ok(10_000_000));
-        assert!(parse_bytes("ten").is_err());
-        assert!(parse_bytes("5 parsecs").is_err());
-    }
+/// Parses a duration from 1 to `seconds_max` seconds, and returns its seconds.
+pub fn parse_interval_s(text: &str, seconds_max: u64) -> Result<u64, String> {
+    let seconds = Some(ebb_values::parse_seconds(text)?).filter(|s| (1..=seconds_max).contains(s));
+    seconds.ok_or_else(|| format!("write a duration from 1s to {seconds_max}s"))
 }

@@ -65,7 +65,7 @@ pub(crate) struct RemoveArgs {
     #[arg(value_parser = parse_directory)]
     directory: String,
     /// Fail, and keep the bucket, after this many seconds without progress
-    #[arg(long, value_name = "SECONDS", default_value_t = 120)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 120, value_parser = ebb_values::parse_seconds)]
     timeout: u64,
     /// Drop the changes that can't be flushed; lists them, and asks first
     #[arg(long)]

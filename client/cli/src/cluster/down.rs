@@ -50,7 +50,7 @@ pub(crate) struct DownArgs {
     #[arg(long, conflicts_with = "keep")]
     pub end_jobs: bool,
     /// Give up, and change nothing, after S seconds without progress
-    #[arg(long, value_name = "S", default_value_t = 60)]
+    #[arg(long, value_name = "S", default_value_t = 60, value_parser = ebb_values::parse_seconds)]
     pub timeout: u64,
 }
 

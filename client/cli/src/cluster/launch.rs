@@ -10,6 +10,7 @@ use ebb_controller::process::CommandSpec;
 use ebb_controller::{ControllerError, ServerLauncher, ServerRole};
 use ebb_dataplane_protocol::StorageMedium;
 use ebb_gateway::GatewayConfig;
+use ebb_values::setting;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,7 +24,7 @@ pub(super) const S3_START_TIMEOUT_S: u64 = 15;
 #[serde(deny_unknown_fields)]
 pub(crate) struct S3Config {
     /// The server writes this file when it serves: `{"address": "host:port"}`.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "setting::path")]
     pub ready_file: Option<PathBuf>,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]

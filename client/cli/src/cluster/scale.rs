@@ -42,7 +42,7 @@ pub(crate) struct ScaleArgs {
     #[arg(long)]
     pub wait: bool,
     /// With --wait: after S seconds, fail and restore the previous size
-    #[arg(long, value_name = "S", default_value_t = 600)]
+    #[arg(long, value_name = "S", default_value_t = 600, value_parser = ebb_values::parse_seconds)]
     pub deadline: u64,
 }
 

@@ -9,7 +9,7 @@ use super::roll::{check_cluster_version, roll_to_own_executable};
 use crate::mount::commands::{local_mount_points, mount_detached, prepare_mount_point};
 use clap::Args;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::{GlobalOptions, maybe_empty_path_parser, parse_bytes};
+use ebb_cli::target::{GlobalOptions, maybe_empty_path_parser};
 use ebb_cli::{find, output};
 use ebb_controller::capacity::{DEFAULT_NODE_BYTES_MIN, default_node_bytes};
 use ebb_controller::layout::{ClusterConfig, ClusterDir, ClusterIdHex, medium_of_node_name};
@@ -23,6 +23,7 @@ use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, MetaClient, RpcError};
+use ebb_values::parse_bytes;
 use nix::sys::statvfs::{FsFlags, statvfs};
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -66,10 +67,10 @@ pub(crate) struct UpArgs {
     #[arg(long, value_name = "HOST[:PORT]")]
     pub address: Option<String>,
     /// File with more settings: see docs/run/CONFIG.md
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = ebb_cli::target::path_parser())]
     pub config: Option<PathBuf>,
     /// Also mount the file system on this directory
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = ebb_cli::target::path_parser())]
     pub mount: Option<PathBuf>,
     /// Run in the background; return once it is ready
     #[arg(long)]

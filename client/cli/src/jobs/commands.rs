@@ -4,11 +4,12 @@ use super::run::JobRunArgs;
 use crate::files::session::{error_with_path, strip_ebb_prefix, with_session};
 use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
-use ebb_cli::target::{GlobalOptions, parse_bytes};
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_client::{FileKind, InodeId, JobHints, JobInfo};
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{Query, Request};
+use ebb_values::{parse_bytes, parse_seconds};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Timeout of the query that lists all jobs.
@@ -70,7 +71,7 @@ pub(crate) struct JobBeginArgs {
     #[arg(long, value_name = "LABEL", default_value = "job")]
     pub label: String,
     /// The job ends after S seconds, unless `ebb job hold` extends it
-    #[arg(long, value_name = "S", default_value_t = 3600)]
+    #[arg(long, value_name = "S", default_value_t = 3600, value_parser = parse_seconds)]
     pub hold: u64,
     #[command(flatten)]
     pub hints: JobResourceHintArgs,
@@ -82,7 +83,7 @@ pub(crate) struct JobExtendExpiryArgs {
     /// Number or name of the job in `ebb job list`, or its label
     pub job: String,
     /// End the job S seconds from now, unless another `ebb job hold` changes that
-    #[arg(long, value_name = "S", default_value_t = 3600)]
+    #[arg(long, value_name = "S", default_value_t = 3600, value_parser = parse_seconds)]
     pub hold: u64,
 }
 

@@ -1,9 +1,9 @@
 //! The options of `ebb mount -o`, which mount(8) and fstab also use.
 
 use ebb_cli::exit::CliError;
-use ebb_cli::target::parse_bytes;
 use ebb_client::{BufferScaleLimit, LocalCacheConfig};
 use ebb_fuse::{GenericMountOptions, join_quoted_values};
+use ebb_values::parse_bytes;
 use std::net::SocketAddr;
 
 /// Options of a mount.

@@ -61,7 +61,7 @@ pub(crate) enum ServerKind {
 #[derive(Args, Debug)]
 pub(crate) struct ConfigFile {
     /// The server's configuration file (TOML)
-    #[arg(long)]
+    #[arg(long, value_parser = ebb_cli::target::path_parser())]
     pub config: PathBuf,
 }
 
@@ -158,7 +158,7 @@ fn meta_server_error(e: ebb_metaplane::MetaError) -> CliError {
 }
 
 fn read_config<T: serde::de::DeserializeOwned>(file: &ConfigFile) -> Result<T, CliError> {
-    let text = std::fs::read_to_string(&file.config)
+    let text = ebb_values::read_small_file(&file.config)
         .map_err(|e| CliError::usage(format!("{}: {e}", file.config.display())))?;
     permissions::hide_secret_file_from_others(&file.config)?;
     let wrong = |why: String| CliError::usage(format!("{}: {why}", file.config.display()));

@@ -30,6 +30,7 @@ pub(crate) struct LoginArgs {
     gateway: String,
     /// File with the JSON Web Token (JWT) from the OIDC provider
     #[arg(long, env = "AWS_WEB_IDENTITY_TOKEN_FILE", hide_env_values = true, value_name = "FILE")]
+    #[arg(value_parser = ebb_cli::target::path_parser())]
     jwt_file: PathBuf,
 }
 
@@ -139,7 +140,7 @@ pub(crate) async fn login_command(cli: &GlobalOptions, args: &LoginArgs) -> Resu
     let file = file.ok_or_else(|| {
         CliError::usage("say where the token goes: --token-file, or EBB_TOKEN_FILE")
     })?;
-    let jwt = std::fs::read_to_string(jwt_file);
+    let jwt = ebb_values::read_small_file(jwt_file);
     let jwt = jwt.map_err(|e| CliError::usage(format!("{}: {e}", jwt_file.display())))?;
     let token = ebb_gateway::log_in(url, &jwt).await;
     let token = token.map_err(|why| CliError::new(format!("{url}: {why}")))?;

@@ -1,6 +1,6 @@
 //! Parses and formats quota limits. `u64::MAX` stands for no limit.
 
-use ebb_cli::target::parse_bytes;
+use ebb_values::parse_bytes;
 
 /// Returns `limit`, or `None` if it is `u64::MAX`, which stands for no limit.
 pub(crate) fn none_if_unlimited(limit: u64) -> Option<u64> {

@@ -8,12 +8,13 @@
 
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::{GlobalOptions, parse_seconds};
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::{ClusterDir, process};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
 use ebb_rpc::Credential;
+use ebb_values::parse_period_s;
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// Lifetime in seconds of the token in the web page link that `ebb up` prints.
@@ -26,7 +27,7 @@ pub(crate) struct WebPageLinkArgs {
     #[arg(long, env = "EBB_PAGE", hide_env_values = true, value_name = "URL")]
     url: Option<String>,
     /// How long the link works, such as 15m, 8h or 30d
-    #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = parse_seconds)]
+    #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = parse_period_s)]
     seconds: u64,
 }
 

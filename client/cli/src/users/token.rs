@@ -6,13 +6,14 @@ use clap::{Args, Subcommand};
 use ebb_cli::admin::send_admin_call;
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::{GlobalOptions, parse_seconds};
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::token::{Caveat, MACHINE_ID_PREFIX, Token, is_token_id};
 use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::user_table::{TokenStatus, UserTableChange, VolumeStatus};
 use ebb_rpc::MetaClient;
+use ebb_values::parse_period_s;
 
 /// The subcommands of `ebb token`.
 #[derive(Subcommand, Debug)]
@@ -52,7 +53,7 @@ pub(crate) struct TokenRestrictionArgs {
     #[arg(long)]
     pub read_only: bool,
     /// How long the token is valid, such as 15m, 8h or 30d; default: no added time limit
-    #[arg(long = "for", value_name = "TIME", value_parser = parse_seconds)]
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_period_s)]
     pub seconds: Option<u64>,
 }
 

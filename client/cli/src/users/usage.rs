@@ -6,11 +6,12 @@ use clap::{Args, Subcommand};
 use ebb_cli::admin::{send_admin_call, send_admin_call_with_timeout};
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::{GlobalOptions, parse_seconds};
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_client::{JobInfo, UnixNanos};
 use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::bill::{BillLine, StorageByteMillis};
+use ebb_values::parse_period_s;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -27,39 +28,18 @@ pub(crate) struct UsageBillArgs {
     /// Start of the billing period, rounded down to the hour: a time ago, such as 8h or 30d, or a
     /// date in UTC, such as 2026-12-01
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_billing_period_start)]
-    pub since: BillingPeriodStart,
+    pub since: u64,
     /// Print CSV, with usage in byte-seconds
     #[arg(long, conflicts_with = "json")]
     pub csv: bool,
 }
 
-/// The start of the period that a usage bill covers.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum BillingPeriodStart {
-    /// The period starts this many seconds before now.
-    Ago(u64),
-    /// The period starts at this time, in seconds since 1970.
-    At(u64),
-}
-
-impl BillingPeriodStart {
-    pub(crate) fn to_unix_seconds(self, now: u64) -> u64 {
-        match self {
-            Self::Ago(seconds) => now.saturating_sub(seconds),
-            Self::At(seconds) => seconds,
-        }
-    }
-}
-
-fn parse_billing_period_start(text: &str) -> Result<BillingPeriodStart, String> {
-    match time::Date::parse(text, time::macros::format_description!("[year]-[month]-[day]")) {
-        Ok(day) => {
-            Ok(BillingPeriodStart::At(day.midnight().assume_utc().unix_timestamp().max(0) as u64))
-        }
-        Err(_) => parse_seconds(text)
-            .map(BillingPeriodStart::Ago)
-            .map_err(|e| e + ", or a day: 2026-12-01"),
-    }
+/// Parses a duration before now, or a time, into seconds since 1970.
+fn parse_billing_period_start(text: &str) -> Result<u64, String> {
+    parse_period_s(text).map(|seconds| now_s().saturating_sub(seconds)).or_else(|why| {
+        let unix_ms = ebb_cli::clock::parse_time_ms(text);
+        Ok(unix_ms.map_err(|_| why + ", or a day: 2026-12-01")?.max(0) as u64 / 1000)
+    })
 }
 
 /// The subcommands of `ebb cache`.
@@ -72,6 +52,7 @@ pub(crate) enum CacheCommand {
         user: Option<String>,
         /// Instead, empty your local cache in DIR, the `cache_dir` of mounts on this machine
         #[arg(long, value_name = "DIR", conflicts_with = "user")]
+        #[arg(value_parser = ebb_cli::target::path_parser())]
         local: Option<PathBuf>,
     },
 }
@@ -156,12 +137,7 @@ pub(crate) async fn usage_command(
     cli: &GlobalOptions,
     args: &UsageBillArgs,
 ) -> Result<(), CliError> {
-    let lines = fetch_bill(
-        &find::admin_meta_client(cli)?,
-        args.since.to_unix_seconds(now_s()),
-        args.user.clone(),
-    )
-    .await?;
+    let lines = fetch_bill(&find::admin_meta_client(cli)?, args.since, args.user.clone()).await?;
     if cli.json {
         return output::print_json(&lines.iter().map(bill_line_json).collect::<Vec<_>>());
     }

@@ -65,7 +65,7 @@ impl LazyDriver {
             // An empty text keeps a driver from reading the environment.
             _ if http_client.is_some() => Some(String::new()),
             None => None,
-            Some(path) => Some(tokio::fs::read_to_string(&path).await.map_err(|e| {
+            Some(path) => Some(crate::driver::read_secret_file(&path).await.map_err(|e| {
                 let advice = "each metadata server and data node needs this file";
                 (ErrorKind::Credentials, format!("{}: {e}; {advice}", path.display()))
             })?),

@@ -104,7 +104,7 @@ impl Login {
             && let Ok(mut last) = file.read_at_and_text.try_lock()
             && last.0.elapsed() >= NAMED_FILE_READ_INTERVAL
         {
-            let text = tokio::fs::read_to_string(&file.path).await;
+            let text = super::read_secret_file(&file.path).await;
             last.0 = Instant::now();
             if let Ok(text) = text
                 && text != last.1
@@ -240,7 +240,8 @@ struct ThisMachine;
 
 impl FileRead for ThisMachine {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>> {
-        tokio::fs::read(path).await.map_err(|e| Error::config_invalid(format!("{path}: {e}")))
+        let text = super::read_secret_file(path).await;
+        text.map(String::into_bytes).map_err(|e| Error::config_invalid(format!("{path}: {e}")))
     }
 }
 

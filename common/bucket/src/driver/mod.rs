@@ -23,7 +23,7 @@ mod rest;
 pub(super) mod s3;
 mod tls;
 
-use std::{ops::Range, time::Duration};
+use std::{ops::Range, path::PathBuf, time::Duration};
 
 use async_trait::async_trait;
 use aws_smithy_types::byte_stream::ByteStream;
@@ -283,6 +283,12 @@ pub(super) fn ignore_not_found(result: Result<(), S3Error>) -> Result<(), S3Erro
 
 fn unsupported(op: Operation) -> S3Error {
     S3Error::new(ErrorKind::Invalid, op, "", "Ebbtide sends this request only to S3")
+}
+
+/// Reads a file of credentials or a token, of at most 1 MiB, on a thread that may block.
+pub(crate) async fn read_secret_file(path: impl Into<PathBuf>) -> std::io::Result<String> {
+    let path = path.into();
+    tokio::task::spawn_blocking(move || ebb_values::read_small_file(path)).await?
 }
 
 /// Returns the value of an environment variable, unless it is unset or empty.

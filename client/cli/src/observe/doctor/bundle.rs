@@ -103,7 +103,9 @@ fn collect_local_secrets(targets: &DoctorCheckTargets) -> Vec<String> {
     let dirs = targets.credentials_dirs.iter().filter_map(|dir| std::fs::read_dir(dir).ok());
     let of_buckets = dirs.flatten().flatten().map(|entry| entry.path());
     for file in files.chain(of_buckets).chain(targets.config_files.iter().cloned()) {
-        let text = std::fs::read_to_string(file).unwrap_or_default();
+        // AWS's profile files have no limit on their size.
+        let text = ebb_values::read_small_file(&file).or_else(|_| std::fs::read_to_string(&file));
+        let text = text.unwrap_or_default();
         secrets.extend(find_secret_value_ranges(&text).into_iter().map(|at| text[at].to_owned()));
     }
     secrets.retain(|secret| secret.len() >= SECRET_VALUE_BYTES_MIN);
@@ -187,7 +189,7 @@ pub(super) fn write_support_bundle(
     for path in &targets.config_files {
         // Leave out a settings file that can't be parsed, because its secrets can't be found
         // reliably.
-        let table = std::fs::read_to_string(path).ok().and_then(|text| text.parse().ok());
+        let table = ebb_values::read_small_file(path).ok().and_then(|text| text.parse().ok());
         let Some(mut table): Option<toml::Table> = table else { continue };
         redact_and_collect_secrets(&mut table, &mut secrets);
         texts.push((name_of(path), table.to_string()));

@@ -13,7 +13,7 @@ use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::ClusterDir;
 use ebb_controller::run::fetch_cluster_status_with_timeout;
-use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{ClusterMap, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::UnreachableNode;
@@ -152,8 +152,7 @@ fn meta_client_and_user(
         let user = find::read_user_token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
         return Ok((find::admin_meta_client(cli)?, user));
     };
-    let key = std::fs::read_to_string(file).map_err(|e| e.to_string());
-    let key = key.and_then(|text| ClusterKey::from_hex(&text).map_err(|e| e.to_string()));
+    let key = ebb_rpc::read_key_file(file);
     let key = key.map_err(|e| CliError::new(format!("{}: {e}", file.display())))?;
     Ok((
         MetaClient::new(

@@ -52,11 +52,12 @@ pub(crate) struct DoctorArgs {
     pub thorough: bool,
     /// Configuration file of a server whose disk, ports and bucket to check; default:
     /// /etc/ebb/meta.toml and /etc/ebb/data.toml
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = ebb_cli::target::path_parser())]
     config: Vec<PathBuf>,
     /// Also write an archive for a bug report: findings, status, settings and logs, without
     /// secrets; default FILE: ebb-bundle.tar.gz
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "ebb-bundle.tar.gz")]
+    #[arg(value_parser = ebb_cli::target::path_parser())]
     bundle: Option<PathBuf>,
 }
 
@@ -247,7 +248,7 @@ impl DoctorCheckTargets {
     /// Reads the configuration file of a metadata server, a data node or a gateway, and adds that
     /// server's directory, ports and key file to the things to check.
     fn add_server_config_file(&mut self, file: &Path) -> Result<(), String> {
-        let text = std::fs::read_to_string(file).map_err(|e| e.to_string())?;
+        let text = ebb_values::read_small_file(file).map_err(|e| e.to_string())?;
         // Report only the TOML error's message. The full error quotes the faulty line, which may
         // contain a secret.
         let message_only = |e: toml::de::Error| e.message().to_owned();

@@ -29,6 +29,7 @@ pub(crate) struct FsckArgs {
     /// Check these device files (DIR/nodes/node-*/shard-*.ebb) or block devices of a stopped data
     /// node, instead of the namespace
     #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with = "repair")]
+    #[arg(value_parser = ebb_cli::target::path_parser())]
     pub device: Vec<PathBuf>,
     /// Repair the problems found, where possible
     #[arg(long)]

@@ -64,7 +64,7 @@ async fn load_profiles_for(config: &BucketConfig, name: &str) -> Result<ProfileS
     let has_other_keys = config.credentials.is_some()
         || config.credentials_name.is_some()
         || config.profile.is_none() && environment::keys_of_variables()?.is_some();
-    match environment::load_profiles(&Default::default(), name).await {
+    match environment::load_profiles(&environment::profile_files(None), name).await {
         Ok(profiles) if config.profile.is_some() && profiles.get_profile(name).is_none() => {
             Err(format!(
                 "~/.aws/config and ~/.aws/credentials have no profile '{name}'; for none, give --profile none"
@@ -132,6 +132,7 @@ impl AwsConnectionSettings {
         aws_config::defaults(BehaviorVersion::latest())
             .http_client(self.general_http_client.clone())
             .region(self.region.clone())
+            .profile_files(environment::profile_files(None))
             .profile_name(&self.profile)
             // Without this, the SDK panics at a bad AWS_MAX_ATTEMPTS or AWS_RETRY_MODE.
             .retry_config(RetryConfig::standard())

@@ -22,7 +22,6 @@ use aws_config::{
     provider_config::ProviderConfig,
 };
 use aws_credential_types::provider::{self, ProvideCredentials, error::CredentialsError, future};
-use aws_runtime::env_config::file::{EnvConfigFileKind, EnvConfigFiles};
 use aws_sdk_s3::{
     config::{ConfigBag, Credentials, Intercept, RuntimeComponents},
     error::{BoxError, DisplayErrorContext},
@@ -32,9 +31,11 @@ use aws_smithy_runtime_api::client::interceptors::context::{
 };
 
 use super::connect::AwsConnectionSettings;
-use super::environment::{KEYS_OF_PROFILE, checked_keys, keys_of_variables, load_profiles};
+use super::environment::{
+    KEYS_OF_PROFILE, checked_keys, keys_of_variables, load_profiles, profile_files, profile_paths,
+};
 use super::web_identity::WebIdentity;
-use crate::{config::BucketConfig, driver::env_variable};
+use crate::config::BucketConfig;
 
 /// Minimum time between two loads of credentials, unless a profile file has changed.
 const CREDENTIALS_RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -126,18 +127,9 @@ impl CachedCredentials {
 
 impl RenewingCredentialsProvider {
     pub(super) fn new(connection_settings: AwsConnectionSettings, config: &BucketConfig) -> Self {
-        let home = std::env::home_dir().unwrap_or_default();
-        let file = |(name, default): (&str, &str)| {
-            let path = env_variable(name).unwrap_or_else(|| default.to_owned());
-            path.strip_prefix("~/").map_or_else(|| PathBuf::from(&path), |rest| home.join(rest))
-        };
-        let profile_files = [
-            ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"),
-            ("AWS_CONFIG_FILE", "~/.aws/config"),
-        ];
         let named_file = config.credentials_file();
         let profile_files =
-            named_file.clone().map_or_else(|| profile_files.map(file).into(), |path| vec![path]);
+            profile_paths(named_file.as_deref()).into_iter().map(|(_, path)| path).collect();
         let (cached_credentials, load_lock) = (Mutex::default(), Default::default());
         Self(Arc::new(CredentialsProviderState {
             connection_settings,
@@ -240,14 +232,8 @@ impl RenewingCredentialsProvider {
         {
             return Ok(keys);
         }
-        let (files, name) = match &self.0.named_file {
-            Some(path) => {
-                let file =
-                    EnvConfigFiles::builder().with_file(EnvConfigFileKind::Credentials, path);
-                (file.build(), "default")
-            }
-            None => (EnvConfigFiles::default(), settings.profile.as_str()),
-        };
+        let files = profile_files(self.0.named_file.as_deref());
+        let name = if self.0.named_file.is_some() { "default" } else { settings.profile.as_str() };
         // The provider's own error would name neither the file nor the line.
         let profiles = load_profiles(&files, name).await.map_err(invalid)?;
         let config = ProviderConfig::without_region()

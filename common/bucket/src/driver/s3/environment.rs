@@ -2,12 +2,13 @@
 //! other bad value is refused by its name, because the SDK panics at one that no header can have.
 
 use std::env::VarError;
+use std::path::{Path, PathBuf};
 
 use aws_config::profile::ProfileSet;
-use aws_runtime::env_config::file::EnvConfigFiles;
+use aws_runtime::env_config::file::{EnvConfigFileKind, EnvConfigFiles};
 use aws_sdk_s3::config::Credentials;
 
-use crate::config::BucketConfig;
+use crate::{config::BucketConfig, driver::env_variable};
 
 /// The names of an access key, a secret key and a session token, for messages.
 type KeyNames = [&'static str; 3];
@@ -69,6 +70,38 @@ pub(super) fn profile_name(config: &BucketConfig) -> Result<String, String> {
         Some(name) => Ok(name.clone()),
         None => Ok(variable("AWS_PROFILE", is_text)?.unwrap_or_else(|| "default".to_owned())),
     }
+}
+
+/// Returns the profile files: `named_file` alone, or else the user's. A later file goes before an
+/// earlier one.
+pub(super) fn profile_paths(named_file: Option<&Path>) -> Vec<(EnvConfigFileKind, PathBuf)> {
+    use EnvConfigFileKind::{Config, Credentials};
+    let path = |name, default: &str| {
+        ebb_values::expand_home(env_variable(name).unwrap_or_else(|| default.to_owned()))
+    };
+    match named_file {
+        Some(file) => vec![(Credentials, file.to_owned())],
+        None => vec![
+            (Config, path("AWS_CONFIG_FILE", "~/.aws/config")),
+            (Credentials, path("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")),
+        ],
+    }
+}
+
+/// Returns the files of [`profile_paths`] for the SDK. The SDK refuses a byte order mark, so it
+/// gets the text of a file that has one. It reads other files itself, so that its errors name them.
+pub(super) fn profile_files(named_file: Option<&Path>) -> EnvConfigFiles {
+    let (mut files, mut has_mark) = (EnvConfigFiles::builder(), false);
+    for (kind, path) in profile_paths(named_file) {
+        let size = path.metadata().ok().filter(|file| file.is_file()).map(|file| file.len());
+        let text = size.and_then(|_| ebb_values::read_small_file(&path).ok());
+        if let Some(text) = text.filter(|text| Some(text.len() as u64) != size) {
+            (files, has_mark) = (files.with_contents(kind, text), true);
+        } else if size.is_some() || named_file.is_some() {
+            files = files.with_file(kind, path);
+        }
+    }
+    if has_mark || named_file.is_some() { files.build() } else { EnvConfigFiles::default() }
 }
 
 /// Reads profile files, and selects the profile `name`. The error has the file and the line.

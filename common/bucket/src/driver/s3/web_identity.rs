@@ -51,7 +51,7 @@ impl WebIdentity {
     }
 
     pub(super) async fn credentials(self, connectors: &AwsConnectionSettings) -> provider::Result {
-        let token = tokio::fs::read_to_string(&self.token_file).await.map_err(|e| {
+        let token = crate::driver::read_secret_file(&self.token_file).await.map_err(|e| {
             CredentialsError::provider_error(format!("the token file {}: {e}", self.token_file))
         })?;
         let mut config = aws_sdk_sts::config::Builder::from(&connectors.sdk_config().await);
