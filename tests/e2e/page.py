@@ -152,6 +152,145 @@ def test_each_button_does_its_work():
         )
 
 
+def shows_names(b, *names):
+    wait_for(f"the names {names}", lambda: b.texts("#entries .name") == list(names))
+
+
+def go_to(b, path):
+    b.js(f"location.hash = {json.dumps(urllib.parse.urlencode({'path': path}))}")
+
+
+def test_the_shown_directory_follows_changes():
+    with cluster(nodes=1, meta_shards=2) as c, browser() as b:
+        b.open(link_of(c))
+        b.sees("#files-note", "This directory is empty")
+        put(c, "/f")
+        shows_names(b, "f")
+        # These two are in different metadata shards.
+        c.ebb("mkdir", "/a")
+        shows_names(b, "a", "f")
+        c.ebb("mkdir", "/b")
+        shows_names(b, "a", "b", "f")
+        go_to(b, "/a/sub")
+        b.sees("#files-note", "no such file")
+        m = c.mount()
+        (m / "a/sub").mkdir()
+        (m / "a/sub/new").write_text("data")
+        shows_names(b, "new")
+        (m / "a").rename(m / "moved")
+        b.sees("#files-note", "no such file")
+
+
+def test_a_row_and_its_buttons_mean_one_file():
+    with cluster(nodes=1) as c, browser() as b:
+        put(c, "/f2.bin")
+        c.ebb("flush", "--wait")
+        b.open(link_of(c))
+        shows_file(b, "f2.bin", "cached")
+        # A copy of the button stands for a click that comes before the page's next poll.
+        button = "document.querySelector('#entries button')"
+        b.js(f"document.querySelector('header').append({button}.cloneNode(true))")
+        b.js(f"{button}.focus()")
+        c.ebb("mv", "/f2.bin", "/f2.old")
+        put(c, "/f2.bin", 2 * MIB)
+        c.ebb("flush", "--wait")
+        b.js("document.querySelector('header [data-act]').click()")
+        b.sees("#toast", "/f2.bin is another file now")
+        shows_names(b, "f2.bin", "f2.old")
+        b.sees("#entries tr:first-child", "2.0 MiB")
+        focus = b.js("document.activeElement.ariaLabel")
+        check(not focus.endswith("f2.bin"), "the focus has moved to another file's button")
+        b.click("[aria-label='Evict f2.old']")
+        shows_file(b, "f2.old", "only in the bucket")
+        shows_file(b, "f2.bin", "cached")
+
+
+def test_an_outcome_names_the_skipped_volumes():
+    with cluster(nodes=1) as c, browser() as b:
+        ada, bob = team(c)
+        link = link_of(c)
+        b.open(with_token(link, ada.token))
+        shows_names(b, "users")
+        c.ebb("volume", "create", "/data", "--owner", "bob")
+        bob.ebb("volume", "share", "/data", "ada")
+        shows_names(b, "data", "users")
+        for act, done in (("evict", "Evicted /users/ada "), ("flush", "Flushed /users/ada:")):
+            b.click(f"#directory-actions [data-act={act}]")
+            b.sees("#toast", done)
+            b.sees("#toast", "Skipped /data")
+        b.open(with_token(link, User(c, "ada", "--read-only").token))
+        shows_names(b, "data", "users")
+        b.click("#directory-actions [data-act=evict]")
+        b.sees("#toast .bad", "may write in no volume")
+
+
+def test_an_evicted_kept_folder_shows_its_true_figure():
+    with cluster(s3="any", nodes=1) as c, browser() as b:
+        c.s3.put("models/a", os.urandom(2 * MIB))
+        c.ebb("warm", "--keep", "--wait", "/models")
+        b.open(link_of(c))
+        b.sees("#kept-list", "2.0 MiB of 2.0 MiB")
+        go_to(b, "/models")
+        shows_file(b, "a", "cached")
+        # Otherwise the data would be back at once.
+        c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if r.op == "GET" else None
+        b.click("#directory-actions [data-act=evict]")
+        b.sees("#kept-list", "0 B of 2.0 MiB")
+        c.s3.front.rule = None
+        c.ebb("warm", "--keep", "--wait", "/models")
+        b.sees("#kept-list", "2.0 MiB of 2.0 MiB")
+        b.sees("#kept-list", " ago")
+
+
+def test_next_and_previous_lead_to_the_neighbouring_names():
+    with cluster(s3="any", nodes=1) as c, browser() as b:
+        names = [f"{i:04}" for i in range(3000)]
+        c.s3.front.set_synthetic_objects({f"many/{name}": 1 for name in names})
+        c.s3.put("many/0000")
+        b.open(link_of(c))
+        b.click("#entries a")
+        shows_names(b, *names[:50])
+        for first in (2000, 2003, 30):
+            b.type("#from", names[first])
+            b.click("#seek-go")
+            shows_names(b, *names[first:][:50])
+            b.click("#previous")
+            shows_names(b, *names[max(first - 50, 0) :][:50])
+        b.sees("#previous[aria-disabled=true]")
+        m = c.mount()
+        for name in names[:50]:
+            (m / "many" / name).unlink()
+        c.s3.front.set_synthetic_objects({f"many/{name}": 1 for name in names[50:]})
+        shows_names(b, *names[50:100])
+        b.click("#next")
+        shows_names(b, *names[100:150])
+
+
+def test_characters_that_cannot_be_seen_are_shown():
+    shown = {
+        " a": "␣a",
+        "a  b": "a␣␣b",
+        "a b": "a b",
+        "a b ": "a b␣",
+        "a\u00a0b": "a⟨U+00A0⟩b",
+        "a\u200b": "a⟨U+200B⟩",
+        "a\u202etxt.exe": "a⟨U+202E⟩txt.exe",
+        "a␣": "a⟨U+2423⟩",
+        "שלום": "שלום",
+    }
+    with cluster(nodes=1) as c, browser() as b:
+        c.ebb("mkdir", "/d\u202e")
+        for name in shown:
+            put(c, f"/d\u202e/{name}", 1)
+        b.open(link_of(c))
+        b.click("#entries a")
+        shows_names(b, *shown.values())
+        b.sees("#crumbs", "d⟨U+202E⟩")
+        b.click("[aria-label='Flush a␣␣b']")
+        b.sees("#toast", "Flushed /d⟨U+202E⟩/a␣␣b:")
+        check("d\u202e/a  b" in c.bucket_sizes(), c.bucket_sizes())
+
+
 @slow
 def test_a_user_sees_only_their_volumes_and_html_stays_text():
     with cluster(nodes=1) as c, browser() as b:
@@ -183,18 +322,21 @@ def test_a_user_sees_only_their_volumes_and_html_stays_text():
         check(list(c.bucket_sizes()) == [f"users/ada/{HTML}/{HTML}"], c.bucket_sizes())
         b.click("#entries [data-act=evict]")
         b.sees("#toast", HTML)
-        b.js(f"location.hash = {json.dumps(urllib.parse.urlencode({'path': f'/no/{HTML}'}))}")
+        go_to(b, f"/no/{HTML}")
         b.sees("#files-note", f"{HTML}: no such file")
         check(b.js("document.images.length") == 1, "a name has become an element")
 
         secret = ask(link, "/api/ls?path=/users/bob")[1][0]["id_text"]
         check(ask(hers, f"/api/files?ids={secret}")[1] == [None], "Ada sees a file of Bob")
+        his, missing = (ask(hers, f"/api/version?path=/users/{n}")[:2] for n in ("bob", "none"))
+        check(his == missing, f"Ada sees that Bob's directory exists: {his}")
         reader = with_token(link, User(c, "ada", "--read-only").token)
         for who, method, request, status in [
             (hers, "GET", "status", 403),
             (hers, "POST", "scale?nodes=2", 403),
             (hers, "GET", "ls?path=/users/bob", 422),
             (hers, "GET", "ls?path=/users/ada/../bob", 422),
+            (hers, "GET", "previous?path=/users/bob&after=z", 422),
             (hers, "POST", "flush?path=/users/bob", 422),
             (hers, "POST", "warm?path=/users/bob/secret", 422),
             (reader, "POST", "evict?path=/users/ada", 403),
@@ -243,6 +385,7 @@ def test_requests_without_a_valid_token_or_from_other_sites_are_refused():
         longer = f"ebb1.{claims}.{short.rpartition('.')[2]}"
         forged = f"ebb1.{claims}.{'A' * 20}{keys[20:]}"
         reads = ["top", "status", "usage", "ls?path=/", "files?ids=1"]
+        reads += ["version?path=/", "previous?path=/"]
         acts = ["flush?path=/", "warm?path=/", "evict?path=/", "scale?nodes=3"]
         for method, request in [*(("GET", r) for r in reads), *(("POST", a) for a in acts)]:
             for bad in (url, short, *(with_token(link, t) for t in ("x", longer, forged))):
@@ -466,6 +609,8 @@ def test_a_directory_of_a_million_files_is_shown_page_by_page():
         b.sees("#entries tr:first-child", "0012345")
         check(len(b.texts("#entries tr")) == 50, "one page")
         check(len(c.s3.front.seen("HEAD")) < 10, "a request to S3 for each file")
+        b.click("#previous")
+        b.sees("#entries tr:first-child", "0012295")
 
 
 @slow

@@ -39,6 +39,8 @@ pub(super) async fn handle_api_request(
         all.find(|(name, _)| name == wanted).map(|(_, value)| value.into_owned())
     };
     let path = || argument("path").ok_or_else(|| bad_request("give path=/DIRECTORY"));
+    let shown = argument("id").map(|id| id.parse().map(InodeId)).transpose();
+    let shown = shown.map_err(|_| bad_request("id is the id_text of a file"))?;
     let is_action = matches!(name, "flush" | "warm" | "evict" | "scale");
     let wanted = if is_action { Method::POST } else { Method::GET };
     if *method != wanted {
@@ -76,6 +78,14 @@ pub(super) async fn handle_api_request(
                 .await?;
             return to_json_body(&files.iter().map(FileBrowserEntry::to_json).collect::<Vec<_>>());
         }
+        "previous" => {
+            let after = argument("after").unwrap_or_default();
+            return to_json_body(&watcher.find_previous_page(&path()?, &after).await?);
+        }
+        "version" => {
+            let known = argument("known").unwrap_or_default();
+            return to_json_body(&watcher.fetch_version(&path()?, &known).await?);
+        }
         "files" => {
             let ids = argument("ids").unwrap_or_default();
             let ids = ids.split(',').map(|id| Some((String::new(), InodeId(id.parse().ok()?))));
@@ -92,9 +102,9 @@ pub(super) async fn handle_api_request(
                     .collect::<Vec<_>>(),
             );
         }
-        "flush" => watcher.run_cache_operation(CacheOperation::Flush, &path()?).await?,
-        "warm" => watcher.run_cache_operation(CacheOperation::Warm, &path()?).await?,
-        "evict" => watcher.run_cache_operation(CacheOperation::Evict, &path()?).await?,
+        "flush" => watcher.run_cache_operation(CacheOperation::Flush, &path()?, shown).await?,
+        "warm" => watcher.run_cache_operation(CacheOperation::Warm, &path()?, shown).await?,
+        "evict" => watcher.run_cache_operation(CacheOperation::Evict, &path()?, shown).await?,
         "scale" => {
             let nodes = match argument("nodes").unwrap_or_default().as_str() {
                 "auto" => None,

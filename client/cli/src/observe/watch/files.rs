@@ -7,12 +7,12 @@
 use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
 use crate::files::commands::file_attrs_json;
 use crate::files::flush::{flush_subtrees, send_admin_call_per_subtree};
-use ebb_cli::exit::CliError;
+use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
 use ebb_cli::output::{self, format_count};
 use ebb_client::path::components;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::rights::TokenRights;
-use ebb_metaplane_protocol::user_table::is_path_within;
+use ebb_metaplane_protocol::user_table::{AccessRight, is_path_within};
 use ebb_metaplane_protocol::{AdminCall, Attr, FileKind, FsError, Query};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
@@ -23,14 +23,16 @@ pub(crate) const ENTRIES_PER_PAGE_MAX: usize = 50;
 /// How many files are queried for their state at the same time.
 const CONCURRENT_FILE_QUERIES_MAX: usize = 25;
 /// Timeout of a call that may list the bucket.
-const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a web request waits for a `CacheOperation`: a flush to S3, a prefetch into the cache,
 /// or an eviction from the cache. After this time the request returns, and the operation goes on in
 /// the background.
 const CACHE_OPERATION_WAIT_MAX: Duration = Duration::from_secs(20);
+/// Maximum number of paths that the outcome of a `CacheOperation` names in one list.
+const NAMED_PATHS_MAX: usize = 5;
 
 /// An operation that the web page can run on a directory tree.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CacheOperation {
     Flush,
     Warm,
@@ -89,10 +91,18 @@ impl FileBrowserEntry {
 }
 
 /// Returns the components of `path`, and the path without a leading or trailing slash.
-fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
+pub(super) fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
     let names = components(path.as_bytes()).map_err(|e| CliError::usage(e.to_string()))?;
     let text = String::from_utf8_lossy(&names.join(&b'/')).into_owned();
     Ok((names, text))
+}
+
+fn join_paths(paths: &[&str]) -> String {
+    let named = Vec::from_iter(paths.iter().take(NAMED_PATHS_MAX).map(|path| format!("/{path}")));
+    match paths.len() - named.len() {
+        0 => named.join(", "),
+        more => format!("{} and {more} more", named.join(", ")),
+    }
 }
 
 impl ClusterWatcher {
@@ -102,7 +112,7 @@ impl ClusterWatcher {
     ///
     /// The user may not read such a directory, so the file browser makes up its listing from those
     /// paths.
-    fn token_rights_if_above_volumes(&self, path: &str) -> Option<&TokenRights> {
+    pub(super) fn token_rights_if_above_volumes(&self, path: &str) -> Option<&TokenRights> {
         let is_above_volumes = |rights: &&TokenRights| {
             path.is_empty() || !rights.visible_names_in_dir(path).is_empty()
         };
@@ -111,7 +121,7 @@ impl ClusterWatcher {
             .filter(is_above_volumes)
     }
 
-    async fn resolve_path(&self, path: &str) -> Result<InodeId, CliError> {
+    pub(super) async fn resolve_path(&self, path: &str) -> Result<InodeId, CliError> {
         let (names, text) = split_path(path)?;
         let query = Query::Resolve { path: names };
         match query_meta_leader(&self.meta_client, query, LIST_TIMEOUT).await? {
@@ -186,30 +196,51 @@ impl ClusterWatcher {
         Ok(found)
     }
 
-    /// Resolves `path` to its inode. If `path` is an ancestor of the volumes that the caller's
-    /// token may access, returns the root inodes of the volumes below `path` instead.
-    async fn resolve_subtree_roots(&self, path: &str) -> Result<Vec<InodeId>, CliError> {
-        let (_, text) = split_path(path)?;
-        let Some(rights) = self.token_rights_if_above_volumes(&text) else {
-            return Ok(vec![self.resolve_path(path).await?]);
+    /// Returns the paths that `action` on `path` works on, and those that it skips because the
+    /// token may only read them. A path above the token's volumes stands for the volumes below it.
+    fn allowed_and_skipped_paths<'a>(
+        &'a self,
+        action: CacheOperation,
+        path: &'a str,
+    ) -> (Vec<&'a str>, Vec<&'a str>) {
+        let Some(rights) = self.token_rights_if_above_volumes(path) else {
+            return (vec![path], Vec::new());
         };
-        let mut found = Vec::new();
-        for volume in rights.volumes.iter().filter(|volume| is_path_within(&volume.path, &text)) {
-            found.push(self.resolve_path(&volume.path).await?);
+        let (mut allowed, mut skipped) = (Vec::new(), Vec::new());
+        for volume in rights.volumes.iter().filter(|volume| is_path_within(&volume.path, path)) {
+            match action == CacheOperation::Warm || volume.right == AccessRight::Write {
+                true => allowed.push(volume.path.as_str()),
+                false => skipped.push(volume.path.as_str()),
+            }
         }
-        Ok(found)
+        (allowed, skipped)
     }
 
     /// Does the same as `ebb flush --wait`, `ebb warm` or `ebb evict`. Returns a sentence about the
     /// outcome. After `CACHE_OPERATION_WAIT_MAX` it returns anyway, and the operation goes on in
     /// the background.
+    ///
+    /// `shown` is the file that the user has seen at `path`. Fails if another file is there now.
     pub(crate) async fn run_cache_operation(
         &self,
         action: CacheOperation,
         path: &str,
+        shown: Option<InodeId>,
     ) -> Result<String, CliError> {
-        let (subtrees, meta) = (self.resolve_subtree_roots(path).await?, self.meta_client.clone());
-        let path = format!("/{}", split_path(path)?.1);
+        let (_, text) = split_path(path)?;
+        let (allowed, skipped) = self.allowed_and_skipped_paths(action, &text);
+        if allowed.is_empty() {
+            let why = format!("the token may write in no volume below /{text}");
+            return Err(CliError::with_code(why, EXIT_CODE_DENIED));
+        }
+        let mut subtrees = Vec::new();
+        for path in &allowed {
+            subtrees.push(self.resolve_path(path).await?);
+        }
+        if shown.is_some_and(|shown| subtrees != [shown]) {
+            return Err(CliError::new(format!("/{text} is another file now, so nothing was done")));
+        }
+        let (path, meta) = (join_paths(&allowed), self.meta_client.clone());
         let in_background = format!("{action:?} of {path} goes on in the background.");
         // Run the operation as a separate task, so that it continues with the remaining subtrees
         // after this request has timed out.
@@ -250,9 +281,15 @@ impl ClusterWatcher {
                 }
             }
         });
-        match tokio::time::timeout(CACHE_OPERATION_WAIT_MAX, work).await {
-            Ok(done) => done.map_err(|e| CliError::new(e.to_string()))?,
-            Err(_) => Ok(in_background),
-        }
+        let outcome = match tokio::time::timeout(CACHE_OPERATION_WAIT_MAX, work).await {
+            Ok(done) => done.map_err(|e| CliError::new(e.to_string()))??,
+            Err(_) => in_background,
+        };
+        Ok(match skipped.is_empty() {
+            true => outcome,
+            false => {
+                format!("{outcome} Skipped {}: the token may only read.", join_paths(&skipped))
+            }
+        })
     }
 }

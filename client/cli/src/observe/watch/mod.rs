@@ -10,12 +10,14 @@
 //!    data a failed disk would lose, and `fallbacks.rs` which nodes use slower I/O.
 //!
 //! `files.rs` has the page's file browser, which can also flush, warm and evict files.
+//! `directory.rs` keeps its listing current.
 //!
 //! Each call goes to the leader with the caller's own credential, so the leader checks the caller's
 //! permissions (R116). No call needs a session. [`ClusterWatcher::fetch_overview`] and
 //! [`ClusterWatcher::fetch_file_states`] start no data node and send nothing to S3, so they may be
 //! polled without limit.
 
+mod directory;
 mod disk_loss;
 mod fallbacks;
 mod files;

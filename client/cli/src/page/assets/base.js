@@ -52,6 +52,7 @@ export const svg = (tag, attributes = {}, ...children) =>
   fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
 // Gives an element these children. It changes only what differs, so focus and selection stay.
+// A child with another `data-key` is replaced, so that no click or key reaches the wrong file.
 export function show(parent, ...children) {
   const wanted = children
     .flat(Infinity)
@@ -61,7 +62,8 @@ export function show(parent, ...children) {
     const old = parent.childNodes[at];
     if (!old) return parent.append(next);
     if (old.isEqualNode(next)) return;
-    if (old.nodeName !== next.nodeName || next instanceof Text) return old.replaceWith(next);
+    const isSame = old.nodeName === next.nodeName && old.dataset?.key === next.dataset?.key;
+    if (!isSame || next instanceof Text) return old.replaceWith(next);
     for (const { name } of [...old.attributes]) {
       if (!next.hasAttribute(name)) old.removeAttribute(name);
     }
@@ -103,8 +105,20 @@ export async function busy(button, work) {
   button.ariaBusy = null;
 }
 
-// A text that begins with a path or a key stays as it is.
-export const sentence = (text) => text.replace(/^[a-z](?=[a-z]*( |$))/, (c) => c.toUpperCase());
+// Characters that can't be seen or told from a space, or that reorder the text. Also the marks
+// that stand for them, so that two names never get the same text.
+const UNSEEN = /(?! )[\p{Cc}\p{Cf}\p{Z}\p{Default_Ignorable_Code_Point}\u2800␣⟨]/gu;
+const codeOf = (c) => `⟨U+${c.codePointAt(0).toString(16).toUpperCase().padStart(4, "0")}⟩`;
+
+// Shows such characters as their codes, and spaces that a browser would drop as "␣".
+export const reveal = (text) =>
+  text.replace(UNSEEN, codeOf).replace(/^ +| +$| {2,}/g, (spaces) => "␣".repeat(spaces.length));
+// The element for a name or a path that a user has chosen.
+export const named = (text) => h("bdi", {}, reveal(text));
+
+// A message, which may have names in it. One that begins with a path or a key gets no capital.
+export const sentence = (text) =>
+  reveal(text).replace(/^[a-z](?=[a-z]*( |$))/, (c) => c.toUpperCase());
 export const number = (n) => n.toLocaleString("en-US");
 export const count = (n, noun) => `${number(n)} ${noun}${n === 1 ? "" : "s"}`;
 export const percent = (part, all) => `${Math.min(100, (100 * part) / (all || 1)).toFixed(2)}%`;

@@ -1,7 +1,8 @@
 // The file browser. It has one page of a directory at a time, however large that is.
-// A directory is listed only when the user navigates, because a listing may send requests to S3.
+// A listing may send requests to S3. So a directory is listed only when the user navigates, or when
+// its version says that it has changed.
 
-import { $, age, api, bytes, h, percent, sentence, show, svg } from "./base.js";
+import { $, age, api, bytes, h, named, percent, reveal, sentence, show, svg } from "./base.js";
 
 // As in observe/watch/files.rs.
 const PAGE_FILES = 50;
@@ -14,12 +15,15 @@ const ICONS = {
 let path = "/",
   rows = [],
   isFull = false;
-// For each page up to the shown one, the name after which that page begins.
-let afters = [""];
+// The name after which the shown page begins.
+let after = "";
+// The directory's version from before its listing (observe/watch/directory.rs).
+let version = null;
 // The number of the last listing. The reply to an earlier one is dropped.
 let listing = 0,
   hasFailed = false,
-  isRefreshing = false;
+  isRefreshing = false,
+  areStatesDue = false;
 
 export const linkTo = (to) => `#${new URLSearchParams({ path: to })}`;
 const below = (name) => `${path === "/" ? "" : path}/${name}`;
@@ -31,14 +35,14 @@ function crumbs() {
     h("a", { href: linkTo("/") }, "All files"),
     names.map((name, at) => [
       h("span", { "aria-hidden": "true" }, "/"),
-      h("a", { href: linkTo(names.slice(0, at + 1).join("")) }, h("bdi", {}, name.slice(1))),
+      h("a", { href: linkTo(names.slice(0, at + 1).join("")) }, named(name.slice(1))),
     ]),
   ];
 }
 
 function row(file) {
   const isDirectory = file.kind === "directory",
-    name = h("bdi", {}, file.name);
+    name = named(file.name);
   const icon = svg(
     "svg",
     { viewBox: "0 0 16 16", "aria-hidden": "true" },
@@ -52,14 +56,15 @@ function row(file) {
         class: "plain",
         "data-act": act,
         "data-path": below(file.name),
-        "aria-label": `${sentence(act)} ${file.name}`,
+        "data-id": file.id_text,
+        "aria-label": `${sentence(act)} ${reveal(file.name)}`,
       },
       sentence(act),
     );
   const filled = `--filled:${percent(file.cached_bytes ?? 0, file.size)}`;
   return h(
     "tr",
-    { class: isDirectory ? "directory" : "file" },
+    { class: isDirectory ? "directory" : "file", "data-key": `${file.id_text}/${file.name}` },
     h(
       "td",
       { class: "name" },
@@ -86,35 +91,42 @@ function draw() {
   show($("crumbs"), crumbs());
   show($("entries"), rows.map(row));
   for (const button of $("directory-actions").children) button.dataset.path = path;
-  $("previous").ariaDisabled = String(afters.length < 2);
+  $("previous").ariaDisabled = String(!after);
   $("next").ariaDisabled = String(!isFull);
 }
 
-async function list() {
-  const own = ++listing;
-  $("files").ariaBusy = "true";
+// Lists the shown page, or the one before it. A quiet listing doesn't dim the table.
+async function list({ isBack = false, isQuiet = false } = {}) {
+  const own = ++listing,
+    query = { path, after };
+  if (!isQuiet) $("files").ariaBusy = "true";
   let found = [],
-    note;
+    listed = null,
+    failure;
   try {
-    found = await api("ls", { path, after: afters.at(-1) });
-    note = !found.length && (afters.at(-1) ? "No further names." : "This directory is empty.");
-    hasFailed = false;
+    listed = await api("version", { path });
+    if (isBack) query.after = await api("previous", query);
+    found = await api("ls", query);
   } catch (error) {
-    note = sentence(error.message);
-    hasFailed = [0, 503].includes(error.status);
+    failure = error;
   }
   if (own !== listing) return;
-  const hadFocus = $("files").contains(document.activeElement);
+  [after, version, hasFailed] = [query.after, listed, [0, 429, 503].includes(failure?.status)];
   [rows, isFull, $("files").ariaBusy] = [found, found.length === PAGE_FILES, null];
-  show($("files-note"), note);
+  const empty = after ? "No further names." : "This directory is empty.";
+  show($("files-note"), failure ? sentence(failure.message) : !rows.length && empty);
+  const hadFocus = $("files").contains(document.activeElement),
+    key = document.activeElement.closest("tr")?.dataset.key;
   draw();
-  if (hadFocus && document.activeElement === document.body) $("crumbs").focus();
+  if (!hadFocus || document.activeElement !== document.body) return;
+  const moved = [...$("entries").children].find((tr) => tr.dataset.key === key);
+  (moved?.querySelector("a, button") ?? $("crumbs")).focus({ preventScroll: isQuiet });
 }
 
 // Shows the directory that the address names.
 export function open() {
   const names = (new URLSearchParams(location.hash.slice(1)).get("path") ?? "").split("/");
-  [path, afters, rows, isFull] = [`/${names.filter(Boolean).join("/")}`, [""], [], false];
+  [path, after, rows, isFull] = [`/${names.filter(Boolean).join("/")}`, "", [], false];
   const hadFocus = $("entries").contains(document.activeElement);
   $("from").value = "";
   show($("files-note"), "Listing…");
@@ -125,29 +137,38 @@ export function open() {
 
 // Forgets the shown directory.
 export function close() {
-  [path, rows, hasFailed] = ["/", [], false];
+  [path, rows, version, hasFailed] = ["/", [], null, false];
   listing++;
   show($("files-note"));
   draw();
 }
 
-// Asks where the data of the shown files is now.
-export async function refresh() {
-  if (hasFailed) return list();
-  const own = listing,
-    files = rows.filter((file) => file.kind !== "directory");
-  if (!files.length || isRefreshing) return;
-  isRefreshing = true;
+// Asks where the data of the shown files is now. Returns whether they need a new listing instead.
+async function renew(own) {
+  if (hasFailed || version === null) return hasFailed;
+  const now = await api("version", { path, known: version }, { seconds: 10 });
+  if (own !== listing || now.split(",").at(-1) !== version.split(",").at(-1)) return true;
+  version = now;
+  const files = rows.filter((file) => file.kind !== "directory");
+  if (!areStatesDue || !files.length) return false;
+  areStatesDue = false;
   const ids = files.map((file) => file.id_text).join();
-  const fresh = await api("files", { ids }, { seconds: 10 }).catch(() => null);
-  isRefreshing = false;
-  if (!fresh || own !== listing) return;
-  const renewed = (file) => {
-    const at = files.indexOf(file);
-    return at < 0 ? file : fresh[at] && { ...fresh[at], name: file.name };
-  };
-  rows = rows.map(renewed).filter(Boolean);
+  const fresh = await api("files", { ids }, { seconds: 10 });
+  if (own !== listing || fresh.includes(null)) return true;
+  rows = rows.map((file) => ({ ...file, ...fresh[files.indexOf(file)], name: file.name }));
   draw();
+  return false;
+}
+
+// Brings the shown names up to date, and their states if `withStates` is set.
+export async function refresh(withStates) {
+  areStatesDue ||= withStates;
+  if (isRefreshing || $("files").ariaBusy) return;
+  isRefreshing = true;
+  const own = listing,
+    isOutdated = await renew(own).catch(() => false);
+  if (isOutdated && own === listing) await list({ isQuiet: true });
+  isRefreshing = false;
 }
 
 // The last name that sorts before all names which begin like this.
@@ -158,14 +179,14 @@ function before(text) {
 }
 
 function turnTo(next) {
-  afters = next;
+  after = next;
   list();
 }
 
-$("reload").onclick = list;
-$("previous").onclick = () => afters.length > 1 && turnTo(afters.slice(0, -1));
-$("next").onclick = () => isFull && rows.length && turnTo([...afters, rows.at(-1).name]);
+$("reload").onclick = () => list();
+$("previous").onclick = () => after && list({ isBack: true });
+$("next").onclick = () => isFull && turnTo(rows.at(-1).name);
 $("seek").onsubmit = (event) => {
   event.preventDefault();
-  turnTo($("from").value ? ["", before($("from").value)] : [""]);
+  turnTo($("from").value && before($("from").value));
 };

@@ -10,9 +10,11 @@ import {
   count,
   h,
   hasToken,
+  named,
   number,
   percent,
   prose,
+  reveal,
   sentence,
   setToken,
   show,
@@ -69,16 +71,16 @@ function showSafety({ safety: s, traffic }) {
       s.s3_failing ? "bad" : "",
     ),
   );
-  const item = (kind, text) => h("li", { class: kind }, prose(sentence(text)));
+  const item = (kind, text) => h("li", { class: kind }, prose(text));
   // While S3 fails, a warning already quotes the newest error, so that error is left out here.
   const errors = s.s3_errors.filter((e) => !s.warnings.some((text) => text.includes(e.error)));
   show(
     $("warnings"),
-    s.warnings.map((text) => item("warning", text)),
+    s.warnings.map((text) => item("warning", sentence(text))),
     errors.map((e) =>
-      item("note", `Bucket error of ${e.server}, ${age(e.age_ms)} ago: ${e.error}`),
+      item("note", `Bucket error of ${e.server}, ${age(e.age_ms)} ago: ${reveal(e.error)}`),
     ),
-    s.notes.map((text) => item("note", text)),
+    s.notes.map((text) => item("note", sentence(text))),
   );
 }
 
@@ -198,7 +200,7 @@ function showBuckets(buckets) {
       h(
         "span",
         {},
-        h("a", { href: files.linkTo(`/${directory}`) }, h("bdi", {}, `/${directory}`)),
+        h("a", { href: files.linkTo(`/${directory}`) }, named(`/${directory}`)),
         h("span", { class: `tag ${["failing", "closed"].includes(state) ? "bad" : ""}` }, state),
       ),
       read_only
@@ -206,7 +208,7 @@ function showBuckets(buckets) {
         : dirty_inodes
           ? `${count(dirty_inodes, "change")} of ${bytes(dirty_bytes)} to flush`
           : "all flushed",
-      h("p", { class: "small quiet mono" }, h("bdi", {}, url)),
+      h("p", { class: "small quiet mono" }, named(url)),
     );
   $("buckets").hidden = !buckets.length;
   show($("bucket-list"), buckets.map(row));
@@ -214,10 +216,11 @@ function showBuckets(buckets) {
 
 // The warnings say why a path isn't complete.
 function showKept(kept) {
+  const when = (run) => (run.done ? `${age(run.age_ms)} ago` : "so far");
   const row = (run) =>
     line(
-      h("a", { href: files.linkTo(`/${run.path}`) }, h("bdi", {}, `/${run.path}`)),
-      `${bytes(run.fetched_bytes)} of ${bytes(run.bytes)}${run.done ? "" : " so far"}`,
+      h("a", { href: files.linkTo(`/${run.path}`) }, named(`/${run.path}`)),
+      `${bytes(run.fetched_bytes)} of ${bytes(run.bytes)} ${when(run)}`,
     );
   $("kept").hidden = !kept.length;
   show($("kept-list"), kept.map(row));
@@ -236,7 +239,7 @@ function showJobs({ jobs }) {
     $("job-list"),
     jobs.rows.map((job) =>
       line(
-        h("a", { href: files.linkTo(job.path) }, job.name),
+        h("a", { href: files.linkTo(job.path) }, named(job.name)),
         `${bytes(job.peak_bytes)} at most`,
         h("p", { class: "small quiet" }, sentence(job.state_text)),
       ),
@@ -253,7 +256,7 @@ function volume({ path, bytes: used, quota }) {
     h(
       "div",
       { class: "line small" },
-      h("a", { href: files.linkTo(path) }, h("bdi", {}, path)),
+      h("a", { href: files.linkTo(path) }, named(path)),
       h(
         "span",
         { class: "number quiet" },
@@ -309,7 +312,7 @@ async function showBill() {
       h(
         "td",
         { class: "name" },
-        h("bdi", {}, path),
+        named(path),
         h("span", { class: "quiet" }, ` ${user ?? ""}`),
       ),
       cell(used.stored),
@@ -353,7 +356,7 @@ function showAll(top) {
       "user",
       `Signed in as ${user}`,
       "Your volumes",
-      "A dirty file is on the cluster's disks, and on its way to the bucket. A flush sends it now.",
+      "The bucket lacks the changes of a dirty file. A flush sends them now.",
     );
     show(
       $("stats"),
@@ -411,9 +414,9 @@ function signOut(why) {
 
 function refreshFiles(cluster) {
   const stats = JSON.stringify([cluster?.nodes, cluster?.safety.dirty_inodes]);
-  if (stats === filesSeen.stats && Date.now() - filesSeen.at < FILES_AGE_MS) return;
-  filesSeen = { stats, at: Date.now() };
-  files.refresh();
+  const isDue = stats !== filesSeen.stats || Date.now() - filesSeen.at >= FILES_AGE_MS;
+  if (isDue) filesSeen = { stats, at: Date.now() };
+  files.refresh(isDue);
 }
 
 async function poll() {
@@ -481,7 +484,9 @@ function step(by) {
 
 document.addEventListener("click", ({ target }) => {
   const button = target.closest("[data-act]");
-  if (button) act(button, button.dataset.act, { path: button.dataset.path });
+  if (!button) return;
+  const { act: name, ...query } = button.dataset;
+  act(button, name, query);
 });
 $("fewer").onclick = () => step(-1);
 $("more").onclick = () => step(1);
