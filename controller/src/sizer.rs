@@ -567,7 +567,8 @@ mod tests {
         let mut toy = Toy::recent_jobs_with_start_ms(limits);
         let mut nodes_for = |total_bytes, is_listed| {
             let progress = WarmProgress { total_bytes, is_listed, ..WarmProgress::default() };
-            toy.status.kept = vec![KeptStatus { path: "a".into(), requested_at: 1, progress }];
+            toy.status.kept =
+                vec![KeptStatus { path: "a".into(), requested_at: 1, progress, age_ms: 0 }];
             toy.run(1_000, 0.0)
         };
         assert_eq!(nodes_for(NODE, true), 3, "two would be full to their last kept block");

@@ -75,7 +75,7 @@ def check_files_are_objects(kind):
     with cloud_cluster(kind, start=False, nodes=1) as (c, store):
         store.put("theirs/page", b"<p>", content_type="text/html")
         c.up()
-        lacks = [w for w in c.status()["warnings"] if "lacks" in w]
+        lacks = c.status()["notes"]
         check(not lacks, f"the probe misses something: {lacks}")
         m = c.mount()
         check((m / "theirs/page").read_bytes() == b"<p>", "another program's object is a file")

@@ -21,6 +21,7 @@ from compare_ways import READERS, Commands, Fsspec, Mount, Package, S5cmd, Way
 from compare_workloads import make_large
 
 RANKS, DLIO_READERS = 4, 4
+TOUCHED_BYTES = 2 << 30
 FIRST_FILE, PAGE_KEYS = "0000000", 1000
 # A side is quiet if it sends nothing to S3 for so long, and its servers use little processor time.
 QUIET_SECONDS, QUIET_PROCESSOR_SECONDS, WAIT_SECONDS_MAX = 0.2, 0.02, 3
@@ -38,9 +39,16 @@ def wait_until_quiet(turn: Turn) -> None:
             return
 
 
+def touch_memory() -> None:
+    """A virtual machine may give its free memory back to its host. The first use of such memory
+    can take longer than all else in a row, whichever the side."""
+    _ = b"x" * TOUCHED_BYTES
+
+
 def time_read(turn: Turn, row: str, way: Way, read: Callable, expected: int) -> None:
     """`read` returns the bytes or the names that it has seen, or leaves a copy."""
     wait_until_quiet(turn)
+    touch_memory()
     with turn.timing(row):
         found = read()
     found = way.remove_copy() if found is None else found
@@ -50,6 +58,7 @@ def time_read(turn: Turn, row: str, way: Way, read: Callable, expected: int) -> 
 def time_change(turn: Turn, title: str, change: Callable) -> None:
     """A side that is no mount, and not ours, changes only S3. So it has no first row."""
     wait_until_quiet(turn)
+    touch_memory()
     first, second = title, f"{title}, from then until S3 has it"
     if turn.side.role != "ours" and "mount" not in turn.side.ways:
         steps = {second: change}

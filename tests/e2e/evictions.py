@@ -327,15 +327,15 @@ def test_copies_and_warming_work_on_more_files_than_the_limit():
 
         c.s3.front.rule = hold
         with ThreadPoolExecutor() as pool:
-            warming = pool.submit(c.ebb, "warm", "/set", "--wait")
+            warming = pool.submit(c.ebb, "warm", "/set", "--wait", ok=False)
             try:
                 wait_for(
                     "queued files to be evicted", lambda: evicted(c) >= before + 100, pause=0.2
                 )
             finally:
                 may_answer.set()
-            said = warming.result().stdout
-        check(said.startswith("180 files"), said)
+            said = warming.result().stderr
+        check(said.startswith("ebb: 180 files") and "raise `inodes_max`" in said, said)
         unfetched = sorted(sizes.keys() - {r.key for r in c.s3.front.seen("GET")})
         check(not unfetched, f"{said.strip()}, but S3 got no GET for {unfetched}")
 

@@ -92,4 +92,4 @@ def test_plain_path_against_moto():
         shutil.rmtree(c.dir)
         c.up(bucket="s3://ebb/some/prefix", s3_endpoint=url)
         same(want, digest(c.mount() / "tree"), "after everything but the bucket was wiped")
-        return "; ".join(c.status()["warnings"]) or "all conditions are there"
+        return "; ".join(c.status()["notes"]) or "all conditions are there"

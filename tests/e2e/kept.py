@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 
 import python
@@ -30,7 +31,7 @@ def test_a_kept_path_is_shown_and_returns_after_down_and_up():
         said = c.ebb("warm", "--keep", "--wait", "/models/").stdout
         check(said == "1 file, 2.0 MiB fetched\n", said)
         said = c.ebb("status").stdout
-        check("/models: 2.0 MiB of 2.0 MiB cached\n" in said, said)
+        check(re.search(r"/models: 2.0 MiB of 2.0 MiB cached \d.* ago\n", said), said)
         ada, _ = team(c)
         said = ada.ebb("warm", "--keep", "/users/ada", ok=False)
         check(said.returncode != 0 and "the cluster's key" in said.stderr, said.stderr)

@@ -46,7 +46,7 @@ def test_a_server_that_refuses_quoted_etags_gets_conditions_without_quotes():
         c.s3.front.rule = refuse_quotes
         c.s3.put("file", b"theirs")
         c.up()
-        lacks = [w for w in c.status()["warnings"] if re.search("(put|get|complete)_if_match", w)]
+        lacks = [w for w in c.status()["notes"] if re.search("(put|get|complete)_if_match", w)]
         check(not lacks, lacks)
         m = c.mount()
         check((m / "file").read_bytes() == b"theirs", "a node's read differs")

@@ -221,7 +221,7 @@ def test_a_policy_that_demands_conditions_is_met():
             c.s3.front.rule = policy
             c.up()
             check(not c.warnings(), c.warnings())
-            check("lacks" not in str(c.status()["warnings"]), c.status()["warnings"])
+            check(not c.status()["notes"], c.status()["notes"])
             m, large = c.mount(), os.urandom(LARGE)
             for name, data in {"large": large, "gone": b"1", "gone too": b"2"}.items():
                 (m / name).write_bytes(data)

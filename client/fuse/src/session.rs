@@ -12,6 +12,7 @@ use crate::mount::{MountConfig, REQUEST_THREADS_MAX};
 use crate::notes::{MountJournalRecord, MountJournalWriter};
 use crate::readers::DeviceReaders;
 use crate::shim::MountState;
+use crate::stats::STATS_XATTR;
 use ebb_client::{FileSystem, InodeId, Syscall, TakeoverNote};
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
@@ -21,7 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{SetOnce, mpsc};
+use tokio::sync::{SetOnce, mpsc, watch};
 
 /// The mount saves the ids of its unanswered FUSE requests in its journal each time the request ids
 /// have grown by this much. After a crash, the mount's next server process uses the saved ids to
@@ -43,6 +44,8 @@ pub(crate) struct PreviousServerState {
     /// Only then can this process tell whether a request that the kernel resends has already been
     /// carried out.
     pub(crate) is_client_session_in_journal: bool,
+    /// Whether the takeover of that session waits for a new token.
+    pub(crate) is_token_refused: watch::Sender<bool>,
 }
 
 /// A mount's FUSE connection to the kernel, with the threads that read the kernel's requests.
@@ -61,6 +64,7 @@ struct RequestDispatcher {
     mount_state: SetOnce<Arc<MountState>>,
     mount_journal: MountJournalWriter,
     is_client_session_in_journal: bool,
+    is_token_refused: watch::Sender<bool>,
     /// Whether this process is the mount's first server, or has the previous one's journal.
     knows_all_opens: AtomicBool,
     can_kernel_resend_requests: AtomicBool,
@@ -79,8 +83,12 @@ impl FuseSession {
         config: &MountConfig,
         state: PreviousServerState,
     ) -> io::Result<Self> {
-        let PreviousServerState { mount_journal, mut takeover_notes, is_client_session_in_journal } =
-            state;
+        let PreviousServerState {
+            mount_journal,
+            mut takeover_notes,
+            is_client_session_in_journal,
+            is_token_refused,
+        } = state;
         let device = Device::new(device);
         let can_resend = std::env::var_os(NO_KERNEL_RESEND_ENV_VAR).is_none()
             && device.try_resend_unanswered_requests();
@@ -98,6 +106,7 @@ impl FuseSession {
             mount_state: SetOnce::new(),
             mount_journal,
             is_client_session_in_journal,
+            is_token_refused,
             knows_all_opens: is_client_session_in_journal.into(),
             can_kernel_resend_requests: can_resend.into(),
             last_journaled_request_id: 0.into(),
@@ -349,14 +358,21 @@ impl RequestDispatcher {
             || matches!(request.operation, Operation::Flush(..) | Operation::Release(_));
         let (call, timeout) =
             (Arc::clone(&reply.syscall), ebb_client::ClientConfig::default().call_timeout);
+        let is_for_stats = matches!(request.operation, Operation::Getxattr { name, .. } if name == STATS_XATTR.as_bytes());
+        let refusal = async { self.is_token_refused.subscribe().wait_for(|is| *is).await.is_ok() };
         tokio::select! {
             biased;
             _ = self.mount_state.wait() => {}
+            true = refusal, if is_for_stats => return reply.send_errno(libc::EKEYREJECTED),
             () = call.interrupted(), if !must_run => return reply.send_errno(libc::EINTR),
             () = tokio::time::sleep(timeout) => {
-                tracing::error!("a call has failed: the cluster has not answered this mount's new process yet");
+                let (errno, why) = match *self.is_token_refused.borrow() {
+                    true => (libc::EACCES, "refuses the token of this mount's new process"),
+                    false => (libc::EIO, "has not answered this mount's new process yet"),
+                };
+                tracing::error!("a call has failed: the cluster {why}");
                 call.try_interrupt();
-                reply.try_send(Err(libc::EIO));
+                reply.try_send(Err(errno));
                 if !must_run {
                     return;
                 }

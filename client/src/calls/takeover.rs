@@ -63,6 +63,8 @@ pub struct SessionTakeoverInput {
     /// Until this time the kernel may still use attributes and names that it got from the previous
     /// server process.
     pub kernel_cache_expires_at: Instant,
+    /// The takeover sets this while it waits for a new token, because the cluster refuses the last.
+    pub is_token_refused: tokio::sync::watch::Sender<bool>,
 }
 
 /// The records in the mount's journal that belong to one open inode: its open files, its state, and
@@ -200,6 +202,7 @@ impl FileSystem {
             inherited_journal,
             resent_syscalls: repeated,
             kernel_cache_expires_at: cached_until,
+            is_token_refused,
         } = takeover;
         let journal = Arc::clone(&inherited_journal.journal);
         let journal_records = JournalRecordsByKind::from_journal(inherited_journal);
@@ -231,11 +234,15 @@ impl FileSystem {
                 let leader = fetch_session_state_from_leader(&cluster, &journal_records).await?;
                 Ok((cluster, leader))
             };
-            match asked.await {
+            let asked = asked.await;
+            let is_refused = matches!(
+                asked,
+                Err(ClientError::WrongKey(_) | ClientError::Fs(FsError::Denied(_)))
+            );
+            is_token_refused.send_replace(is_refused);
+            match asked {
                 Ok(asked) => break asked,
-                Err(e @ (ClientError::WrongKey(_) | ClientError::Fs(FsError::Denied(_))))
-                    if !may_be_renewed =>
-                {
+                Err(e) if is_refused && !may_be_renewed => {
                     journal.set_read_only();
                     return Err(e);
                 }

@@ -5,6 +5,7 @@ use crate::job::RESERVED_DIR_NAME;
 use crate::user_table::{UserTable, is_path_within};
 use crate::warm::WarmProgress;
 use crate::{FsError, FsResult};
+use ebb_dataplane_protocol::codec::Since;
 use ebb_dataplane_protocol::token::is_volume_path;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -42,6 +43,9 @@ pub struct KeptStatus {
     /// have no node.
     #[serde(flatten)]
     pub progress: WarmProgress,
+    /// How long ago that run has begun, in ms. Files that have changed since are not counted.
+    #[rkyv(with = Since<3>)]
+    pub age_ms: u64,
 }
 
 impl UserTable {

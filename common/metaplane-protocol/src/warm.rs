@@ -1,6 +1,10 @@
 //! The progress of `ebb warm`, which preloads a subtree from S3 into the data nodes' caches.
 
+use ebb_dataplane_protocol::codec::Since;
 use rkyv::{Archive, Deserialize, Serialize};
+
+/// Maximum number of skipped links that a run names.
+const NAMED_LINKS_MAX: usize = 5;
 
 /// How far one run of `ebb warm` has come.
 #[derive(
@@ -26,9 +30,22 @@ pub struct WarmProgress {
     /// The first error, with the path of its file if it has one.
     #[serde(rename = "error")]
     pub first_error: Option<String>,
+    /// Number of symbolic links that were not followed.
+    #[rkyv(with = Since<3>)]
+    pub skipped_link_count: u64,
+    /// The first few of these links, each with its path and the reason.
+    #[rkyv(with = Since<3>)]
+    pub skipped_links: Vec<String>,
 }
 
 impl WarmProgress {
+    /// Records a symbolic link that is not followed. `text` has its path and the reason.
+    pub fn add_skipped_link(&mut self, text: String) {
+        self.skipped_link_count += 1;
+        self.skipped_links.push(text);
+        self.skipped_links.truncate(NAMED_LINKS_MAX);
+    }
+
     /// Returns the progress of two runs together.
     #[must_use]
     pub fn merged_with(self, other: Self) -> Self {
@@ -40,6 +57,13 @@ impl WarmProgress {
             is_listed: self.is_listed && other.is_listed,
             is_done: self.is_done && other.is_done,
             first_error: self.first_error.or(other.first_error),
+            skipped_link_count: self.skipped_link_count + other.skipped_link_count,
+            skipped_links: self
+                .skipped_links
+                .into_iter()
+                .chain(other.skipped_links)
+                .take(NAMED_LINKS_MAX)
+                .collect(),
         }
     }
 }

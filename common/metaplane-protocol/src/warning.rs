@@ -73,6 +73,11 @@ impl serde::Serialize for Warning {
 }
 
 impl Warning {
+    /// Whether this is only a *note*: a lasting fact about the S3 server, which nobody can mend.
+    pub fn is_note(&self) -> bool {
+        self.kind == WarningKind::StoreLacksFeature
+    }
+
     /// A warning that no program tells from others.
     pub fn other(text: impl Into<String>) -> Self {
         Self { kind: WarningKind::Other, text: text.into() }

@@ -55,13 +55,7 @@ impl NamespaceStateMachine {
                 r.is_open_for_writing(*inode).map(QueryReply::IsOpenForWriting)
             }
             Query::Xattrs(inode) => Ok(QueryReply::Xattrs(r.xattrs_of_inode(*inode)?)),
-            Query::ReadLink(inode) => {
-                let n = r.inode(*inode)?;
-                match n.kind {
-                    FileKind::Symlink => Ok(QueryReply::Link(n.kind_specific_data.clone())),
-                    _ => Err(FsError::Invalid("not a symbolic link".into())),
-                }
-            }
+            Query::ReadLink(inode) => r.symlink_target(*inode).map(QueryReply::Link),
             Query::Parent(inode) => {
                 let parent = r.dir_inode(*inode)?.parent;
                 Ok(QueryReply::Attr(r.inode(parent)?.attr()))
@@ -83,6 +77,17 @@ impl NamespaceStateMachine {
                     upload_progress_count: 0,
                 }))
             }
+        }
+    }
+}
+
+impl StateReader<'_> {
+    /// Returns the target of a symbolic link. Fails for any other inode.
+    pub fn symlink_target(&self, link: InodeId) -> FsResult<Vec<u8>> {
+        let link = self.inode(link)?;
+        match link.kind {
+            FileKind::Symlink => Ok(link.kind_specific_data.clone()),
+            _ => Err(FsError::Invalid("not a symbolic link".into())),
         }
     }
 }

@@ -5,12 +5,13 @@
 //! (`dataplane/src/core/keep.rs`).
 //!
 //! **R287 Kept data is evicted last, and comes back by itself.** Only the cluster's key keeps a
-//! path. A run begins after a request, an election, each change of a placement group, and each
-//! hour; sooner after a failure. It starts no node, and unless it was requested, it waits for a
-//! node that restarts. A core marks a stripe before it fetches it, and refuses both if marks would
-//! take more than half of the core. Sizing counts the kept bytes, and removes no node while a run
-//! counts them. *Prevents*: A scan evicts a model. Too much kept data evicts itself, and is fetched
-//! again each hour. A rolling restart fetches all of it. A new leader lets the cluster go to zero.
+//! path. A run begins after a request, an election, an eviction, a node's restart, each change of a
+//! placement group, and each hour; sooner after a failure. It starts no node, and unless it was
+//! requested, it waits for a node that restarts. A core marks a stripe before it fetches it, and
+//! refuses both if marks would take more than half of the core. Sizing counts the kept bytes, and
+//! removes no node while a run counts them. *Prevents*: A scan evicts a model. Too much kept data
+//! evicts itself, and is fetched again each hour. A rolling restart fetches all of it. A new leader
+//! lets the cluster go to zero.
 //! *Checked by*: `tests/scripted/tests/it/operations/kept.rs`.
 
 use super::warm::Warmer;
@@ -26,6 +27,7 @@ use ebb_metaplane_protocol::warm::WarmProgress;
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_rpc::awake::Instant;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
@@ -51,8 +53,12 @@ const KEPT_WARNINGS_MAX: usize = 10;
 /// What the cores' marks depend on. After a change, each kept path needs a new run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct MarkConditions {
-    /// The sum of all groups' epochs. It rises with each move, and each restart of a node (R45).
+    /// The sum of all groups' epochs. It rises with each move.
     epoch_sum: u64,
+    /// The boot ids of all nodes, combined. A restart ends a node's marks, but may change no epoch.
+    boot_ids: u128,
+    /// How often an operator or a user has evicted kept data.
+    eviction_count: u64,
     has_all_primaries: bool,
     last_removal: u64,
 }
@@ -60,8 +66,8 @@ struct MarkConditions {
 /// The task of one kept path, which ends when this is dropped.
 struct KeepTask {
     requested_at: u64,
-    /// The run that the status shows, and the conditions at its start.
-    shown: watch::Receiver<(MarkConditions, WarmRun)>,
+    /// The run that the status shows, with the conditions and the time at its start.
+    shown: watch::Receiver<(MarkConditions, WarmRun, Option<Instant>)>,
     _stop: DropGuard,
 }
 
@@ -72,6 +78,7 @@ pub(crate) struct Keeper {
     warmer: Arc<Warmer>,
     tasks: Mutex<BTreeMap<String, KeepTask>>,
     run_permits: Semaphore,
+    eviction_count: AtomicU64,
 }
 
 impl Keeper {
@@ -85,6 +92,7 @@ impl Keeper {
             lookups: Arc::clone(lookups),
             warmer: Arc::clone(warmer),
             tasks: Mutex::default(),
+            eviction_count: AtomicU64::new(0),
             run_permits: Semaphore::new(KEPT_RUNS_MAX),
         }
     }
@@ -100,11 +108,28 @@ impl Keeper {
 
     fn present_conditions(&self) -> FsResult<MarkConditions> {
         let map = self.context.cluster_map()?;
+        let boot_ids = self.context.read_state(|r| {
+            map.nodes
+                .iter()
+                .try_fold(0, |all, node| Ok(all ^ r.node_boot_id(node.id)?.unwrap_or(0)))
+        })?;
         Ok(MarkConditions {
+            boot_ids,
+            eviction_count: self.eviction_count.load(Relaxed),
             epoch_sum: map.pgs.iter().map(|pg| pg.epoch.0).sum(),
             has_all_primaries: map.pgs_in_use().all(|(_, pg)| pg.primary().is_some()),
             last_removal: self.context.user_table()?.last_kept_path_removal,
         })
+    }
+
+    /// Records that the subtree of `root` was evicted. Kept data in it is fetched again.
+    pub(crate) fn record_eviction(&self, root: InodeId) {
+        let path = self.context.path_text(root);
+        let path = path.trim_start_matches('/');
+        if self.tasks().keys().any(|kept| is_path_within(kept, path) || is_path_within(path, kept))
+        {
+            self.eviction_count.fetch_add(1, Relaxed);
+        }
     }
 
     /// The leader's loop that starts and ends the tasks, and bills the kept bytes.
@@ -170,7 +195,7 @@ impl Keeper {
         path: String,
         mut is_requested: bool,
         mut settled: watch::Receiver<MarkConditions>,
-        show: watch::Sender<(MarkConditions, WarmRun)>,
+        show: watch::Sender<(MarkConditions, WarmRun, Option<Instant>)>,
     ) {
         let mut known_bytes = 0;
         loop {
@@ -185,10 +210,10 @@ impl Keeper {
                 continue;
             }
             // During a mere renewal, the status goes on showing the last result.
-            if show.borrow().0 != conditions {
-                show.send_replace((conditions, run.clone()));
-            }
             let began = Instant::now();
+            if show.borrow().0 != conditions {
+                show.send_replace((conditions, run.clone(), Some(began)));
+            }
             Box::pin(self.run_once(&path, &run, conditions.last_removal)).await;
             drop(permit);
             {
@@ -204,7 +229,7 @@ impl Keeper {
                     .clamp(KEEP_RETRY_DELAY_MIN, KEEP_RENEWAL_INTERVAL),
                 None => KEEP_RENEWAL_INTERVAL,
             };
-            show.send_replace((conditions, run));
+            show.send_replace((conditions, run, Some(began)));
             if let Ok(Err(_loop_ended)) = timeout(pause, settled.changed()).await {
                 return;
             }
@@ -263,11 +288,16 @@ impl Keeper {
     pub(crate) fn statuses_in_this_shard(&self) -> FsResult<Vec<KeptStatus>> {
         let present = self.present_conditions()?;
         let status = |(path, task): (&String, &KeepTask)| {
-            let (conditions, run) = task.shown.borrow().clone();
+            let (conditions, run, began) = task.shown.borrow().clone();
             let mut progress = run.progress().clone();
             let lacks_nodes = progress.total_bytes > 0 && !present.has_all_primaries;
             progress.is_done &= conditions == present && !lacks_nodes;
-            KeptStatus { path: path.clone(), requested_at: task.requested_at, progress }
+            if conditions.eviction_count != present.eviction_count {
+                // The next run counts what is left.
+                progress.fetched_bytes = 0;
+            }
+            let age_ms = began.map_or(0, |at| at.elapsed().as_millis() as u64);
+            KeptStatus { path: path.clone(), requested_at: task.requested_at, progress, age_ms }
         };
         Ok(self.tasks().iter().map(status).collect())
     }
@@ -275,18 +305,25 @@ impl Keeper {
     /// Returns the status of all kept paths, sorted. `others` has the other shards' reports.
     pub(crate) fn statuses(&self, others: &[ShardStats]) -> FsResult<Vec<KeptStatus>> {
         let (table, own) = (self.context.user_table()?, self.statuses_in_this_shard()?);
-        let mut reports: BTreeMap<_, Vec<WarmProgress>> = BTreeMap::new();
+        let mut reports: BTreeMap<_, Vec<&KeptStatus>> = BTreeMap::new();
         for kept in own.iter().chain(others.iter().flat_map(|other| &other.kept)) {
-            reports.entry((&kept.path, kept.requested_at)).or_default().push(kept.progress.clone());
+            reports.entry((&kept.path, kept.requested_at)).or_default().push(kept);
         }
         let mut all = Vec::new();
         for KeptPath { path, requested_at } in self.kept_paths(&table) {
-            let mut parts = reports.remove(&(path, *requested_at)).unwrap_or_default();
+            let parts = reports.remove(&(path, *requested_at)).unwrap_or_default();
+            let age_ms = parts.iter().map(|part| part.age_ms).max().unwrap_or(0);
+            let mut parts = Vec::from_iter(parts.iter().map(|part| part.progress.clone()));
             // A shard without a report has not begun, so the total is not final.
             let shard_count = if path.is_empty() { self.context.shard.shard_count } else { 1 };
             parts.resize(shard_count.into(), WarmProgress::default());
             let progress = parts.into_iter().reduce(WarmProgress::merged_with).unwrap_or_default();
-            all.push(KeptStatus { path: path.clone(), requested_at: *requested_at, progress });
+            all.push(KeptStatus {
+                path: path.clone(),
+                requested_at: *requested_at,
+                progress,
+                age_ms,
+            });
         }
         all.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(all)

@@ -22,6 +22,8 @@ mod fsck;
 pub(crate) mod keep;
 mod shutdown;
 mod warm;
+mod warm_check;
+mod warm_links;
 mod warm_runs;
 
 use crate::base::ShardContext;
@@ -62,7 +64,8 @@ impl AdminServices {
         users: &UserServices,
     ) -> Self {
         let ClientServices { sessions, delegations, lookups, unlinked_files, .. } = clients;
-        let warmer = Arc::new(Warmer::new(context, bucket_manager, prefetcher, flusher, lookups));
+        let warmer =
+            Arc::new(Warmer::new(context, bucket_manager, nodes, prefetcher, flusher, lookups));
         Self {
             buckets: BucketAdmin::new(
                 context,

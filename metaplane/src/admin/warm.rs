@@ -1,7 +1,8 @@
 //! Preloads a subtree from S3 into the data nodes' caches (`ebb warm`, PROTOCOL R218).
 //!
 //! A walk over the subtree gives each stripe to the prefetcher, and needs no credit for that.
-//! `warm_runs.rs` keeps the progress.
+//! `warm_runs.rs` keeps the progress. Then the run follows the symbolic links that it has found
+//! (`warm_links.rs`), and fails if the data has not stayed in the cache (`warm_check.rs`).
 //!
 //! **R218 `ebb warm` uses all primaries at once.** Each stripe is a call to its primary, which also
 //! brings the file's attributes (R296). All runs take turns in one window of each core. The
@@ -12,12 +13,15 @@
 //!
 //! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test this rule.
 
+use super::warm_check::{Sample, has_left_cache};
+use super::warm_links::{dirs_above, follow_link};
 use super::warm_runs::{WarmRun, WarmRuns};
 use crate::base::{ShardContext, fs_error};
 use crate::bucket::BucketManager;
 use crate::clients::NO_SESSION;
 use crate::clients::lookups::Lookups;
 use crate::flush::Flusher;
+use crate::nodes::DataNodeManager;
 use crate::nodes::cores::{self, DataNodeCallError};
 use crate::prefetch::{Prefetcher, Window};
 use ebb_dataplane_protocol::control::ControlRequest;
@@ -29,13 +33,17 @@ use ebb_metaplane_protocol::warm::WarmProgress;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult};
 use ebb_namespace::{DirPage, S3ListingState};
 use ebb_rpc::awake::Instant;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// Maximum number of calls of one run that are in flight.
 const WARM_CALLS_MAX: usize = 4_096;
+/// Maximum number of symbolic links that one run follows.
+const LINKS_PER_RUN_MAX: usize = 100_000;
+/// A listed object of at most this size may turn out to be a symbolic link.
+const LINK_BYTES_MAX: u64 = 4_096;
 /// How often a file is looked up again, if its inode is evicted before its turn.
 const EVICTED_FILE_LOOKUPS_MAX: usize = 4;
 /// Maximum number of calls for one stripe, if its object or its primary changes during each, or the
@@ -75,10 +83,29 @@ struct FoundFile {
     place: Option<(InodeId, Vec<u8>)>,
 }
 
+/// The state of one run.
+struct Walk {
+    run: WarmRun,
+    /// For a kept path: the `last_removal` of [`ControlRequest::Keep`].
+    keep: Option<u64>,
+    term: Option<u64>,
+    failures: Arc<Mutex<FirstFailures>>,
+    /// Each call returns its file, if that has turned out to be a symbolic link.
+    calls: JoinSet<Option<InodeId>>,
+    file_count: u64,
+    /// The links that are still to be followed, and how many were found in all.
+    links: Vec<InodeId>,
+    link_count: usize,
+    /// The run's root, and the targets of links. Nothing is walked twice.
+    tops: HashSet<InodeId>,
+    sample: Sample<Arc<FoundFile>>,
+}
+
 /// Starts the runs of `ebb warm`, and keeps their progress.
 pub(crate) struct Warmer {
     context: Arc<ShardContext>,
     bucket_manager: Arc<BucketManager>,
+    nodes: Arc<DataNodeManager>,
     prefetcher: Arc<Prefetcher>,
     flusher: Arc<Flusher>,
     lookups: Arc<Lookups>,
@@ -89,6 +116,7 @@ impl Warmer {
     pub(crate) fn new(
         context: &Arc<ShardContext>,
         bucket_manager: &Arc<BucketManager>,
+        nodes: &Arc<DataNodeManager>,
         prefetcher: &Arc<Prefetcher>,
         flusher: &Arc<Flusher>,
         lookups: &Arc<Lookups>,
@@ -96,6 +124,7 @@ impl Warmer {
         Self {
             context: Arc::clone(context),
             bucket_manager: Arc::clone(bucket_manager),
+            nodes: Arc::clone(nodes),
             prefetcher: Arc::clone(prefetcher),
             flusher: Arc::clone(flusher),
             lookups: Arc::clone(lookups),
@@ -133,75 +162,137 @@ impl Warmer {
         keep: Option<u64>,
         nodes_started: impl Future<Output = FsResult<()>>,
     ) {
-        let mut calls = JoinSet::new();
+        let (failures, calls, links, tops, sample) = Default::default();
+        let (run, term) = (run.clone(), self.context.voter.leading_term());
+        let mut walk = Walk {
+            run,
+            keep,
+            term,
+            failures,
+            calls,
+            file_count: 0,
+            links,
+            link_count: 0,
+            tops,
+            sample,
+        };
         let walked = async {
             nodes_started.await?;
-            self.walk(root, run, keep, &mut calls).await
+            self.warm_and_check(root, &mut walk).await
         };
-        let error = walked.await.err().map(|e| e.to_string());
-        while calls.join_next().await.is_some() {}
+        let error = Box::pin(walked).await.err().map(|e| e.to_string());
+        self.wait_for_calls(&mut walk, 0).await;
         if let Some(error) = &error {
             tracing::warn!(%root, error, "warming stopped");
         }
-        run.end(error);
+        walk.run.end(error);
     }
 
-    /// Adds each file below `root` to the run's totals, and begins its calls.
-    async fn walk(
-        self: &Arc<Self>,
-        root: InodeId,
-        run: &WarmRun,
-        keep: Option<u64>,
-        calls: &mut JoinSet<()>,
-    ) -> FsResult<()> {
-        let (term, failures) = (self.context.voter.leading_term(), Arc::default());
-        let (kept_files_max, mut file_count) = (self.bucket_manager.kept_files_max(), 0);
-        self.bucket_manager.list_uncounted_objects(root, true).await?;
-        let found = self.context.voter.read_local_state(|_, r| r.attr_and_is_incomplete(root));
+    async fn warm_and_check(self: &Arc<Self>, root: InodeId, walk: &mut Walk) -> FsResult<()> {
+        let first_map = self.context.cluster_map()?;
+        self.walk_tree(root, walk).await?;
+        self.wait_for_calls(walk, 0).await;
+        while !walk.links.is_empty() {
+            for link in std::mem::take(&mut walk.links) {
+                match follow_link(&self.context, &self.lookups, link).await {
+                    Ok(target) => self.walk_target(target.inode, walk).await?,
+                    Err(FsError::Invalid(why)) => self.skip_link(link, &why, walk),
+                    Err(e @ (FsError::S3Unavailable(_) | FsError::Io(_))) => return Err(e),
+                    Err(e) => self.skip_link(link, &e.to_string(), walk),
+                }
+            }
+            self.wait_for_calls(walk, 0).await;
+        }
+        // Kept data needs no check, because a core refuses what it can't keep.
+        if walk.keep.is_some() || walk.run.progress().first_error.is_some() {
+            return Ok(());
+        }
+        for file in &walk.sample.files {
+            if let Some(grant) = self.grant_for_file(file).await?
+                && has_left_cache(&self.context, &self.nodes, &first_map, &grant).await
+            {
+                let cure = match grant.inode == file.inode {
+                    true => "warm less, or add nodes with `ebb scale`",
+                    false => "warm fewer files, or raise `inodes_max`",
+                };
+                let path = self.context.path_text(grant.inode);
+                walk.run.progress().first_error =
+                    Some(format!("it doesn't fit, and {path} has left the cache again: {cure}"));
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until at most `calls_max` calls are in flight.
+    async fn wait_for_calls(&self, walk: &mut Walk, calls_max: usize) {
+        while walk.calls.len() > calls_max {
+            if let Some(Ok(Some(link))) = walk.calls.join_next().await {
+                self.add_link(link, walk);
+            }
+        }
+    }
+
+    fn add_link(&self, link: InodeId, walk: &mut Walk) {
+        walk.link_count += 1;
+        if walk.keep.is_some() {
+            self.skip_link(link, "a kept path follows no links", walk);
+        } else if walk.link_count > LINKS_PER_RUN_MAX {
+            self.skip_link(link, "one warm follows only 100,000 links", walk);
+        } else {
+            walk.links.push(link);
+        }
+    }
+
+    fn skip_link(&self, link: InodeId, why: &str, walk: &Walk) {
+        let path = self.context.path_text(link);
+        walk.run.progress().add_skipped_link(format!("{path}: {why}"));
+    }
+
+    /// Walks the target of a link, unless the run has it already.
+    async fn walk_target(self: &Arc<Self>, target: InodeId, walk: &mut Walk) -> FsResult<()> {
+        let above = dirs_above(&self.context, target)?;
+        match above.iter().chain([&target]).any(|inode| walk.tops.contains(inode)) {
+            true => Ok(()),
+            false => self.walk_tree(target, walk).await,
+        }
+    }
+
+    /// Adds each file below `top` to the run's totals, and begins its calls.
+    async fn walk_tree(self: &Arc<Self>, top: InodeId, walk: &mut Walk) -> FsResult<()> {
+        let kept_files_max = self.bucket_manager.kept_files_max();
+        walk.tops.insert(top);
+        self.bucket_manager.list_uncounted_objects(top, true).await?;
+        let found = self.context.voter.read_local_state(|_, r| r.attr_and_is_incomplete(top));
         let mut entries: Vec<(Attr, _)> = vec![(found.map_err(fs_error)??.0, None)];
         // The directories that are still to be read, each with the name after which it goes on.
         let mut dirs = Vec::new();
         loop {
+            entries.retain(|(attr, _)| attr.inode == top || !walk.tops.contains(&attr.inode));
             let of_kind = |kind| entries.iter().filter(move |(attr, _)| attr.kind == kind);
             dirs.extend(of_kind(FileKind::Directory).rev().map(|(dir, _)| (dir.inode, Vec::new())));
+            of_kind(FileKind::Symlink).for_each(|(link, _)| self.add_link(link.inode, walk));
             entries.retain(|(attr, _)| attr.kind == FileKind::File);
             for (file, _) in &entries {
                 // This keeps the whole page from being evicted while it waits for its turn (R198).
                 self.bucket_manager.record_file_opened(file.inode);
-                run.add_file(file.size);
+                walk.run.add_file(file.size);
             }
-            run.progress().is_listed = dirs.is_empty();
+            walk.run.progress().is_listed = dirs.is_empty();
             for (Attr { inode, size, .. }, place) in entries {
-                file_count += 1;
+                walk.file_count += 1;
                 // More would be evicted from the metadata, and each run would fetch them again.
-                if keep.is_some() && file_count > kept_files_max {
-                    run.progress().first_error.get_or_insert(format!(
+                if walk.keep.is_some() && walk.file_count > kept_files_max {
+                    let mut progress = walk.run.progress();
+                    progress.is_listed = false;
+                    progress.first_error.get_or_insert(format!(
                         "it has more than {kept_files_max} files: keep fewer, or raise `inodes_max`"
                     ));
                     return Ok(());
-                } else if keep.is_some() {
+                } else if walk.keep.is_some() {
                     self.bucket_manager.record_file_kept(inode);
                 }
-                let file = Arc::new(FoundFile { inode, place });
-                for stripe in (0..StripeIndex::count_for_bytes(size)).map(StripeIndex) {
-                    if calls.len() >= WARM_CALLS_MAX {
-                        calls.join_next().await;
-                    }
-                    self.context.check_still_leader(term)?;
-                    let start = stripe.start_offset();
-                    let range = ByteRange { start, end: size.min(start + STRIPE_BYTES) };
-                    let place_in_window =
-                        self.prefetcher.wait_for_window(Window::Warms, inode, range).await;
-                    let (warmer, failures, run, file) =
-                        (Arc::clone(self), Arc::clone(&failures), run.clone(), Arc::clone(&file));
-                    calls.spawn(async move {
-                        let result =
-                            warmer.warm_stripe(&failures, &file, stripe, range, keep).await;
-                        let describe = |why| format!("{}: {why}", warmer.context.path_text(inode));
-                        run.record_fetch(range.end - range.start, result.map_err(describe));
-                        drop(place_in_window);
-                    });
-                }
+                self.begin_calls(Arc::new(FoundFile { inode, place }), size, walk).await?;
             }
             let Some((dir, after)) = dirs.pop() else { return Ok(()) };
             let page = match self.read_page_to_warm(dir, &after).await {
@@ -215,6 +306,41 @@ impl Warmer {
             dirs.extend(last.map(|entry| (dir, entry.name.clone())));
             entries = page.entries.into_iter().map(|e| (e.attr, Some((dir, e.name)))).collect();
         }
+    }
+
+    /// Begins a call for each stripe of a file, as soon as its primary's window has a place.
+    async fn begin_calls(
+        self: &Arc<Self>,
+        file: Arc<FoundFile>,
+        size: u64,
+        walk: &mut Walk,
+    ) -> FsResult<()> {
+        let (inode, keep) = (file.inode, walk.keep);
+        if size > 0 {
+            walk.sample.offer(&file);
+        }
+        for stripe in (0..StripeIndex::count_for_bytes(size)).map(StripeIndex) {
+            self.wait_for_calls(walk, WARM_CALLS_MAX - 1).await;
+            self.context.check_still_leader(walk.term)?;
+            let start = stripe.start_offset();
+            let range = ByteRange { start, end: size.min(start + STRIPE_BYTES) };
+            let place_in_window =
+                self.prefetcher.wait_for_window(Window::Warms, inode, range).await;
+            let (warmer, failures, run, file) =
+                (Arc::clone(self), Arc::clone(&walk.failures), walk.run.clone(), Arc::clone(&file));
+            walk.calls.spawn(async move {
+                let result = warmer.warm_stripe(&failures, &file, stripe, range, keep).await;
+                drop(place_in_window);
+                if size <= LINK_BYTES_MAX && warmer.prefetcher.is_fetched_link(inode).await {
+                    run.remove_file(size);
+                    return Some(inode);
+                }
+                let describe = |why| format!("{}: {why}", warmer.context.path_text(inode));
+                run.record_fetch(range.end - range.start, result.map_err(describe));
+                None
+            });
+        }
+        Ok(())
     }
 
     /// Returns the entries of `dir` after the name `after`. Lists them from S3 if the directory

@@ -24,6 +24,13 @@ impl WarmRun {
         progress.total_bytes = progress.total_bytes.saturating_add(size);
     }
 
+    /// Takes back [`Self::add_file`], because the object is no file.
+    pub(crate) fn remove_file(&self, size: u64) {
+        let mut progress = self.progress();
+        progress.file_count -= 1;
+        progress.total_bytes -= size;
+    }
+
     /// Ends the run. `error` is why it has stopped early.
     pub(crate) fn end(&self, error: Option<String>) {
         let mut progress = self.progress();

@@ -9,8 +9,10 @@ use ebb_dataplane_protocol::{
     BucketId, CHUNKS_PER_STRIPE, ChunkIndex, ClusterMap, CoreId, CoreRef, NodeId, StripeIndex,
     WrongReply,
 };
+use ebb_metaplane_protocol::Attr;
 use ebb_rpc::awake::timeout_excluding_stalls;
 use ebb_rpc::{CallerIdentity, Connection, RpcError};
+use futures::future::join_all;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -29,6 +31,9 @@ const PING_TIMEOUT: Duration = Duration::from_secs(50);
 /// The timeout of a call that tells a data node to upload data to S3. This is only a last resort:
 /// the data node itself ends each upload much sooner.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
+/// The timeout of a call that asks a core for a file's stored bytes. It is long, because its expiry
+/// closes the connection to the core, and that would also break running flushes.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent `UploadPart` calls on one connection to a data node. Calls that
 /// upload a large object in a single PUT have a separate limit of the same size.
 ///
@@ -189,6 +194,24 @@ impl CoreConnections {
     ) -> Result<T, DataNodeCallError> {
         let slot = self.connection_entry(map, core, request);
         unpack_reply(core, self.call_on(map, core, &slot, request, timeout).await, accessor)
+    }
+
+    /// Returns how many bytes of a file its primaries have, in whole blocks. `None`: one doesn't
+    /// answer.
+    pub(crate) async fn stored_bytes_of_file(&self, map: &ClusterMap, attr: &Attr) -> Option<u64> {
+        let on_core = |core| async move {
+            let (mut bytes, mut next) = (0, Some(ChunkIndex(0)));
+            while let Some(from) = next {
+                let request = ControlRequest::FileUsage(attr.inode, attr.content_id, from);
+                let call =
+                    self.call(map, core, &request, USAGE_TIMEOUT, ControlReply::into_file_usage);
+                let (part, after) = call.await.ok()?;
+                (bytes, next) = (bytes + part.stored_bytes, after);
+            }
+            Some(bytes)
+        };
+        let cores = primaries_of_file(map, attr.inode, attr.size);
+        join_all(cores.into_iter().map(on_core)).await.into_iter().sum()
     }
 
     async fn call_on(

@@ -11,6 +11,7 @@ use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
 use ebb_dataplane_protocol::{
     ByteRange, CoreRef, InodeId, ProtocolChange, STRIPE_BYTES, StripeIndex,
 };
+use ebb_metaplane_protocol::FileKind;
 use ebb_rpc::awake::timeout_excluding_stalls;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex};
@@ -256,6 +257,15 @@ impl Prefetcher {
             };
         self.commit_attrs(running.flatten(), headers.map(ObjectInfo::from), sent_at, true).await;
         Ok(())
+    }
+
+    /// Waits until the attributes from a fetch are logged. Returns whether they show a link.
+    pub(crate) async fn is_fetched_link(&self, inode: InodeId) -> bool {
+        if let Some((_, mut ended)) = self.running.join(inode) {
+            let _ = ended.changed().await;
+        }
+        let kind = self.context.read_state(|r| Ok(r.attr_and_is_incomplete(inode)?.0.kind));
+        kind == Ok(FileKind::Symlink)
     }
 
     /// Logs the attributes of a fetched file, if it lacks them. `headers` are those of its GET.

@@ -48,6 +48,7 @@ impl MetadataShardService {
                 }
             }
         }
+        self.admin.keeper.record_eviction(root);
         let Some((NodeId(node), why)) = failures.pop_first() else { return Ok(()) };
         Err(FsError::Io(format!(
             "node {node} may still have the cached data ({why}). Start the node again, or remove \

@@ -250,13 +250,18 @@ pub(crate) async fn stat_command(cli: &GlobalOptions, args: &PathArgs) -> Result
                 continue;
             }
             output::print_line(&long_listing_line(path, &attr))?;
+            let place = match (attr.kind, attr.is_dirty) {
+                (FileKind::Directory, _) => "for its contents run `ebb flush --wait`",
+                (_, true) => "not in the bucket",
+                (_, false) => "in the bucket",
+            };
             output::print_line(&format!(
                 "  inode {}, id {:#x}, generation {}, content {}, {}{}",
                 attr.inode.to_st_ino(),
                 attr.inode.0,
                 attr.write_generation,
                 attr.content_id,
-                if attr.is_dirty { "not in the bucket" } else { "in the bucket" },
+                place,
                 if is_write_through { ", write-through" } else { "" }
             ))?;
         }

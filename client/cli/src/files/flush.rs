@@ -41,6 +41,7 @@ pub(crate) struct FlushArgs {
     pub wait: bool,
     /// With --wait: give up after this many seconds without progress
     #[arg(long, default_value_t = 75, value_name = "SECONDS")]
+    #[arg(value_parser = ebb_values::parse_seconds)]
     pub timeout: u64,
     /// Make room in a full bucket: first DELETE the objects of removed files, although the bucket
     /// lacks the files that came before. An old checkpoint may go before the new one is there

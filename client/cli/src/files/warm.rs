@@ -131,12 +131,27 @@ async fn show_progress(
         tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
     };
     bar.finish_and_clear();
+    if !is_json {
+        note_skipped_links(&end);
+    }
     let (files, bytes) =
         (output::format_count(end.file_count, "file"), output::format_bytes(end.fetched_bytes));
     match end.first_error {
+        Some(why) if end.is_listed && end.fetched_bytes == end.total_bytes => {
+            Err(CliError::new(format!("{files}, {bytes}: {why}")))
+        }
         Some(why) => Err(failure(format!("only {bytes} of {files} are fetched: {why}"))),
         None if is_json => Ok(()),
         None => output::print_line(&format!("{files}, {bytes} fetched")),
+    }
+}
+
+fn note_skipped_links(end: &WarmProgress) {
+    for link in &end.skipped_links {
+        output::print_note(&format!("ebb: left out the link {link}"));
+    }
+    if let more @ 1.. = end.skipped_link_count.saturating_sub(end.skipped_links.len() as u64) {
+        output::print_note(&format!("ebb: left out {}", output::format_count(more, "more link")));
     }
 }
 
@@ -147,12 +162,12 @@ async fn warm_local_cache(root: &Path, is_json: bool) -> Result<(), CliError> {
     let cache_stats = || MountStats::read(root).map(|stats| stats.local_cache);
     let before = cache_stats().map_err(|_| wrong("--local needs a path in a mount of Ebbtide"))?;
     let before = before.ok_or_else(|| wrong("its mount has no local cache: set cache_dir"))?;
-    let files = list_local_files(root, device)?;
+    let mut start = WarmProgress { is_listed: true, ..Default::default() };
+    let files = list_local_files(root, device, &mut start)?;
     let total_bytes = files.iter().fold(0, |sum: u64, (_, size)| sum.saturating_add(*size));
     let sizes = files.iter().map(|(_, size)| *size);
     ebb_client::check_room_for_warm(sizes, before.size_bytes).map_err(|why| wrong(&why))?;
-    let file_count = files.len() as u64;
-    let start = WarmProgress { file_count, total_bytes, is_listed: true, ..Default::default() };
+    (start.file_count, start.total_bytes) = (files.len() as u64, total_bytes);
     let (progress, receiver) = tokio::sync::watch::channel(start);
     let warm = |(path, size): (PathBuf, u64)| {
         let progress = progress.clone();
@@ -184,23 +199,32 @@ async fn warm_local_cache(root: &Path, is_json: bool) -> Result<(), CliError> {
 }
 
 /// Returns the path and size of each file at or below `root` on `device`, sorted by path. Follows
-/// symbolic links to files.
-fn list_local_files(root: &Path, device: u64) -> Result<Vec<(PathBuf, u64)>, CliError> {
+/// symbolic links, each target once, and adds those that it can't follow to `progress`.
+fn list_local_files(
+    root: &Path,
+    device: u64,
+    progress: &mut WarmProgress,
+) -> Result<Vec<(PathBuf, u64)>, CliError> {
     let (mut files, mut seen, mut pending) = (Vec::new(), BTreeSet::new(), vec![root.to_owned()]);
     while let Some(path) = pending.pop() {
-        let stat = match path.metadata() {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
-            stat => stat.map_err(error_at(&path))?,
-        };
-        if stat.dev() != device {
-            continue;
-        }
-        if stat.is_file() && seen.insert(stat.ino()) {
-            files.push((path, stat.len()));
-        } else if stat.is_dir() && (path == root || !path.is_symlink()) {
-            for entry in path.read_dir().map_err(error_at(&path))? {
-                pending.push(entry.map_err(error_at(&path))?.path());
+        let mut skip = |why: &str| progress.add_skipped_link(format!("{}: {why}", path.display()));
+        match path.metadata() {
+            Err(e) if path.is_symlink() => skip(&e.to_string()),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+            Err(e) => return Err(error_at(&path)(e)),
+            Ok(stat) if stat.dev() != device && path.is_symlink() => {
+                skip("it leads out of the mount")
             }
+            Ok(stat) if stat.dev() != device || !seen.insert(stat.ino()) => {}
+            Ok(stat) if stat.is_file() => files.push((path, stat.len())),
+            Ok(stat) if stat.is_dir() => {
+                // A path through many links would get ELOOP.
+                let dir = if path.is_symlink() { path.canonicalize() } else { Ok(path.clone()) };
+                for entry in dir.and_then(std::fs::read_dir).map_err(error_at(&path))? {
+                    pending.push(entry.map_err(error_at(&path))?.path());
+                }
+            }
+            Ok(_) => {}
         }
     }
     files.sort();

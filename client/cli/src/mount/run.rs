@@ -221,8 +221,11 @@ async fn sync_unless_interrupted(root: File, signals: &mut CaughtSignals) -> Res
 }
 
 fn sync_and_check(root: &File) -> Result<(), String> {
-    let has_ended = |e| format!("the mount's processes have ended ({e})");
-    let stats = || MountStats::read_through(root).map_err(has_ended);
+    let describe = |e: std::io::Error| match e.raw_os_error() {
+        Some(nix::libc::EKEYREJECTED) => "the cluster refuses the mount's token".to_owned(),
+        _ => format!("the mount's processes have ended ({e})"),
+    };
+    let stats = || MountStats::read_through(root).map_err(describe);
     let sync = || match (root.sync_all(), stats()?.client) {
         (_, stats) if stats.has_ever_lost_data => Err("writes or other changes were lost".into()),
         (_, stats) if stats.stuck_write_bytes > 0 => Err(format!(

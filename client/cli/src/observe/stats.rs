@@ -28,7 +28,7 @@ pub(crate) struct StatsArgs {
     once: bool,
     /// Print the stats of the last interval every SECONDS seconds; default in a terminal: 1
     #[arg(long, value_name = "SECONDS", conflicts_with = "command")]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(value_parser = |text: &str| ebb_cli::target::parse_interval_s(text, 86_400))]
     every: Option<u64>,
     /// Run this command, and print the stats of its run to standard error
     #[arg(last = true)]
@@ -81,6 +81,9 @@ fn read_mount_stats(mount: &Path) -> Result<MountStats, CliError> {
         CliError::new(match e.raw_os_error() {
             Some(nix::libc::ENOTCONN | nix::libc::ECONNABORTED) => {
                 format!("the process of the mount {name} has died: `ebb mount {name}` mounts anew")
+            }
+            Some(nix::libc::EKEYREJECTED) => {
+                format!("the cluster refuses the token of {name}: put a new one into its file")
             }
             Some(nix::libc::EACCES) => format!("{name} is the mount of another user"),
             _ if !ebb_fuse::mounts().iter().any(|known| known == mount) => {

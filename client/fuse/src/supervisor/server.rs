@@ -246,11 +246,13 @@ impl SupervisorLink {
             mount_journal,
             takeover_notes: notes.collect(),
             is_client_session_in_journal,
+            is_token_refused: Default::default(),
         };
         let mut takeover = SessionTakeoverInput {
             inherited_journal: inherited,
             resent_syscalls: Vec::new(),
             kernel_cache_expires_at: Instant::now() + KERNEL_CACHE_AGE_MAX,
+            is_token_refused: state.is_token_refused.clone(),
         };
         let begin = |device: OwnedFd| -> io::Result<(FuseSession, MountIdentity)> {
             let place = place.unwrap_or_else(|| MountIdentity::from_mount_point(&path));

@@ -70,7 +70,8 @@ impl ClusterStats {
         metrics
             .gauge("ebb_lost_files", "Files that lost their data with a node.")
             .set_value(s.lost_files);
-        metrics.gauge("ebb_warnings", "Warnings in `ebb status`.").set_value(s.warnings.len());
+        let warning_count = s.parsed_warnings().filter(|warning| !warning.is_note()).count();
+        metrics.gauge("ebb_warnings", "Warnings in `ebb status`.").set_value(warning_count);
     }
 
     fn write_bucket_metrics(&self, metrics: &mut MetricSet) {

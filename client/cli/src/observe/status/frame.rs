@@ -122,9 +122,12 @@ fn render_kept_paths(text: &mut StyledText, status: &ClusterStatus, verbose: boo
     for (at, kept) in status.kept.iter().take(rows_max).enumerate() {
         let (path, run) = (&kept.path, &kept.progress);
         let (cached, all) = (format_bytes(run.fetched_bytes), format_bytes(run.total_bytes));
-        let so_far = if run.is_done { "" } else { " so far" };
+        let when = match run.is_done {
+            true => format!("{} ago", format_duration_ms(kept.age_ms.max(1_000))),
+            false => "so far".to_owned(),
+        };
         let label = if at == 0 { "kept" } else { "" };
-        text.add_labelled_row(label, &format!("/{path}: {cached} of {all} cached{so_far}"));
+        text.add_labelled_row(label, &format!("/{path}: {cached} of {all} cached {when}"));
     }
     if status.kept.len() > rows_max {
         let more = status.kept.len() - rows_max;

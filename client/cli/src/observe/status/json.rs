@@ -7,6 +7,7 @@ use ebb_cli::exit::CliError;
 use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{BucketOrderStatus, VoterStatus};
+use ebb_metaplane_protocol::warning::Warning;
 use ebb_rpc::MetaClient;
 
 /// The output of `ebb status --json`: the metadata leader's status, and fields that the command
@@ -18,6 +19,8 @@ pub(crate) struct StatusJson {
     /// Number of placement groups that still have to move to another data node.
     misplaced: u32,
     voters: Vec<VoterStatus>,
+    /// Lasting facts about the S3 server. `warnings` doesn't have them.
+    notes: Vec<Warning>,
     /// What waits for the order in the bucket.
     order: BucketOrderStatus,
     /// A sentence that says which data would be lost if one server's disk failed now.
@@ -34,7 +37,7 @@ impl StatusJson {
     /// Fetches the status from the metadata leader. The caller adds the facts that come from a
     /// local cluster's directory, such as the metrics URL.
     pub(crate) async fn fetch(meta: &MetaClient) -> Result<Self, CliError> {
-        let status = fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT).await?;
+        let mut status = fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT).await?;
         let voters = meta::fetch_voters_of_first_shard(meta).await?;
         let metadata_shards =
             meta::fetch_shard_leaders_if_sharded(meta, meta::META_LEADER_CALL_TIMEOUT).await?;
@@ -42,6 +45,18 @@ impl StatusJson {
         let (misplaced, disk_loss) =
             (status.misplaced_pgs, describe_disk_loss_risk(&status, &weakest));
         let order = BucketOrderStatus::clone(&status.unstored.order);
-        Ok(Self { misplaced, order, status, voters, disk_loss, metadata_shards, metrics: None })
+        let (notes, warnings): (Vec<_>, Vec<_>) =
+            status.parsed_warnings().partition(Warning::is_note);
+        status.warnings = warnings.into_iter().map(|warning| warning.text).collect();
+        Ok(Self {
+            misplaced,
+            order,
+            status,
+            voters,
+            notes,
+            disk_loss,
+            metadata_shards,
+            metrics: None,
+        })
     }
 }

@@ -146,8 +146,12 @@ impl Client {
             Journal::open(self.journal.try_clone().expect("a descriptor")).expect("a journal");
         let (journal, kernel_cache_expires_at) =
             (Arc::clone(inherited_journal.journal()), Instant::now());
-        let takeover =
-            SessionTakeoverInput { inherited_journal, resent_syscalls, kernel_cache_expires_at };
+        let takeover = SessionTakeoverInput {
+            inherited_journal,
+            resent_syscalls,
+            kernel_cache_expires_at,
+            is_token_refused: Default::default(),
+        };
         let fs = FileSystem::connect_and_take_over_session(
             vec![self.address.clone()],
             self.key.clone(),

@@ -299,6 +299,57 @@ fn kept_data_waits_for_a_node_that_restarts_but_not_for_ever() {
 }
 
 #[test]
+fn kept_data_stays_kept_if_its_node_restarts_at_once() {
+    run_for(HOUR, async |rig| {
+        put_files(rig, "kept", 10);
+        put_files(rig, "scan", 2 * NODE_BYTES / FILE_BYTES);
+        rig.start(ClusterPlan { starts_substitutes: false, ..small_nodes(1) }).await;
+        keep(rig, "kept").await;
+        let node = rig.cluster().nodes().remove(0);
+        node.kill();
+        node.start();
+        sleep(MINUTE / 2).await;
+        scan(rig, 2).await;
+        assert_eq!(gets_to_read(rig, "kept").await, 0);
+    });
+}
+
+#[test]
+fn the_line_of_a_kept_path_has_its_age_and_notices_an_eviction() {
+    run_for(HOUR, async |rig| {
+        put_files(rig, "kept", 3);
+        put_files(rig, "other", 1);
+        rig.start(small_nodes(1)).await;
+        keep(rig, "kept").await;
+        let client = rig.library().await;
+        sleep(5 * MINUTE).await;
+        rig.admin(AdminCall::Evict { inode: client.stat("other").await.inode }).await;
+        sleep(5 * SECOND).await;
+        assert!((300_000..320_000).contains(&rig.status().await.kept[0].age_ms));
+        rig.admin(AdminCall::Evict { inode: client.stat("kept/1").await.inode }).await;
+        let progress = rig.status().await.kept.remove(0).progress;
+        assert!(!progress.is_done && progress.fetched_bytes < progress.total_bytes, "{progress:?}");
+        assert_complete(&result_of(rig, "kept").await, 3);
+        assert!(rig.status().await.kept[0].age_ms < 5_000);
+        assert_eq!(gets_to_read(rig, "kept").await, 0);
+    });
+}
+
+#[test]
+fn a_warm_succeeds_only_if_its_data_stays_in_the_cache() {
+    run(async |rig| {
+        put_files(rig, "fits", 20);
+        put_files(rig, "large", 40);
+        rig.start(small_nodes(1)).await;
+        let client = rig.library().await;
+        assert_complete(&rig.warm(client.stat("fits").await.inode).await, 20);
+        assert_eq!(gets_to_read(rig, "fits").await, 0);
+        let error = rig.warm(client.stat("large").await.inode).await.first_error;
+        assert!(error.as_ref().is_some_and(|why| why.contains("doesn't fit")), "{error:?}");
+    });
+}
+
+#[test]
 fn kept_data_that_was_too_much_fits_after_growth() {
     run(async |rig| {
         put_files(rig, "kept", 24);
