@@ -17,7 +17,7 @@ pub(crate) struct CpArgs {
     #[arg(short, long)]
     pub recursive: bool,
     /// Number of files to copy at the same time
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
+    #[arg(long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub jobs: u16,
     /// Files to copy, then the target; write paths in Ebbtide as ebb:/path
     #[arg(num_args = 2.., required = true, value_names = ["SOURCE", "TARGET"])]
