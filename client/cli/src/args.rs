@@ -4,7 +4,6 @@ use crate::cluster::bucket_options::HIDDEN_OPTIONS_HINT;
 use crate::{bench, cluster, files, jobs, mount, observe, restore, serve, users};
 use clap::{Parser, Subcommand};
 use ebb_cli::target::{GlobalOptions, version};
-use ebb_values::expand_home;
 use std::ops::Deref;
 use std::path::PathBuf;
 
@@ -28,30 +27,12 @@ impl Deref for Cli {
 
 impl Cli {
     /// Returns the parsed command line in normal form. Global options with empty values
-    /// (`EBB_DIR=`) become unset. For `ebb mount`, `--fd` implies `--foreground`, and the arguments
-    /// in the style of mount(8) become global options: SOURCE, and the mount options
-    /// `key_file=FILE` and `token_file=FILE`.
+    /// (`EBB_DIR=`) become unset, and `ebb mount` may set some.
     pub(crate) fn normalize_global_options(mut self) -> Self {
         self.target = self.target.clear_empty_values();
-        let Command::Mount(mount) = &mut self.command else { return self };
-        mount.foreground |= !mount.fd.is_empty();
-        if mount.target.len() == 2 {
-            let source = mount.target.remove(0);
-            mount.source = Some(source.clone());
-            if source.contains('/') {
-                (self.target.dir, self.target.cluster) = (Some(expand_home(source)), None);
-            } else {
-                self.target.cluster = Some(source);
-            }
+        if let Command::Mount(mount) = &mut self.command {
+            mount.normalize(&mut self.target);
         }
-        mount.options.retain(|option| {
-            match option.split_once('=') {
-                Some(("key_file", file)) => self.target.key_file = Some(expand_home(file)),
-                Some(("token_file", file)) => self.target.token_file = Some(expand_home(file)),
-                _ => return true,
-            }
-            false
-        });
         self
     }
 }

@@ -10,6 +10,7 @@ use ebb_cli::{find, output};
 use ebb_controller::run::fetch_mount_labels;
 use ebb_fuse::{MountError, MountStats};
 use ebb_rpc::awake::Instant;
+use ebb_values::expand_home;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -68,6 +69,31 @@ pub(crate) struct MountArgs {
     pub source: Option<String>,
 }
 
+impl MountArgs {
+    /// Turns the arguments in the style of mount(8) into `global` options: SOURCE, and the mount
+    /// options `key_file=FILE` and `token_file=FILE`. Also makes `--fd` imply `--foreground`.
+    pub(crate) fn normalize(&mut self, global: &mut GlobalOptions) {
+        self.foreground |= !self.fd.is_empty();
+        if self.target.len() == 2 {
+            let source = self.target.remove(0);
+            self.source = Some(source.clone());
+            if source.contains('/') {
+                (global.dir, global.cluster) = (Some(expand_home(source)), None);
+            } else {
+                global.cluster = Some(source);
+            }
+        }
+        self.options.retain(|option| {
+            match option.split_once('=') {
+                Some(("key_file", file)) => global.key_file = Some(expand_home(file)),
+                Some(("token_file", file)) => global.token_file = Some(expand_home(file)),
+                _ => return true,
+            }
+            false
+        });
+    }
+}
+
 /// The command-line arguments of `ebb umount`.
 #[derive(Args, Debug)]
 pub(crate) struct UmountArgs {
@@ -89,7 +115,7 @@ pub(crate) fn prepare_mount_point(dir: &Path) -> Result<PathBuf, CliError> {
 /// Runs the command `ebb mount`.
 pub(crate) async fn mount_command(cli: &GlobalOptions, args: &MountArgs) -> Result<(), CliError> {
     // The syntax is `ebb mount [SOURCE] DIR`, but only DIR is left in `target`.
-    // `Cli::normalize_global_options` has already turned SOURCE into `--cluster` or `--dir`.
+    // `MountArgs::normalize` has already turned SOURCE into `--cluster` or `--dir`.
     let [dir] = args.target.as_slice() else {
         return Err(CliError::usage("ebb mount [SOURCE] DIR"));
     };

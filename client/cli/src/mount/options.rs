@@ -41,7 +41,7 @@ const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 13] = [
     ("passthrough", |o| o.passthrough = true),
     // `GenericMountOptions` takes this one, and its opposite.
     ("nowsync", |_| {}),
-    // `Cli::normalize_global_options` has already turned `token_file` and `key_file` into global
+    // `MountArgs::normalize` has already turned `token_file` and `key_file` into global
     // options. They are listed only so that the error for an unknown option names them.
     ("token_file=FILE", |_| {}),
     ("key_file=FILE", |_| {}),
