@@ -52,7 +52,8 @@ impl MountState {
                 let fuse_node_id = self.record_lookup(&a, parent, name);
                 let sending =
                     self.kernel_cache.block_invalidations_and_get_attr_ttl(fuse_node_id, &a);
-                let dentry_ttl = sending.dentry_ttl(InodeId::from_st_ino(parent), name, a.inode);
+                let dentry_ttl =
+                    sending.dentry_ttl(self.fuse_nodes.inode_of(parent), name, a.inode);
                 reply.try_send_ok(&ReplyBody::default().put_entry_out(&FuseEntryOut {
                     fuse_node_id,
                     attr: &a,

@@ -6,6 +6,7 @@
 
 use crate::connection::Reply;
 use crate::kernel::{FuseEntryOut, ReaddirReply};
+use crate::nodes::ROOT_NODE_ID;
 use crate::notes::MountJournalRecord;
 use crate::shim::MountState;
 use crate::stats::RequestKind;
@@ -119,10 +120,15 @@ impl DirStream {
 impl MountState {
     /// The parent of a directory. The root is its own parent.
     pub(crate) async fn parent_dir_attr(&self, inode: InodeId) -> Result<Attr> {
-        match inode {
-            InodeId::ROOT => self.fs.getattr(inode).await,
-            inode => self.fs.parent(inode).await,
+        match self.is_top(inode) {
+            true => self.fs.getattr(inode).await,
+            false => self.fs.parent(inode).await,
         }
+    }
+
+    /// Whether `dir` is the root of the mount, or of the cluster.
+    fn is_top(&self, dir: InodeId) -> bool {
+        dir == InodeId::ROOT || dir == self.fuse_nodes.inode_of(ROOT_NODE_ID)
     }
 
     /// Handles READDIR, or READDIRPLUS if `is_plus` is set. Replies with the entries from the
@@ -137,10 +143,7 @@ impl MountState {
         is_plus: bool,
         reply: Reply,
     ) {
-        let (dir, stream) = (
-            InodeId::from_st_ino(node),
-            Arc::clone(self.lock_dir_streams().entry(id).or_default()),
-        );
+        let stream = Arc::clone(self.lock_dir_streams().entry(id).or_default());
         let call = if is_plus { RequestKind::Readdirplus } else { RequestKind::Readdir };
         self.start_request(call, reply, async move |s, reply| {
             let mut stream = stream.lock().await;
@@ -148,6 +151,11 @@ impl MountState {
                 // rewinddir(3) begins a new listing.
                 *stream = DirStream::default();
             }
+            if offset == 0 && node == ROOT_NODE_ID && s.subdirectory.is_some() {
+                // The listing itself reports an error.
+                let _ = Box::pin(s.retry_if_root_is_replaced(node, |dir| s.fs.getattr(dir))).await;
+            }
+            let dir = s.fuse_nodes.inode_of(node);
             let part = async {
                 Ok((
                     s.dot_entries(dir, offset).await?,
@@ -179,7 +187,7 @@ impl MountState {
     ) -> Result<Vec<(&'static [u8], InodeId)>> {
         let parent = match self.fuse_nodes.sole_parent_dir(dir) {
             _ if offset >= FIRST_ENTRY_OFFSET => return Ok(Vec::new()),
-            _ if dir == InodeId::ROOT => InodeId::ROOT,
+            _ if self.is_top(dir) => dir,
             Some(parent) => parent,
             None => match self.fs.parent(dir).await {
                 Ok(parent) => parent.inode,
@@ -206,7 +214,7 @@ impl MountState {
         // Otherwise the reply could arrive after an invalidation, and bring outdated attributes
         // back.
         let (reply_guard, dir, mut next) =
-            (self.kernel_cache.block_invalidations(), InodeId::from_st_ino(node), offset + 1..);
+            (self.kernel_cache.block_invalidations(), self.fuse_nodes.inode_of(node), offset + 1..);
         let mut after = || next.next().unwrap_or_default();
         for (name, inode) in dot_entries {
             listing.try_add_entry(

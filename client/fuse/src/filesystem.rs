@@ -21,18 +21,15 @@ impl MountState {
         let Request {
             fuse_node_id: node, caller_uid_gid: owner, caller_thread_id, operation, ..
         } = request;
-        let inode = InodeId::from_st_ino(node);
+        let inode = self.fuse_nodes.inode_of(node);
         match operation {
             Operation::Lookup(name) => self.lookup(node, name.to_vec(), caller_thread_id, reply),
             Operation::Getattr(file) => {
                 self.start_request(RequestKind::Getattr, reply, async move |s, reply| {
-                    let found = s
-                        .fall_back_to_removed_dir_attr(
-                            inode,
-                            s.fs.getattr(inode).await,
-                            &SetAttr::default(),
-                        )
-                        .await;
+                    let found =
+                        s.retry_if_root_is_replaced(node, |inode| s.fs.getattr(inode)).await;
+                    let found =
+                        s.fall_back_to_removed_dir_attr(inode, found, &SetAttr::default()).await;
                     // Fail with ESTALE if another S3 writer has replaced the open file's object, as
                     // reads of that file must. Replying with the new object's size would be wrong:
                     // the kernel could then report the end of the file without sending a read.
@@ -267,7 +264,7 @@ impl MountState {
             }
             Operation::Fsyncdir => {
                 self.start_request(RequestKind::Fsyncdir, reply, async move |s, reply| {
-                    reply.send_empty_result("fsyncdir", s.fs.sync_dir(inode).await);
+                    reply.send_empty_result("fsyncdir", s.sync_dir(node).await);
                 })
             }
             Operation::Syncfs => {
@@ -314,7 +311,7 @@ impl MountState {
     }
 
     fn lookup(self: &Arc<Self>, node: u64, name: Vec<u8>, thread: u32, reply: Reply) {
-        let parent = InodeId::from_st_ino(node);
+        let parent = self.fuse_nodes.inode_of(node);
         self.start_request(RequestKind::Lookup, reply, async move |s, reply| {
             let found = match &name[..] {
                 // The kernel looks up `.` when it has only a file handle of the inode
@@ -325,7 +322,9 @@ impl MountState {
                 }
                 b".." => s.parent_dir_attr(parent).await,
                 name => {
-                    s.fs.enoent_if_dir_removed(&[parent], s.fs.lookup(parent, name).await).await
+                    let found =
+                        s.retry_if_root_is_replaced(node, |dir| s.fs.lookup(dir, name)).await;
+                    s.fs.enoent_if_dir_removed(&[parent], found).await
                 }
             };
             let found = found.inspect(|attr| s.pause_if_found_for_retry(attr, thread));
@@ -345,7 +344,7 @@ impl MountState {
         clears_setid_bits: bool,
         reply: Reply,
     ) {
-        let inode = InodeId::from_st_ino(node);
+        let inode = self.fuse_nodes.inode_of(node);
         let former_size = set.size.map(|size| {
             self.kernel_file_versions.record_write(inode);
             self.kernel_cache.open_files.record_extension(node, size)
@@ -396,7 +395,7 @@ impl MountState {
         owner: FileOwner,
         reply: Reply,
     ) {
-        let (parent, kind) = (InodeId::from_st_ino(node), special_file_kind(mode));
+        let (parent, kind) = (self.fuse_nodes.inode_of(node), special_file_kind(mode));
         if kind.is_none() && mode & libc::S_IFMT != libc::S_IFREG {
             return reply.send_errno(libc::EINVAL);
         }
@@ -433,7 +432,7 @@ impl MountState {
             return reply.send_errno(libc::EINVAL);
         }
         self.start_request(RequestKind::Rename, reply, async move |s, reply| {
-            let [from, to] = [node, new_node].map(InodeId::from_st_ino);
+            let [from, to] = [node, new_node].map(|node| s.fuse_nodes.inode_of(node));
             let is_exchange = flags & libc::RENAME_EXCHANGE != 0;
             let moved = s.inode_of_cached_dentry(from, &name).await;
             let moved_back =
@@ -479,7 +478,7 @@ impl MountState {
     /// name. The kernel moves its dentry to the new parent, and the table must match the kernel's
     /// view.
     async fn update_parent_after_rename(&self, from: u64, to: u64, name: &[u8]) {
-        let parent = InodeId::from_st_ino(to);
+        let parent = self.fuse_nodes.inode_of(to);
         if let Ok(attr) = self.fs.lookup(parent, name).await
             && attr.kind == FileKind::Directory
         {

@@ -18,6 +18,7 @@
 //!    file (`open_files.rs`) has grown, `coherence.rs` first brings its pages up to date.
 //!
 //! With the option `passthrough`, `passthrough.rs` lets the kernel read cached files by itself.
+//! `root.rs` lets a mount show a subdirectory.
 //!
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.
@@ -57,6 +58,7 @@ mod processes;
 mod readers;
 mod registrar;
 mod remote_registrar;
+mod root;
 mod session;
 mod shim;
 mod stale;

@@ -6,6 +6,7 @@
 
 use crate::mountinfo::{self, MountIdentity, MountTableEntry};
 use crate::processes::{find_supervisor, has_dead_unsupervised_server};
+use crate::root::find_root;
 use crate::session::{FuseSession, PreviousServerState};
 use crate::stats::FuseRequestMeter;
 use ebb_client::{ClientError, FileSystem};
@@ -44,6 +45,8 @@ pub struct MountConfig {
     pub mount_point: PathBuf,
     /// The name that the mount table shows as the mount's source (its first column).
     pub source: String,
+    /// The path of the cluster's directory that the mount shows. `None`: the root.
+    pub subdirectory: Option<String>,
     /// Refuse all changes.
     pub read_only: bool,
     /// Further flags for mount(2), such as `MS_NOEXEC`. Each mount also has `MS_NOSUID` and
@@ -75,6 +78,7 @@ impl MountConfig {
         Self {
             mount_point: mount_point.into(),
             source: "ebb".to_owned(),
+            subdirectory: None,
             read_only: false,
             flags: DEFAULT_MOUNT_FLAGS,
             security_options: Vec::new(),
@@ -105,6 +109,15 @@ pub enum MountError {
     /// The mount point is not a directory.
     #[error("{0} is not a directory: choose a directory as mount point")]
     NotDirectory(PathBuf),
+    /// The cluster lacks the subdirectory to mount, or hides it from the mount's token.
+    #[error(
+        "the cluster has no directory {0}, or your token doesn't reach it: check the path with \
+         `ebb ls`, or create it with `ebb mkdir -p {0}`"
+    )]
+    MissingSubdirectory(String),
+    /// The path of the subdirectory to mount has a name that is no directory.
+    #[error("{0} has a file or a symbolic link in it: give the directory's own path")]
+    SubdirectoryIsFile(String),
     /// Another file system is already mounted at the mount point.
     #[error("{path} has {kind} ({source_name}) mounted already: unmount it first (umount {path})")]
     AlreadyMounted {
@@ -216,6 +229,7 @@ pub async fn mount(
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MountError> {
     let path = prepare_mount_point(&config.mount_point)?;
+    let root = find_root(&fs, &config).await?;
     let mut session = FuseSession::start_request_threads(
         mount_dev_fuse(&config, &path)?,
         &config,
@@ -225,7 +239,7 @@ pub async fn mount(
         let _ = unmount(&path);
         MountError::Mount { path: path.clone(), error }
     })?;
-    session.attach_file_system(&fs);
+    session.attach_file_system(&fs, root);
     serve_until_unmounted(session, &fs, &MountIdentity::from_mount_point(&path), shutdown).await
 }
 

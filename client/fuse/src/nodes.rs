@@ -13,8 +13,11 @@ use crate::notes::{FuseDirNode, MountJournalRecord, MountJournalWriter};
 use ebb_client::{Attr, DelegatedInodeAttrs, FileKind, InodeId, TakeoverNote};
 use ebb_dataplane_protocol::Lineage;
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+/// The kernel's node id for the directory at the mount point (`FUSE_ROOT_ID`).
+pub(crate) const ROOT_NODE_ID: u64 = 1;
 /// The table of the directories' FUSE node ids has 2^11 = 2,048 hash buckets. Each hash bucket is
 /// saved as one record in the mount's journal.
 const HASH_BUCKET_BITS: u32 = 11;
@@ -38,8 +41,10 @@ struct DirNodeHashBucket {
 }
 
 /// Tracks the FUSE node ids of the directories that the kernel knows, with each node's parent.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct FuseNodeTable {
+    /// The inode of [`ROOT_NODE_ID`]. If it is a subdirectory, it also has an entry in its bucket.
+    root_inode: AtomicU64,
     hash_buckets_by_index: Mutex<HashMap<u64, DirNodeHashBucket>>,
     mount_journal: MountJournalWriter,
 }
@@ -96,7 +101,43 @@ impl DirNodeHashBucket {
 
 impl FuseNodeTable {
     pub(crate) fn new(mount_journal: MountJournalWriter) -> Self {
-        Self { hash_buckets_by_index: Mutex::default(), mount_journal }
+        Self {
+            hash_buckets_by_index: Mutex::default(),
+            mount_journal,
+            root_inode: InodeId::ROOT.0.into(),
+        }
+    }
+
+    /// The inode of a node that may be the mount's root. Each other node id encodes its inode.
+    pub(crate) fn inode_of(&self, node_id: u64) -> InodeId {
+        match node_id {
+            ROOT_NODE_ID => InodeId(self.root_inode.load(Relaxed)),
+            _ => InodeId::from_st_ino(node_id),
+        }
+    }
+
+    /// Makes `new` the mount's root. Returns `false` if `old` isn't the root any more.
+    pub(crate) fn try_replace_root(&self, old: InodeId, new: &Attr) -> bool {
+        let mut all = self.lock_hash_buckets();
+        if self.root_inode.compare_exchange(old.0, new.inode.0, Relaxed, Relaxed).is_err() {
+            return false;
+        }
+        // In this order the journal never has two roots. Without one, the path is looked up.
+        if let Some(bucket) = all.get_mut(&hash_bucket_index(old)) {
+            bucket.fuse_nodes.retain(|node| !node.is_root());
+            bucket.write_to_mount_journal(&self.mount_journal);
+        }
+        let bucket = all.entry(hash_bucket_index(new.inode)).or_default();
+        bucket.fuse_nodes.push(FuseDirNode {
+            inode: new.inode,
+            node_id: ROOT_NODE_ID,
+            parent_node_id: 0,
+            lookup_count: 1,
+            last_known_attrs: new.into(),
+            volume: new.volume,
+        });
+        bucket.write_to_mount_journal(&self.mount_journal);
+        true
     }
 
     fn lock_hash_buckets(&self) -> MutexGuard<'_, HashMap<u64, DirNodeHashBucket>> {
@@ -109,6 +150,9 @@ impl FuseNodeTable {
     pub(crate) fn restore_bucket_from_journal(&self, nodes: &[FuseDirNode], note: TakeoverNote) {
         let nodes: Vec<_> =
             nodes.iter().map(|node| FuseDirNode { lookup_count: 1, ..*node }).collect();
+        if let Some(root) = nodes.iter().find(|node| node.is_root()) {
+            self.root_inode.store(root.inode.0, Relaxed);
+        }
         if let Some(bucket_index) = nodes.first().map(|node| hash_bucket_index(node.inode)) {
             self.lock_hash_buckets().insert(
                 bucket_index,
@@ -141,7 +185,9 @@ impl FuseNodeTable {
         }
         let free = possible_fuse_node_ids(inode)
             .find(|number| bucket.nodes_of_inode(inode).all(|node| node.node_id != *number));
-        let oldest = bucket.remove_oldest_matching(|_, node| free.is_none() && node.inode == inode);
+        let oldest = bucket.remove_oldest_matching(|_, node| {
+            free.is_none() && node.inode == inode && !node.is_root()
+        });
         let (node_id, lookups) = oldest
             .map_or((free.unwrap_or(inode.to_st_ino()), 0), |old| (old.node_id, old.lookup_count));
         bucket.fuse_nodes.push(FuseDirNode {
@@ -178,7 +224,7 @@ impl FuseNodeTable {
         let Some(bucket) = all.get_mut(&hash_bucket_index(inode)) else { return true };
         if let Some(node) = bucket.fuse_nodes.iter_mut().find(|node| node.node_id == node_id) {
             node.lookup_count = node.lookup_count.saturating_sub(lookups);
-            bucket.fuse_nodes.retain(|node| node.lookup_count > 0);
+            bucket.fuse_nodes.retain(|node| node.lookup_count > 0 || node.is_root());
             bucket.write_to_mount_journal(&self.mount_journal);
         }
         bucket.nodes_of_inode(inode).next().is_none()
@@ -203,7 +249,7 @@ impl FuseNodeTable {
             .nodes_of_inode(inode)
             .map(|node| node.parent_node_id);
         let only = parents.next().filter(|parent| *parent != 0 && parents.next().is_none());
-        only.map(InodeId::from_st_ino)
+        only.map(|parent| self.inode_of(parent))
     }
 
     /// Records the attributes of a directory that are being sent to the kernel, so that an `fstat`
@@ -262,9 +308,32 @@ mod tests {
     use super::*;
     use ebb_dataplane_protocol::Incarnation;
 
+    fn new_table() -> FuseNodeTable {
+        FuseNodeTable::new(MountJournalWriter::default())
+    }
+
+    #[test]
+    fn a_mounted_subdirectory_keeps_the_root_node_until_it_is_replaced() {
+        let dir = |n| Attr::blank(InodeId::new(7, Incarnation(1), n), FileKind::Directory);
+        let (nodes, first, second) = (new_table(), dir(1), dir(2));
+        assert!(nodes.try_replace_root(InodeId::ROOT, &first));
+        for n in 10..200_000 {
+            nodes.node_id_for_lookup(dir(n).inode, ROOT_NODE_ID);
+        }
+        assert_eq!(nodes.sole_parent_dir(dir(199_999).inode), Some(first.inode));
+        for parent in 100..200 {
+            assert_ne!(nodes.node_id_for_lookup(first.inode, parent), ROOT_NODE_ID);
+        }
+        assert!(nodes.node_ids_of(first.inode).contains(&ROOT_NODE_ID));
+        assert!(nodes.try_replace_root(first.inode, &second));
+        assert!(!nodes.try_replace_root(first.inode, &dir(3)), "a late look-up");
+        assert_eq!(nodes.inode_of(ROOT_NODE_ID), second.inode);
+        assert!(!nodes.node_ids_of(first.inode).contains(&ROOT_NODE_ID));
+    }
+
     #[test]
     fn a_removed_directory_is_known_until_the_kernel_drops_it() {
-        let (nodes, inode) = (FuseNodeTable::default(), InodeId::new(7, Incarnation(1), 8));
+        let (nodes, inode) = (new_table(), InodeId::new(7, Incarnation(1), 8));
         let dir = Attr { mode: 0o700, nlink: 2, ..Attr::blank(inode, FileKind::Directory) };
         assert_eq!(nodes.removed_dir_attr(inode), None, "never seen");
         let node = nodes.node_id_for_lookup(inode, 10);
@@ -276,8 +345,7 @@ mod tests {
     #[test]
     fn a_node_has_one_parent_until_the_kernel_moves_or_forgets_it() {
         for incarnation in [1, 2, 1_000, 20_000] {
-            let (nodes, dir) =
-                (FuseNodeTable::default(), InodeId::new(7, Incarnation(incarnation), 12_345));
+            let (nodes, dir) = (new_table(), InodeId::new(7, Incarnation(incarnation), 12_345));
             assert_eq!(
                 [nodes.node_id_for_lookup(dir, 10), nodes.node_id_for_lookup(dir, 10)],
                 [dir.to_st_ino(); 2]

@@ -28,6 +28,13 @@ pub(crate) struct FuseDirNode {
     pub(crate) volume: VolumeId,
 }
 
+impl FuseDirNode {
+    /// Whether this is the subdirectory that the mount shows ([`crate::root`]).
+    pub(crate) fn is_root(&self) -> bool {
+        self.node_id == crate::nodes::ROOT_NODE_ID
+    }
+}
+
 /// A node that the kernel reads from a backing file ([`crate::file_nodes`]).
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
 pub(crate) struct FrozenNode {

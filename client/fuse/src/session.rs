@@ -9,11 +9,11 @@
 use crate::connection::{Connection, Reply};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use crate::mount::{MountConfig, REQUEST_THREADS_MAX};
-use crate::notes::{MountJournalRecord, MountJournalWriter};
+use crate::notes::{FuseDirNode, MountJournalRecord, MountJournalWriter};
 use crate::readers::DeviceReaders;
 use crate::shim::MountState;
 use crate::stats::STATS_XATTR;
-use ebb_client::{FileSystem, InodeId, Syscall, TakeoverNote};
+use ebb_client::{Attr, FileSystem, InodeId, Syscall, TakeoverNote};
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -160,9 +160,16 @@ impl FuseSession {
         all.filter(|(unique, _)| unique & RESENT_BIT != 0).map(|(_, call)| call).collect()
     }
 
+    /// Whether the journal says which inode the mounted subdirectory is.
+    pub(crate) fn has_inherited_root(&self) -> bool {
+        self.inherited_takeover_notes.iter().any(|(record, _)| {
+            matches!(record, MountJournalRecord::DirNodes(nodes) if nodes.iter().any(FuseDirNode::is_root))
+        })
+    }
+
     /// Attaches the connected file system `fs`, so that waiting and new kernel requests are
-    /// answered from now on.
-    pub(crate) fn attach_file_system(&mut self, fs: &FileSystem) {
+    /// answered from now on. `root` is the subdirectory to show, unless the journal has it.
+    pub(crate) fn attach_file_system(&mut self, fs: &FileSystem, root: Option<Attr>) {
         let RequestDispatcher { connection, config, runtime, mount_journal, .. } =
             &*self.dispatcher;
         let mut config = config.clone();
@@ -174,6 +181,9 @@ impl FuseSession {
         let records = std::mem::take(&mut self.inherited_takeover_notes);
         let shared =
             Arc::new(MountState::new(fs, connection, &config, runtime, mount_journal, records));
+        if let Some(root) = root {
+            shared.fuse_nodes.try_replace_root(InodeId::ROOT, &root);
+        }
         shared.spawn_background_task(async |s| s.probe_passthrough().await);
         shared.register_page_cache_invalidator();
         let _ = self.dispatcher.mount_state.set(shared);

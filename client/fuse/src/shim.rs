@@ -58,6 +58,8 @@ pub(crate) struct MountState {
     pub(crate) has_local_locks: bool,
     /// Whether the option `noperm` is in effect.
     pub(crate) ignores_modes: bool,
+    /// See [`MountConfig::subdirectory`].
+    pub(crate) subdirectory: Option<String>,
 }
 
 impl MountState {
@@ -100,6 +102,7 @@ impl MountState {
             runtime: runtime.clone(),
             has_local_locks: config.local_locks,
             ignores_modes: config.noperm,
+            subdirectory: config.subdirectory.clone(),
         };
         state.restore_from_journal(other_records);
         state

@@ -2,6 +2,7 @@
 
 use super::options::MountOptions;
 use super::run::{exit_like_command, run_command_in_mount};
+use super::source::{MountSource, SourceCluster};
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
@@ -39,7 +40,7 @@ pub(super) const MOUNT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(20)
 #[derive(Args, Debug)]
 pub(crate) struct MountArgs {
     /// DIR is the mount point. SOURCE is the cluster: its metadata servers (HOST:PORT[,…]), or its
-    /// directory on this machine
+    /// directory on this machine. To mount a subdirectory, append :/PATH, or write ebb:/PATH
     #[arg(num_args = 1..=2, required = true, value_name = "[SOURCE] DIR")]
     pub target: Vec<String>,
     /// Stay in the foreground
@@ -53,9 +54,9 @@ pub(crate) struct MountArgs {
     /// JOURNAL is the descriptor of a file from which a later `ebb mount` can resume
     #[arg(long, value_name = "DEVICE[,JOURNAL]", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(3..))]
     pub fd: Vec<i32>,
-    /// Mount options, separated by commas: ro, allow_other, local_locks, nowsync, metrics=IP:PORT,
-    /// cache_dir=DIR, cache_size=SIZE, warm=PATH, passthrough, memory=SIZE, token_file=FILE, and
-    /// generic ones such as noexec and sync
+    /// Mount options, separated by commas: ro, allow_other, noperm, local_locks, nowsync,
+    /// metrics=IP:PORT, cache_dir=DIR, cache_size=SIZE, warm=PATH, passthrough, memory=SIZE,
+    /// token_file=FILE, and generic ones such as noexec and sync
     #[arg(short = 'o', value_name = "OPTIONS", value_delimiter = ',')]
     pub options: Vec<String>,
     /// Run COMMAND while DIR is mounted, then unmount. Fails if COMMAND fails, or if anything that
@@ -63,8 +64,7 @@ pub(crate) struct MountArgs {
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "COMMAND")]
     #[arg(conflicts_with_all = ["foreground", "upgrade", "fd"])]
     pub run: Vec<OsString>,
-    /// The optional first argument of `ebb mount [SOURCE] DIR`: the metadata servers' addresses, or
-    /// a local cluster's directory.
+    /// The optional first argument of `ebb mount [SOURCE] DIR`, as the user wrote it.
     #[arg(skip)]
     pub source: Option<String>,
 }
@@ -76,12 +76,13 @@ impl MountArgs {
         self.foreground |= !self.fd.is_empty();
         if self.target.len() == 2 {
             let source = self.target.remove(0);
-            self.source = Some(source.clone());
-            if source.contains('/') {
-                (global.dir, global.cluster) = (Some(expand_home(source)), None);
-            } else {
-                global.cluster = Some(source);
+            // `mount_command` reports a wrong source.
+            match MountSource::parse(&source).unwrap_or_default().cluster {
+                SourceCluster::Default => {}
+                SourceCluster::Addresses(addresses) => global.cluster = Some(addresses),
+                SourceCluster::Local(dir) => (global.dir, global.cluster) = (Some(dir), None),
             }
+            self.source = Some(source);
         }
         self.options.retain(|option| {
             match option.split_once('=') {
@@ -119,15 +120,19 @@ pub(crate) async fn mount_command(cli: &GlobalOptions, args: &MountArgs) -> Resu
     let [dir] = args.target.as_slice() else {
         return Err(CliError::usage("ebb mount [SOURCE] DIR"));
     };
+    let source = args.source.as_deref().map(MountSource::parse).transpose()?.unwrap_or_default();
     let (options, dir) = (MountOptions::parse(&args.options)?, Path::new(dir));
     for warning in &options.generic.warnings {
         output::print_note(&format!("ebb: warning: {warning}"));
     }
     if args.foreground {
-        return crate::mount::server::run_fuse_server(cli, dir, args.source.as_deref(), options)
-            .await;
+        let (name, subdirectory) = (args.source.as_deref(), source.subdirectory);
+        return super::server::run_fuse_server(cli, dir, name, subdirectory, options).await;
     }
     if args.upgrade {
+        if source.subdirectory.is_some() {
+            return Err(CliError::usage("an upgrade keeps the mount's directory: give only DIR"));
+        }
         let failed = |e| CliError::new(format!("cannot upgrade {}: {e}", dir.display()));
         ebb_fuse::upgrade_mount_server(dir).map_err(failed)?;
         let done = format!("{} is served by this program now", dir.display());
@@ -231,7 +236,8 @@ async fn spawn_mount_process(
     // Run the mount process in `/`. The caller's working directory may be inside another mount,
     // which the new process would keep busy. The exception is a `source` that is a relative path to
     // a cluster directory: that path needs the caller's working directory.
-    if source.is_none_or(|source| source.starts_with('/') || !source.contains('/')) {
+    let cluster = source.map(MountSource::parse).transpose()?.unwrap_or_default().cluster;
+    if !matches!(cluster, SourceCluster::Local(dir) if dir.is_relative()) {
         command.current_dir("/");
     }
     if !options.is_empty() {

@@ -6,6 +6,7 @@
 //! `ebb SOURCE DIR -o OPTIONS`, which has the same meaning.
 
 use super::options::{MountOptions, without_unknown_options};
+use super::source::MountSource;
 use clap::Parser;
 use ebb_cli::exit::CliError;
 use ebb_client::ChangeMode;
@@ -19,7 +20,8 @@ const HELPER_PROGRAM_NAMES: [&str; 2] = ["mount.ebb", "mount.fuse.ebb"];
 #[derive(Parser, Debug)]
 #[command(name = "mount.ebb", version, about = "The helper of mount(8) for `mount -t ebb`")]
 pub(crate) struct MountHelperArgs {
-    /// HOST:PORT[,…] of metadata servers, or the directory of a cluster on this machine
+    /// HOST:PORT[,…] of metadata servers, or the directory of a cluster on this machine. To mount a
+    /// subdirectory, append :/PATH
     source: String,
     /// Mount point
     dir: PathBuf,
@@ -84,6 +86,9 @@ pub(crate) fn translate_to_ebb_mount_args() -> Result<Option<Vec<OsString>>, Cli
     if is_invoked_by_mount_fuse() {
         // `mount.fuse` adds these two by itself, so they deserve no warning.
         helper.options.retain(|option| option != "dev" && option != "suid");
+    }
+    if helper.fake {
+        MountSource::parse(&helper.source)?;
     }
     if helper.fake || is_remount {
         // The names of the secrets' files are no options of `MountOptions`.

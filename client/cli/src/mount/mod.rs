@@ -4,8 +4,8 @@
 //!
 //! 1. mount(8) runs this program as `mount.ebb`, and `helper.rs` turns the arguments into those of
 //!    `ebb mount`.
-//! 2. `commands.rs` checks the mount point and the options (`options.rs`), starts `ebb mount
-//!    --foreground` as a new process, and waits until the mount appears.
+//! 2. `commands.rs` checks the source (`source.rs`), the mount point and the options
+//!    (`options.rs`). It starts `ebb mount --foreground`, and waits until the mount appears.
 //! 3. In `server.rs` that process becomes the mount's supervisor. The supervisor starts the FUSE
 //!    server, and replaces the server if it dies.
 //! 4. The FUSE server connects to the cluster, and answers the kernel. With the option `metrics`
@@ -20,3 +20,4 @@ pub(crate) mod metrics;
 pub(crate) mod options;
 pub(crate) mod run;
 pub(crate) mod server;
+pub(crate) mod source;

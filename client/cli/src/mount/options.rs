@@ -33,13 +33,14 @@ pub(crate) struct MountOptions {
 type OptionNameAndSetter = (&'static str, fn(&mut MountOptions));
 
 /// The options that `ebb mount -o` accepts beside the generic ones of mount(8).
-const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 13] = [
+const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 14] = [
     ("ro", |o| o.read_only = true),
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
     ("local_locks", |o| o.local_locks = true),
     ("passthrough", |o| o.passthrough = true),
-    // `GenericMountOptions` takes this one, and its opposite.
+    // `GenericMountOptions` takes these two, and their opposites.
+    ("noperm", |_| {}),
     ("nowsync", |_| {}),
     // `MountArgs::normalize` has already turned `token_file` and `key_file` into global
     // options. They are listed only so that the error for an unknown option names them.
@@ -110,6 +111,12 @@ impl MountOptions {
                         "{name} is no mount option, because all mounts show the same owners and \
                          modes. For objects that have none, use `ebb up --uid N --gid N \
                          --file-mode MODE --dir-mode MODE`"
+                    )));
+                }
+                if ["prefix", "subdir"].contains(&name) {
+                    return Err(CliError::usage(format!(
+                        "{name} is no mount option: to mount a subdirectory, give the source \
+                         HOST:PORT:/PATH, or ebb:/PATH"
                     )));
                 }
                 let names: Vec<&str> = MOUNT_OPTION_SETTERS.iter().map(|(name, _)| *name).collect();

@@ -45,9 +45,13 @@ struct SavedMountSettings {
     token: Option<String>,
 }
 
+/// Precedes the saved settings of a subdirectory's mount. Release 0.2.0 can't read them then, and
+/// refuses to take the mount over. It would show the whole cluster.
+const SUBDIRECTORY_SETTINGS_PREFIX: &str = "subdirectory ";
+
 impl SavedMountSettings {
     fn parse(text: Option<&str>) -> Option<Self> {
-        serde_json::from_str(text?).ok()
+        serde_json::from_str(text?.trim_start_matches(SUBDIRECTORY_SETTINGS_PREFIX)).ok()
     }
 }
 
@@ -108,6 +112,7 @@ pub(crate) async fn run_fuse_server(
     cli: &GlobalOptions,
     dir: &Path,
     source: Option<&str>,
+    subdirectory: Option<String>,
     options: MountOptions,
 ) -> Result<(), CliError> {
     let failed = |e: std::io::Error| CliError::new(e.to_string());
@@ -138,7 +143,7 @@ pub(crate) async fn run_fuse_server(
         passthrough,
         metrics_address,
         local_cache,
-        warm_paths,
+        mut warm_paths,
         memory,
         generic,
     } = options;
@@ -172,7 +177,14 @@ pub(crate) async fn run_fuse_server(
         key,
         token,
     };
-    let saved = serde_json::to_string(&saved).map_err(|e| failed(e.into()))?;
+    let mut saved = serde_json::to_string(&saved).map_err(|e| failed(e.into()))?;
+    if let Some(root) = &subdirectory {
+        saved.insert_str(0, SUBDIRECTORY_SETTINGS_PREFIX);
+        for path in &mut warm_paths {
+            *path = format!("{root}/{}", path.trim_start_matches('/'));
+        }
+    }
+    config.subdirectory = subdirectory;
     let label =
         format!("mount on {}, pid {} of {}", dir.display(), std::process::id(), host_name());
     let request_meter = Arc::clone(&config.request_meter);
@@ -213,6 +225,9 @@ pub(crate) async fn run_fuse_server(
     };
     supervisor.serve(handover, config, saved, connect, stop).await.map_err(|e| match e {
         MountError::Client(e) => e.into(),
+        MountError::MissingSubdirectory(_) | MountError::SubdirectoryIsFile(_) => {
+            CliError::usage(e.to_string())
+        }
         e => CliError::new(e.to_string()),
     })
 }

@@ -15,6 +15,7 @@ use crate::mount::{
 use crate::mountinfo::MountIdentity;
 use crate::notes::MountJournalWriter;
 use crate::processes::has_process_died;
+use crate::root::find_root;
 use crate::session::{FuseSession, PreviousServerState, wait_until_answered};
 use ebb_client::{ClientError, FileSystem, Journal, SessionTakeoverInput};
 use ebb_dataplane_protocol::codec;
@@ -284,15 +285,24 @@ impl SupervisorLink {
             let _ = self.current_socket().send(&SupervisorMessage::Ending, &[]);
             result
         };
-        let ((mut session, place), fs, repeated) = match device {
+        let ((mut session, place), fs, root, repeated) = match device {
             // On the first start, the file system is mounted only after the cluster has answered,
             // so that a failed connect leaves no mount behind.
             None => {
                 let fs = tokio::select! { fs = connect(takeover) => fs?, () = signals.next() => return Ok(()) };
+                let root = tokio::select! {
+                    root = find_root(&fs, &config) => root,
+                    () = signals.next() => return Ok(fs.close().await?),
+                };
+                if root.is_err() {
+                    let _ = fs.close().await;
+                }
+                let root = root?;
                 (
                     begin(mount_dev_fuse(&config, &prepare_mount_point(&path)?)?)
                         .map_err(failed)?,
                     fs,
+                    root,
                     Vec::new(),
                 )
             }
@@ -318,10 +328,16 @@ impl SupervisorLink {
                         return ending(unmounted.and(Err(failed(io::Error::other(why)))));
                     }
                 };
-                ((session, place), fs, repeated)
+                let root = match session.has_inherited_root() {
+                    true => None,
+                    false => {
+                        find_root(&fs, &config).await.inspect_err(|_| journal.set_read_only())?
+                    }
+                };
+                ((session, place), fs, root, repeated)
             }
         };
-        session.attach_file_system(&fs);
+        session.attach_file_system(&fs, root);
         wait_until_answered(repeated).await;
         let _ = self.current_socket().send(&SupervisorMessage::Serving, &[]);
         let result = if is_ours {
