@@ -67,7 +67,7 @@ pub use ebb_metaplane_protocol::op::FileReplaceCondition;
 pub use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry, StatFs};
 pub use ebb_metaplane_protocol::xattr::{SetXattrCondition, Xattrs};
 pub use ebb_rpc::Credential;
-pub use journal::call::Syscall;
+pub use journal::call::{Syscall, run_interruptible};
 pub use journal::file::{InheritedJournal, Journal, TakeoverNote};
 pub use journal::sequence::first_unused_id_since_boot;
 pub use local_cache::{
@@ -82,6 +82,7 @@ pub use open::refresh::DataInvalidationCallback;
 pub use open::writer::{UnsentWriteSegments, UserWriteBudget};
 pub use paths::copy::CopyStats;
 pub use paths::path::{self, WalkEntry};
+pub use paths::subtree::{Subtree, SubtreeCall, Warming, flush_subtrees};
 pub use queue::delegations;
 
 /// Result of a file-system call.

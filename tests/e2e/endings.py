@@ -150,9 +150,8 @@ def test_commands_beside_a_mount_hit_no_file_by_mistake():
             check(p.returncode != 0 and "same file" in p.stderr, f"{source}: {p.stderr}")
         p = c.ebb("cp", "-r", m / "alice", "ebb:/alice/", ok=False)
         check(p.returncode != 0 and "into itself" in p.stderr, p.stderr)
-        p = c.ebb("rm", "-r", "out", ok=False, inside=["env", "-C", m / "alice"])
-        check(p.returncode == 2 and "write /alice/out" in p.stderr, p.stderr)
-        check("write /out" in c.ebb("flush", m / "out", ok=False).stderr, "a path below a mount")
+        c.ebb("rm", "-r", "out", inside=["env", "-C", m / "alice"])
+        check(not (m / "alice/out").exists() and (m / "out/f").exists(), "the wrong directory")
         with open(m / "out/f", "rb") as old:
             c.ebb("cp", __file__, "ebb:/out/f")
             check(old.read() == data, "the old file is whole, and was not written into")

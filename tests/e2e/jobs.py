@@ -242,7 +242,6 @@ def test_every_command_takes_the_jobs_directory():
         m = c.mount()
         step(m / "out/3", m)
         check(sorted(os.listdir(m / "out")) == ["1", "2", "3"], "the results are kept")
-        check(c.ebb("rm", "-r", m / "out", ok=False).returncode == 1, "other paths aren't local")
 
 
 @slow

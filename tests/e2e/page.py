@@ -242,6 +242,29 @@ def test_an_evicted_kept_folder_shows_its_true_figure():
         b.sees("#kept-list", " ago")
 
 
+def test_a_user_sees_her_folders_figures_and_that_the_bucket_hangs():
+    with cluster(s3="any", nodes=1) as c, browser() as b:
+        ada, bob = team(c)
+        put(c, "/users/ada/stored", 2 * MIB)
+        c.ebb("flush", "--wait")
+        put(c, "/users/ada/new")
+        link = link_of(c)
+        b.open(with_token(link, ada.token))
+        b.click("#entries a")
+        b.sees("#entries .size", "3.0 MiB")
+        b.sees("#entries .where", "1.0 MiB not in the bucket, 3.0 MiB cached")
+        is_back = threading.Event()
+        c.s3.front.rule = lambda r: is_back.wait(120) and None if "/ada/" in r.key else None
+        try:
+            ada.ebb("flush")
+            b.sees("#headline", "don't reach the bucket")
+            b.sees("#warnings", "/users/ada/new is overdue")
+            check("overdue" not in bob.ebb("volume", "list").stdout, "Bob reads of her file")
+        finally:
+            is_back.set()
+        b.sees("#headline", "Your volumes")
+
+
 def test_next_and_previous_lead_to_the_neighbouring_names():
     with cluster(s3="any", nodes=1) as c, browser() as b:
         names = [f"{i:04}" for i in range(3000)]

@@ -90,6 +90,8 @@ MODULES = [
     "transfers",
     "prefetch",
     "truths",
+    "du",
+    "local_paths",
     "kept",
     "through",
     "gateway",

@@ -54,6 +54,19 @@ def test_a_warm_follows_links_within_their_volume_and_names_the_others():
         check("a kept path follows no links" in said and "4 more links" in said, said)
 
 
+def test_a_link_with_two_names_has_a_target_beside_each():
+    with cluster(nodes=1) as c:
+        m = c.mount()
+        for mib, top in enumerate(["one", "two"], 1):
+            (m / "hub" / top / "links").mkdir(parents=True)
+            (m / "hub" / top / "blob").write_bytes(bytes(mib * MIB))
+        (m / "hub/one/links/l").symlink_to("../blob")
+        os.link(m / "hub/one/links/l", m / "hub/two/links/l", follow_symlinks=False)
+        (m / "hub/main").symlink_to("two")
+        said = c.ebb("warm", "--wait", "/hub/main/links").stdout
+        check(said == "1 file, 2.0 MiB fetched\n", said)
+
+
 def test_a_local_warm_follows_links_to_directories_and_names_those_that_lead_nowhere():
     with cluster(nodes=1) as c:
         m = c.mount("cached", "-o", f"cache_dir={c.dir.parent / 'cache'},cache_size=64MiB")
@@ -76,7 +89,7 @@ def test_stat_does_not_speak_for_a_directorys_contents_and_a_note_is_no_warning(
         c.ebb("mkdir", "/run")
         c.ebb("flush", "--wait")
         said = c.ebb("stat", "/run").stdout
-        check("in the bucket" not in said and "ebb flush" in said, said)
+        check("in the bucket" not in said and "ebb du" in said, said)
         status = json.loads(c.ebb("status", "--json").stdout)
         check("the S3 server lacks" not in str(status["warnings"]), status["warnings"])
         is_shown = "the S3 server lacks" in c.ebb("status").stdout

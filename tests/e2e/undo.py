@@ -382,7 +382,7 @@ def test_a_refused_restore_changes_nothing():
         refused(attempt("2200-01-01"), 4, "in the future")
         refused(attempt("2001-01-01"), 4, "had no object")
         refused(attempt(at, "/no-such"), 1, "had no /no-such")
-        refused(attempt(at, d), 2, "not at a mount: write /d")
+        refused(attempt(at, m / "no-such"), 1, "had no /no-such")
         (d / "sub").chmod(0o700)
         refused(attempt(at), 5, "/d/sub", "ebb flush --wait")
         c.ebb("flush", "--wait")

@@ -207,10 +207,11 @@ def test_no_clean_cut_is_named_while_versioning_is_suspended():
         check(cut_of("/data"), "versioning is on again")
 
 
-def test_commands_that_make_a_path_refuse_one_through_a_mount():
+def test_commands_that_make_a_path_make_no_stray_one_for_a_local_path():
     with cluster(nodes=1) as c:
         m = c.mount()
         for command in ["restore", "/d", "--at", "1s ago", "--to"], ["volume", "create"]:
-            refused(c.ebb(*command, m / "new", ok=False), 2, "not at a mount: write /new")
-            refused(c.ebb(*command, "./new", ok=False), 2, "begin at the cluster's root")
-        check(os.listdir(m) == [], f"a stray directory: {os.listdir(m)}")
+            refused(c.ebb(*command, "./new", ok=False), 2, "in no mount")
+            refused(c.ebb(*command, "~/new", ok=False), 2, "ebb:~/new")
+        c.ebb("volume", "create", m / "new")
+        check(os.listdir(m) == ["new"], f"a stray directory: {os.listdir(m)}")

@@ -1,6 +1,10 @@
 //! The list of commands. Each command's arguments are defined beside its function.
 
 use crate::cluster::bucket_options::HIDDEN_OPTIONS_HINT;
+use crate::files::paths::{Needs, PathUse};
+use crate::files::warm::WarmArgs;
+use crate::jobs::commands::JobCommand;
+use crate::users::volume::VolumeCommand;
 use crate::{bench, cluster, files, jobs, mount, observe, restore, serve, users};
 use clap::{Parser, Subcommand};
 use ebb_cli::target::{GlobalOptions, version};
@@ -101,6 +105,8 @@ pub(crate) enum Command {
     Mv(files::commands::MvArgs),
     /// Remove files or directories
     Rm(files::commands::RmArgs),
+    /// Show how much is cached, kept, and not yet in the bucket
+    Du(files::du::DuArgs),
     /// Write a subtree's dirty data to S3 now
     Flush(files::flush::FlushArgs),
     /// Bring back files as they were, from a bucket that keeps versions
@@ -112,9 +118,9 @@ pub(crate) enum Command {
     )]
     Revert(files::revert::RevertArgs),
     /// Drop a subtree's clean data from the cache
-    Evict(files::flush::SinglePathArg),
+    Evict(files::flush::EvictArgs),
     /// Fetch a subtree's data into the nodes, or a mount's local cache
-    Warm(files::warm::WarmArgs),
+    Warm(WarmArgs),
     /// Check a running cluster's namespace, or a stopped node's devices
     #[command(
         long_about = "Checks the namespace of a running cluster: every inode, name, key, handle and count against the \
@@ -148,20 +154,61 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns the command's arguments that are file paths, so that the caller can rewrite them.
-    pub(crate) fn path_args_mut(&mut self) -> Vec<&mut String> {
+    /// Returns the command's arguments that are paths in the cluster or in a mount, so that the
+    /// caller can rewrite them, and how the command treats them.
+    pub(crate) fn path_args_mut(&mut self) -> (PathUse, Vec<(&mut String, Needs)>) {
+        use PathUse::{AlsoThroughMount, Destructive, Ordinary};
+        fn each<'a>(
+            paths: impl IntoIterator<Item = &'a mut String>,
+            needs: Needs,
+        ) -> Vec<(&'a mut String, Needs)> {
+            paths.into_iter().map(|path| (path, needs)).collect()
+        }
         match self {
-            Self::Cp(args) => args.paths.iter_mut().collect(),
-            Self::Cat(args) | Self::Stat(args) => args.paths.iter_mut().collect(),
-            Self::Mkdir(args) => args.paths.iter_mut().collect(),
-            Self::Rm(args) => args.paths.iter_mut().collect(),
-            Self::Mv(args) => vec![&mut args.source, &mut args.target],
-            Self::Ls(args) => vec![&mut args.path],
-            Self::Flush(args) => vec![&mut args.path],
-            Self::Restore(args) => std::iter::once(&mut args.path).chain(&mut args.to).collect(),
-            Self::Evict(args) => vec![&mut args.path],
-            Self::Warm(args) if !args.local => vec![&mut args.path],
-            _ => Vec::new(),
+            Self::Ls(args) => (Ordinary, each(&mut args.paths, Needs::Target)),
+            Self::Cat(args) => (Ordinary, each(&mut args.paths, Needs::Target)),
+            Self::Stat(args) => (Ordinary, each(&mut args.paths, Needs::Name)),
+            Self::Mkdir(args) => {
+                let needs = if args.parents { Needs::Nothing } else { Needs::Parent };
+                (Ordinary, each(&mut args.paths, needs))
+            }
+            Self::Rm(args) => {
+                let needs = if args.force { Needs::Nothing } else { Needs::Name };
+                (Destructive, each(&mut args.paths, needs))
+            }
+            Self::Mv(args) => {
+                let mut paths = each(&mut args.sources, Needs::Name);
+                paths.push((&mut args.target, Needs::Parent));
+                (Destructive, paths)
+            }
+            Self::Restore(args) => {
+                let paths = std::iter::once(&mut args.path).chain(&mut args.to);
+                (Destructive, each(paths, Needs::Parent))
+            }
+            Self::Revert(args) => (Destructive, each(&mut args.drop_data, Needs::Target)),
+            Self::Volume(VolumeCommand::Create { path, .. }) => {
+                (Destructive, vec![(path, Needs::Parent)])
+            }
+            Self::Volume(VolumeCommand::Remove { path, with_files: true, .. }) => {
+                (Destructive, vec![(path, Needs::Name)])
+            }
+            Self::Volume(command) => (Ordinary, each(command.path_mut(), Needs::Name)),
+            Self::Du(args) => (AlsoThroughMount, each(&mut args.paths, Needs::Target)),
+            Self::Flush(args) => (AlsoThroughMount, each(&mut args.paths, Needs::Target)),
+            Self::Evict(args) => (Ordinary, each(&mut args.paths, Needs::Target)),
+            Self::Warm(WarmArgs { local: true, .. }) => (Ordinary, Vec::new()),
+            Self::Warm(WarmArgs { keep: true, paths, .. }) => (Ordinary, each(paths, Needs::Name)),
+            Self::Warm(WarmArgs { no_keep: true, paths, .. }) => {
+                (Ordinary, each(paths, Needs::Nothing))
+            }
+            Self::Warm(args) => (AlsoThroughMount, each(&mut args.paths, Needs::Target)),
+            Self::Job(job) => match &mut job.subcommand {
+                JobCommand::Keep(args) if args.target.starts_with('.') => {
+                    (Ordinary, each([&mut args.target], Needs::Parent))
+                }
+                _ => (Ordinary, Vec::new()),
+            },
+            _ => (Ordinary, Vec::new()),
         }
     }
 }

@@ -9,7 +9,7 @@ const COMMANDS_BY_HEADING: [(&str, &[&str]); 7] = [
     ("Start here", &["up", "mount", "status"]),
     ("Cluster", &["down", "scale", "node", "meta", "zone", "bucket", "upgrade", "serve"]),
     ("Files", &["ls", "cp", "cat", "stat", "mkdir", "mv", "rm", "umount", "job"]),
-    ("Cache and S3", &["flush", "warm", "evict", "restore", "revert", "env"]),
+    ("Cache and S3", &["du", "flush", "warm", "evict", "restore", "revert", "env"]),
     ("Users", &["user", "volume", "token", "login", "usage", "cache"]),
     ("Diagnosis", &["top", "page", "doctor", "stats", "fsck", "bench"]),
     ("Shell", &["completions"]),

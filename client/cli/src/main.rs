@@ -4,7 +4,8 @@
 //!
 //! 1. [`main`] parses the command line. `args.rs` lists the commands, and `help.rs` puts them under
 //!    headings.
-//! 2. [`execute`] sets up the umask, the log and the handling of signals.
+//! 2. [`execute`] sets up the umask, the log and the handling of signals. It turns local paths
+//!    into those of the cluster (`files/paths.rs`).
 //! 3. [`dispatch`] calls the command's function, `files::commands::ls_command`. That function gets
 //!    the global options and its own arguments, which are defined beside it.
 //! 4. The function finds the cluster with [`ebb_cli::find`], and prints with [`ebb_cli::output`].
@@ -33,6 +34,7 @@ use args::{Cli, Command};
 use clap::{FromArgMatches, Parser};
 use ebb_cli::exit::{self, CliError};
 use ebb_cli::log;
+use files::paths::{Route, resolve_local_paths};
 use jobs::commands::JobCommand;
 use std::sync::Mutex;
 
@@ -67,6 +69,7 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
         cluster::permissions::set_private_umask();
     }
     init_logging(&cli);
+    let is_cluster_named = cli.dir.is_some() || cli.cluster.is_some();
     // `ebb up` makes a cluster of its own, and `ebb doctor` reads the servers' files itself. An
     // `ebb down` that is meant for a trial cluster must not stop that of the servers.
     if !matches!(
@@ -89,14 +92,15 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
         _ => false,
     };
     let command = Box::pin(async {
-        // For `ebb cp` a relative path is always local, so it is never ambiguous.
-        let takes_local_paths = matches!(cli.command, Command::Cp(_));
-        let paths = cli.command.path_args_mut();
-        if !takes_local_paths {
-            paths.iter().try_for_each(|path| jobs::paths::refuse_ambiguous_relative_path(path))?;
-        }
-        jobs::paths::translate_local_job_paths(&cli.target, paths).await?;
-        dispatch(&cli).await
+        let job_paths = match &mut cli.command {
+            // Any other local path of `ebb cp` is copied through its mount.
+            Command::Cp(cp) => cp.paths.iter_mut().collect(),
+            command => command.path_args_mut().1.into_iter().map(|(path, _)| path).collect(),
+        };
+        jobs::paths::translate_local_job_paths(&cli.target, job_paths).await?;
+        let (path_use, paths) = cli.command.path_args_mut();
+        let route = resolve_local_paths(&mut cli.target, is_cluster_named, path_use, paths).await?;
+        dispatch(&cli, route).await
     });
     match handles_signals {
         true => ebb_cli::runtime::block_on(command),
@@ -140,7 +144,7 @@ fn init_logging(cli: &Cli) {
     tracing_subscriber::registry().with(lines.with_filter(filter)).with(trail).init();
 }
 
-async fn dispatch(cli: &Cli) -> Result<(), CliError> {
+async fn dispatch(cli: &Cli, route: Route) -> Result<(), CliError> {
     match &cli.command {
         Command::Up(a) => cluster::up::up_command(cli, a).await,
         Command::Down(a) => cluster::down::down_command(cli, a).await,
@@ -159,11 +163,12 @@ async fn dispatch(cli: &Cli) -> Result<(), CliError> {
         Command::Token(a) => users::token::token_command(cli, a).await,
         Command::Usage(a) => users::usage::usage_command(cli, a).await,
         Command::Cache(a) => users::usage::clear_cache_command(cli, a).await,
-        Command::Flush(a) => files::flush::flush_command(cli, a).await,
+        Command::Flush(a) => files::flush::flush_command(cli, a, route).await,
+        Command::Du(a) => files::du::du_command(cli, a, route).await,
         Command::Restore(a) => Box::pin(restore::restore_command(cli, a)).await,
         Command::Revert(args) => files::revert::revert_command(cli, args).await,
         Command::Evict(a) => files::flush::evict_cache_command(cli, a).await,
-        Command::Warm(a) => files::warm::warm_cache_command(cli, a).await,
+        Command::Warm(a) => files::warm::warm_cache_command(cli, a, route).await,
         Command::Fsck(a) => observe::fsck::fsck_command(cli, a).await,
         Command::Env(a) => users::env::env_command(cli, a),
         Command::Login(a) => users::env::login_command(cli, a).await,

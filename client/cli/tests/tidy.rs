@@ -49,8 +49,8 @@ const FOLDERS: &[&str] = &[
     "docs/adr",
     "tests/e2e",
 ];
-/// The page with the table of bounds.
-const BOUNDS: &str = "docs/change/BOUNDS.md";
+/// The pages with the tables of bounds.
+const BOUNDS: [&str; 2] = ["docs/change/BOUNDS.md", "docs/change/CLIENT-BOUNDS.md"];
 /// The pages with the promises to programs, and the page with their tests.
 const PROMISES: [&str; 2] = ["docs/use/SEMANTICS.md", "docs/use/OTHER-TOOLS.md"];
 const PROOFS: &str = "docs/change/INVARIANTS.md";
@@ -690,7 +690,10 @@ fn bounds_on_the_page_are_those_of_the_code() {
     let mut compared = 0;
     let is_head = |line: &str| line.starts_with("| what |") || line.starts_with("|---");
     let is_row = |line: &str| line.starts_with('|') && !is_head(line);
-    for (n, row) in page(&sources, BOUNDS).lines().enumerate().filter(|(_, line)| is_row(line)) {
+    let rows = |name| page(&sources, name).lines().enumerate().map(move |row| (name, row));
+    for (name_of_page, (n, row)) in
+        BOUNDS.into_iter().flat_map(rows).filter(|(_, (_, line))| is_row(line))
+    {
         // The last two cells of a row: | `VALUE` | `path/to/file.rs` `CONSTANT` |
         let mut cells = row.trim_end_matches('|').rsplit('|');
         let source = cells.next().unwrap_or_default();
@@ -699,13 +702,13 @@ fn bounds_on_the_page_are_those_of_the_code() {
         let mut names = source.split('`').skip(1).step_by(2);
         let path = names.next().unwrap_or_default();
         let Some(file) = sources.iter().find(|s| s.path == path) else {
-            offenders.push(format!("{BOUNDS}:{}: names no file that exists", n + 1));
+            offenders.push(format!("{name_of_page}:{}: names no file that exists", n + 1));
             continue;
         };
         let Some(name) = names.next() else {
             if why.trim().is_empty() {
                 offenders.push(format!(
-                    "{BOUNDS}:{}: name a constant, or say `{NO_CONSTANT} WHY`",
+                    "{name_of_page}:{}: name a constant, or say `{NO_CONSTANT} WHY`",
                     n + 1
                 ));
             }
@@ -716,11 +719,11 @@ fn bounds_on_the_page_are_those_of_the_code() {
         let found = constant(&file.text, name);
         if found.as_ref() != Some(&said) {
             let found = found.unwrap_or_else(|| "not defined".to_owned());
-            offenders.push(format!("{BOUNDS}:{}: {said}, but {path} {name}: {found}", n + 1));
+            offenders.push(format!("{name_of_page}:{}: {said}, but {path} {name}: {found}", n + 1));
         }
     }
     none("bounds on the page are those of the code", &offenders);
-    assert!(compared > 100, "{BOUNDS}: only {compared} rows name a constant");
+    assert!(compared > 100, "only {compared} rows name a constant");
 }
 
 #[test]

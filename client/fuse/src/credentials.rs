@@ -5,6 +5,7 @@
 
 use crate::processes::{is_kernel_worker, read_text, read_thread_file};
 use ebb_client::FileOwner;
+use ebb_metaplane_protocol::mount_user::MountUser;
 
 /// The capability to ignore modes, as a bit of `CapEff` (`linux/capability.h`).
 const CAP_DAC_OVERRIDE: u64 = 1 << 1;
@@ -63,14 +64,18 @@ impl Credentials {
         let reads = flags & libc::O_ACCMODE != libc::O_WRONLY;
         let writes = flags & (libc::O_ACCMODE | libc::O_TRUNC) != libc::O_RDONLY;
         let wanted = if reads { libc::S_IROTH } else { 0 } | if writes { libc::S_IWOTH } else { 0 };
-        let granted = match &self.groups {
-            _ if self.ids.uid == owner.uid => mode >> 6,
-            _ if self.ids.gid == owner.gid => mode >> 3,
-            Some(groups) if groups.contains(&owner.gid) => mode >> 3,
-            Some(_) => mode,
-            None => (mode >> 3) & mode,
-        };
-        self.capabilities & CAP_DAC_OVERRIDE != 0 || granted & wanted == wanted
+        self.to_user().is_granted(wanted, mode, owner.uid, owner.gid)
+    }
+
+    /// The same credentials, as the leader takes them. The caller sets the mount's root.
+    pub(crate) fn to_user(&self) -> MountUser {
+        MountUser {
+            uid: self.ids.uid,
+            gid: self.ids.gid,
+            groups: self.groups.clone(),
+            ignores_modes: self.capabilities & CAP_DAC_OVERRIDE != 0,
+            ..MountUser::default()
+        }
     }
 
     /// Whether the sticky bit certainly doesn't bind the caller.

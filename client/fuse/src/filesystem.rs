@@ -298,7 +298,9 @@ impl MountState {
             Operation::Setxattr { flags, name, value } => {
                 self.set_xattr(inode, name, value, flags, reply)
             }
-            Operation::Getxattr { size, name } => self.get_xattr(inode, name, size, reply),
+            Operation::Getxattr { size, name } => {
+                self.get_xattr(inode, name, (owner, caller_thread_id), size, reply)
+            }
             Operation::Listxattr { size } => self.list_xattrs(inode, owner.uid == 0, size, reply),
             Operation::Removexattr(name) => self.remove_xattr(inode, name, reply),
             Operation::Refused(errno) => reply.send_errno(errno),

@@ -18,7 +18,7 @@
 //!    file (`open_files.rs`) has grown, `coherence.rs` first brings its pages up to date.
 //!
 //! With the option `passthrough`, `passthrough.rs` lets the kernel read cached files by itself.
-//! `root.rs` lets a mount show a subdirectory.
+//! `root.rs` lets a mount show a subdirectory. `commands.rs` lets `ebb` work through a mount.
 //!
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.
@@ -30,6 +30,7 @@
 mod answer;
 mod backing;
 mod coherence;
+mod commands;
 mod connection;
 mod convert;
 mod create;
@@ -71,6 +72,7 @@ mod versions;
 mod write;
 mod xattr;
 
+pub use commands::{Location, MountOrigin, subtree_in_mount};
 pub use mount::{
     MountConfig, MountError, check_dev_fuse_access, is_mounted, mount, mounts, prepare_mount_point,
     remount, stop_signal, unmount,

@@ -4,6 +4,7 @@
 //! [`mount`] also ends when any process unmounts the file system. At `shutdown` it unmounts first,
 //! so that no write can follow the last flush.
 
+use crate::commands::MountOrigin;
 use crate::mountinfo::{self, MountIdentity, MountTableEntry};
 use crate::processes::{find_supervisor, has_dead_unsupervised_server};
 use crate::root::find_root;
@@ -47,6 +48,8 @@ pub struct MountConfig {
     pub source: String,
     /// The path of the cluster's directory that the mount shows. `None`: the root.
     pub subdirectory: Option<String>,
+    /// The files from which the mount has its cluster, for the commands that are given its paths.
+    pub origin: MountOrigin,
     /// Refuse all changes.
     pub read_only: bool,
     /// Further flags for mount(2), such as `MS_NOEXEC`. Each mount also has `MS_NOSUID` and
@@ -79,6 +82,7 @@ impl MountConfig {
             mount_point: mount_point.into(),
             source: "ebb".to_owned(),
             subdirectory: None,
+            origin: MountOrigin::default(),
             read_only: false,
             flags: DEFAULT_MOUNT_FLAGS,
             security_options: Vec::new(),

@@ -16,7 +16,7 @@ pub struct MountTableEntry {
     pub(crate) fs_type: String,
     pub(crate) source: String,
     /// The id of the user who has mounted the file system. Only FUSE mounts have it.
-    pub(crate) owner_uid: Option<u32>,
+    pub owner_uid: Option<u32>,
 }
 
 /// The path and the device number of a mount. The device number tells whether another mount has

@@ -2,6 +2,7 @@
 //! async handler.
 
 use crate::backing::BackingIds;
+use crate::commands::Commands;
 use crate::connection::{Connection, Reply};
 use crate::directory::DirStream;
 use crate::kernel_cache::KernelCache;
@@ -60,6 +61,7 @@ pub(crate) struct MountState {
     pub(crate) ignores_modes: bool,
     /// See [`MountConfig::subdirectory`].
     pub(crate) subdirectory: Option<String>,
+    pub(crate) commands: Commands,
 }
 
 impl MountState {
@@ -103,6 +105,7 @@ impl MountState {
             has_local_locks: config.local_locks,
             ignores_modes: config.noperm,
             subdirectory: config.subdirectory.clone(),
+            commands: Commands::new(config.origin.clone()),
         };
         state.restore_from_journal(other_records);
         state

@@ -2,11 +2,14 @@
 //! permissions, `trusted.` and `security.` by capabilities. Only one rule is checked here: users
 //! other than root don't see names in `trusted.`.
 
+use crate::commands::{LOCATION_XATTR, call_of_xattr};
 use crate::connection::Reply;
 use crate::kernel::ReplyBody;
 use crate::shim::MountState;
 use crate::stats::{self, RequestKind};
-use ebb_client::{HEADERS_XATTR, InodeId, OBJECT_SETTINGS_XATTR, Result, SetXattrCondition};
+use ebb_client::{
+    FileOwner, HEADERS_XATTR, InodeId, OBJECT_SETTINGS_XATTR, Result, SetXattrCondition,
+};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -44,7 +47,12 @@ fn xattr_mode_of_flags(flags: i32) -> Option<SetXattrCondition> {
 
 /// Replies to getxattr or listxattr: with `bytes`, or only with their length if the caller's buffer
 /// `size` is 0. ERANGE if they don't fit.
-fn reply_with_value_or_size(what: &str, bytes: Result<Vec<u8>>, size: u32, reply: Reply) {
+pub(crate) fn reply_with_value_or_size(
+    what: &str,
+    bytes: Result<Vec<u8>>,
+    size: u32,
+    reply: Reply,
+) {
     match bytes {
         Ok(bytes) if size == 0 => {
             reply.try_send_ok(&ReplyBody::from_byte_count(bytes.len() as u32));
@@ -93,6 +101,7 @@ impl MountState {
         self: &Arc<Self>,
         inode: InodeId,
         name: &[u8],
+        caller: (FileOwner, u32),
         size: u32,
         reply: Reply,
     ) {
@@ -111,6 +120,15 @@ impl MountState {
         } else if name == stats::IS_DELEGATED_XATTR.as_bytes() {
             let digit = if self.fs.is_delegated(inode) { b"1" } else { b"0" };
             return reply_with_value_or_size("getxattr", Ok(digit.to_vec()), size, reply);
+        } else if name == LOCATION_XATTR.as_bytes() {
+            return reply_with_value_or_size(
+                "getxattr",
+                Ok(self.location_json(inode)),
+                size,
+                reply,
+            );
+        } else if let Some(call) = call_of_xattr(name) {
+            return self.answer_subtree_call(inode, call, caller, size, reply);
         } else if name == WARM_XATTR.as_bytes() {
             return self.start_request(RequestKind::Getxattr, reply, async move |s, reply| {
                 let why = match s.fs.warm_file(inode).await {

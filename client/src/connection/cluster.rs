@@ -254,6 +254,11 @@ impl Cluster {
         self.state.synthetic_dir_path(inode).is_some()
     }
 
+    /// The addresses of the metadata servers, as far as this client knows them.
+    pub fn meta_addresses(&self) -> Vec<String> {
+        self.state.meta_client.known_addresses()
+    }
+
     /// The last cluster map that this client has seen.
     pub fn map(&self) -> Arc<ClusterMap> {
         self.state.cluster_map_cache.get()

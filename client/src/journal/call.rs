@@ -192,7 +192,7 @@ pub(crate) fn resent_syscall_write_offset() -> Option<u64> {
 ///
 /// A call that the kernel has resent after a crash is not interrupted, because the crashed process
 /// may already have made the change.
-pub(crate) async fn run_interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+pub async fn run_interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let Some(call) = Syscall::current().filter(|call| !call.is_resent_by_kernel) else {
         return work.await;
     };

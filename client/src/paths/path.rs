@@ -206,6 +206,17 @@ impl FileSystem {
         Ok((parent, name))
     }
 
+    /// Like [`Self::resolve`], but follows the symbolic links before the last name.
+    pub async fn resolve_in_target_of_parent(&self, path: &[u8]) -> Result<Attr> {
+        match self.resolve(path).await {
+            Err(ClientError::Fs(FsError::NotDirectory)) => {
+                let (dir, name) = self.resolve_parent(path).await?;
+                self.lookup(dir.inode, &name).await
+            }
+            found => found,
+        }
+    }
+
     /// The inode at a path, if the cache has all names on the way.
     fn cached_inode(&self, path: &[Vec<u8>]) -> Option<InodeId> {
         let cluster = &self.state.cluster;

@@ -170,6 +170,20 @@ pub enum ControlRequest {
         #[rkyv(with = Needs<3>)]
         is_prefetch: bool,
     },
+    /// Like `FileUsage`, for up to [`INODES_PER_REQUEST_MAX`] files. Reply
+    /// [`ControlReply::CachedBytes`].
+    CachedBytes(#[rkyv(with = Needs<3>)] Vec<(InodeId, ContentId, ChunkIndex)>),
+}
+
+/// What one core has of a file, in whole blocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct CachedBytes {
+    /// The dirty bytes, and the clean ones of the file's present object.
+    pub stored_bytes: u64,
+    /// The part of them that is marked as kept.
+    pub kept_bytes: u64,
+    /// If the count is incomplete: the chunk from which the caller should ask again.
+    pub next_chunk: Option<ChunkIndex>,
 }
 
 /// What a reply of S3 says about an object, besides its bytes.
@@ -542,6 +556,8 @@ pub enum ControlReply {
     FileUsage(FileUsage, Option<ChunkIndex>),
     /// Reply to `Fetch`. Also to `Warm` and `Keep`, if their GET has brought the headers.
     Fetched(#[rkyv(with = Needs<3>)] FetchOutcome),
+    /// Reply to `CachedBytes`, in order. It may cover only the first files, but at least one.
+    CachedBytes(#[rkyv(with = Needs<3>)] Vec<CachedBytes>),
 }
 
 crate::reply_accessors! { ControlReply:
@@ -552,6 +568,7 @@ crate::reply_accessors! { ControlReply:
     into_pg -> PgDirtyState { Pg(state) => state }
     into_usage_scan -> FileUsageScanPage { UsageScan(page) => page }
     into_fetched -> FetchOutcome { Fetched(outcome) => outcome }
+    into_cached_bytes -> Vec<CachedBytes> { CachedBytes(files) => files }
     into_stats -> CoreStats { Stats(stats) => stats }
     into_file_usage -> (FileUsage, Option<ChunkIndex>) { FileUsage(usage, next) => (usage, next) }
 }

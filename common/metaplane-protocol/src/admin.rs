@@ -8,6 +8,8 @@ use crate::buckets::{BucketCall, BucketStatus};
 use crate::check::{FsckProgress, Repair, StrayDirtyDataReport};
 use crate::dump::{DumpLoadStep, DumpPage, DumpRecord};
 use crate::history::ClusterLoadHistory;
+use crate::mount_user::MountUser;
+use crate::totals::{TotalsPage, TotalsRequest};
 use crate::upgrade::UpgradeCall;
 use crate::user_table::{User, UserTableChange, VolumeStatus};
 use crate::zones::ZoneAssignment;
@@ -254,6 +256,26 @@ pub enum AdminCall {
     /// Sends the pending deletes below this path now, although they wait for uploads (R282). Reply
     /// `Done`.
     SendDeletes(#[rkyv(with = Needs<3>)] InodeId),
+    /// Sums up a subtree, without a request to S3. Reply [`AdminReply::Totals`].
+    Totals(#[rkyv(with = Needs<3>)] TotalsRequest),
+    /// Like [`Self::Warm`], but leaves out what the user of a mount may not read (R298).
+    WarmAs {
+        /// The inode at the top of the subtree.
+        #[rkyv(with = Needs<3>)]
+        inode: InodeId,
+        /// The user.
+        #[rkyv(with = Needs<3>)]
+        user: MountUser,
+    },
+    /// Like [`Self::WarmProgress`], for a run of [`Self::WarmAs`].
+    WarmProgressAs {
+        /// The inode at the top of the subtree.
+        #[rkyv(with = Needs<3>)]
+        inode: InodeId,
+        /// The user.
+        #[rkyv(with = Needs<3>)]
+        user: MountUser,
+    },
 }
 
 impl AdminCall {
@@ -267,7 +289,18 @@ impl AdminCall {
             | Self::WarmProgress { inode }
             | Self::DropStuckData { inode, .. }
             | Self::SendDeletes(inode)
+            | Self::Totals(TotalsRequest { inode, .. })
+            | Self::WarmAs { inode, .. }
+            | Self::WarmProgressAs { inode, .. }
             | Self::Clear { inode } => Some(*inode),
+            _ => None,
+        }
+    }
+
+    /// Returns the user of a mount for whom a warm runs.
+    pub fn warming_user(&self) -> Option<&MountUser> {
+        match self {
+            Self::WarmAs { user, .. } | Self::WarmProgressAs { user, .. } => Some(user),
             _ => None,
         }
     }
@@ -455,4 +488,6 @@ pub enum AdminReply {
     Labels(Vec<String>),
     /// The revoked ids, and then up to 10,000 tokens in use. Reply to [`AdminCall::Tokens`].
     Tokens(#[rkyv(with = Needs<2>)] Vec<crate::user_table::TokenStatus>),
+    /// The reply to [`AdminCall::Totals`].
+    Totals(#[rkyv(with = Needs<3>)] TotalsPage),
 }

@@ -243,6 +243,9 @@ fn requests() -> Vec<Vec<u8>> {
         Request::Admin(AdminCall::Tokens(())),
         Request::Admin(AdminCall::SuspendFlushDelay(())),
         Request::Admin(AdminCall::SendDeletes(InodeId(2))),
+        Request::Admin(AdminCall::Totals(Default::default())),
+        Request::Admin(AdminCall::WarmAs { inode: InodeId(2), user: Default::default() }),
+        Request::Admin(AdminCall::WarmProgressAs { inode: InodeId(2), user: Default::default() }),
         Request::Shard(crate::shards::ShardCall::SuspendFlushDelay(())),
         Request::Admin(AdminCall::Change(user_table::UserTableChange::RevokeToken("a".into()))),
         Request::Admin(AdminCall::Change(user_table::UserTableChange::RestoreToken("a".into()))),
@@ -288,6 +291,7 @@ fn responses() -> Vec<Vec<u8>> {
         Response::Query(Ok(link)),
         Response::Query(Ok(xattrs)),
         Response::Query(Ok(QueryReply::IsOpenForWriting(true))),
+        Response::Query(Ok(QueryReply::BucketUrl("s3://data/team".into()))),
         Response::Query(Ok(QueryReply::HiddenKeys(admin::HiddenKeys {
             count: 1,
             example: Some("a//".into()),

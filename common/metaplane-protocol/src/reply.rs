@@ -77,6 +77,7 @@ reply_accessors! { AdminReply:
     into_voters -> Vec<VoterStatus> { Voters(voters) => voters }
     into_check -> FsckProgress { Check(progress) => progress }
     into_warming -> Option<WarmProgress> { Warming(progress) => progress }
+    into_totals -> totals::TotalsPage { Totals(page) => page }
     into_dump -> DumpPage { Dump(page) => page }
     into_stray_data -> StrayDirtyDataReport { StrayData(report) => report }
     into_users -> Vec<User> { Users(users) => users }

@@ -349,7 +349,12 @@ impl AdminCall {
     /// Returns the permission that a token needs for this call, if any.
     pub fn required_rights(&self) -> Option<RequiredRight> {
         match self {
-            Self::Store { inode } | Self::Warm { inode } | Self::WarmProgress { inode } => {
+            Self::Store { inode }
+            | Self::Warm { inode }
+            | Self::WarmProgress { inode }
+            | Self::WarmAs { inode, .. }
+            | Self::WarmProgressAs { inode, .. }
+            | Self::Totals(crate::totals::TotalsRequest { inode, .. }) => {
                 Some(RequiredRight::Inode(*inode, AccessRight::Read))
             }
             Self::Flush { inode, .. }

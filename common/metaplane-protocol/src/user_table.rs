@@ -568,6 +568,9 @@ pub struct VolumeStatus {
     /// Whether the volume's usage, in the fields `bytes` and `names`, is complete. If false, the
     /// volume's existing files are still being counted.
     pub counted: bool,
+    /// A warning that names one of the volume's files whose upload fails or stands still.
+    #[rkyv(with = Since<3>)]
+    pub overdue: Option<String>,
 }
 
 /// The tokens with one id and one user that have opened sessions, or an id that is revoked.
@@ -584,7 +587,7 @@ pub struct TokenStatus {
 }
 
 /// How much of a volume is used in one metadata shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct VolumeUsageInShard {
     /// The volume.
     pub id: VolumeId,
@@ -595,4 +598,7 @@ pub struct VolumeUsageInShard {
     /// Whether `used_bytes` and `dir_entry_count` are final. If false, the volume's files are still
     /// being counted.
     pub is_usage_count_complete: bool,
+    /// As [`VolumeStatus::overdue`].
+    #[rkyv(with = Since<3>)]
+    pub overdue: Option<String>,
 }

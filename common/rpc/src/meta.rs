@@ -496,6 +496,7 @@ impl LeaderClient {
                 | AdminCall::Clear { .. }
                 | AdminCall::Revert
                 | AdminCall::SendDeletes(_)
+                | AdminCall::Totals(_)
                 | AdminCall::DropStuckData { .. }
                 | AdminCall::Abandon { .. },
             )

@@ -274,6 +274,13 @@ impl<B: Buffer> Core<B> {
                 let (file, next) = self.store.file_usage(inode, content, from, leads);
                 self.send_control_reply(reply_to, &ControlReply::FileUsage(file, next));
             }
+            ControlRequest::CachedBytes(files) => {
+                let groups = &self.map_view;
+                let files = self.store.cached_bytes_of_files(&files, |inode, at| {
+                    groups.pg_of(inode, at).is_some_and(|pg| groups.entry_if_primary(pg).is_some())
+                });
+                self.send_control_reply(reply_to, &ControlReply::CachedBytes(files));
+            }
             ControlRequest::Stats => {
                 let stats = self.current_stats();
                 self.send_control_reply(reply_to, &ControlReply::Stats(stats));

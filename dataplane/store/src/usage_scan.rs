@@ -15,7 +15,7 @@
 use crate::Store;
 use crate::types::BLOCK_SIZE;
 use ebb_dataplane_protocol::control::{
-    FileUsage, FileUsageScanPage, USAGE_SCAN_FILES_MAX, UsageScanCursor,
+    CachedBytes, FileUsage, FileUsageScanPage, USAGE_SCAN_FILES_MAX, UsageScanCursor,
 };
 use ebb_dataplane_protocol::{ChunkIndex, ContentId, InodeId};
 
@@ -110,6 +110,32 @@ impl Store {
     pub fn unevictable_bytes_of_chunk(&self, inode: InodeId, chunk: ChunkIndex) -> u64 {
         let chunk = self.index.chunks.get(&(inode, chunk));
         chunk.map_or(0, |chunk| u64::from(chunk.dirty_or_pinned_block_count()) * BLOCK_SIZE as u64)
+    }
+
+    /// Like [`Self::file_usage`], for several files, and with their kept bytes. Stops early after a
+    /// bounded amount of work.
+    pub fn cached_bytes_of_files(
+        &self,
+        files: &[(InodeId, ContentId, ChunkIndex)],
+        includes_chunk: impl Fn(InodeId, ChunkIndex) -> bool,
+    ) -> Vec<CachedBytes> {
+        let marks = &self.index.eviction_policy.keep_marks.by_chunk;
+        let (mut found, visited_chunks) = (Vec::new(), std::cell::Cell::new(0));
+        for &(inode, content, from) in files {
+            let (all, next_chunk) = self.file_usage(inode, content, from, |chunk| {
+                visited_chunks.update(|count| count + 1);
+                includes_chunk(inode, chunk)
+            });
+            let (kept, _) = self.file_usage(inode, content, from, |chunk| {
+                marks.contains_key(&(inode, chunk)) && includes_chunk(inode, chunk)
+            });
+            let (stored_bytes, kept_bytes) = (all.stored_bytes, kept.stored_bytes);
+            found.push(CachedBytes { stored_bytes, kept_bytes, next_chunk });
+            if next_chunk.is_some() || visited_chunks.get() >= CHUNKS_PER_USAGE_SCAN_CALL {
+                break;
+            }
+        }
+        found
     }
 
     /// Sums up the cached and dirty bytes of one file, over a limited number of its chunks starting

@@ -84,6 +84,7 @@ pub use state::reply::{deferred, retry_later_error};
 pub use state::tables::StateReader;
 pub use tree::directory::LookupWithoutS3Result;
 pub use tree::inline_data::InlineDataSpaceWarning;
+pub use tree::totals::CountedEntry;
 pub use users::quota::{QUOTA_OVERRUN_BYTES_MAX, limiting_quota_account_id};
 
 /// The replicated state machine of the namespace. It has no fields: all its state is in the

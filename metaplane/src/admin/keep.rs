@@ -254,7 +254,9 @@ impl Keeper {
                 run.progress().is_listed = true;
                 run.end(Some("it is a symbolic link: keep its target in its place".into()));
             }
-            Ok((root, _)) => self.warmer.run(root, run, Some(last_removal), async { Ok(()) }).await,
+            Ok((root, _)) => {
+                self.warmer.run(root, run, Some(last_removal), None, async { Ok(()) }).await
+            }
             Err(FsError::NotFound | FsError::NotDirectory) => {
                 run.progress().is_listed = true;
                 run.end(Some(format!("it doesn't exist: `ebb warm --no-keep /{path}` forgets it")));

@@ -12,7 +12,7 @@
 //! `shutdown.rs` (`ebb down`) works in the same way. `fsck.rs` and `dump.rs` read a snapshot of the
 //! state, and return a part with each call. `warm.rs` runs in the background, and `warm_runs.rs`
 //! has its progress. `keep.rs` repeats such runs for kept paths. `flush.rs` and `deletes.rs` reply
-//! when S3 has a subtree.
+//! when S3 has a subtree. `totals.rs` sums one up.
 
 mod buckets;
 mod deletes;
@@ -21,6 +21,7 @@ pub(crate) mod flush;
 mod fsck;
 pub(crate) mod keep;
 mod shutdown;
+pub(crate) mod totals;
 mod warm;
 mod warm_check;
 mod warm_links;

@@ -14,8 +14,8 @@
 //! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test this rule.
 
 use super::warm_check::{Sample, has_left_cache};
-use super::warm_links::{dirs_above, follow_link};
-use super::warm_runs::{WarmRun, WarmRuns};
+use super::warm_links::{Link, dirs_above, follow_link};
+use super::warm_runs::{RunKey, WarmRun, WarmRuns};
 use crate::base::{ShardContext, fs_error};
 use crate::bucket::BucketManager;
 use crate::clients::NO_SESSION;
@@ -28,11 +28,13 @@ use ebb_dataplane_protocol::control::ControlRequest;
 use ebb_dataplane_protocol::{
     ByteRange, CoreRef, FileAccessGrant, InodeId, MapVersion, STRIPE_BYTES, StripeIndex,
 };
-use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
+use ebb_metaplane_protocol::mount_user::MountUser;
+use ebb_metaplane_protocol::query::{AttrCompleteness, DIR_PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::warm::WarmProgress;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult};
 use ebb_namespace::{DirPage, S3ListingState};
 use ebb_rpc::awake::Instant;
+use futures::future::join_all;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -42,6 +44,8 @@ use tokio::task::JoinSet;
 const WARM_CALLS_MAX: usize = 4_096;
 /// Maximum number of symbolic links that one run follows.
 const LINKS_PER_RUN_MAX: usize = 100_000;
+/// Maximum number of links whose targets a run looks up at the same time.
+const LINKS_AT_ONCE_MAX: usize = 64;
 /// A listed object of at most this size may turn out to be a symbolic link.
 const LINK_BYTES_MAX: u64 = 4_096;
 /// How often a file is looked up again, if its inode is evicted before its turn.
@@ -88,13 +92,15 @@ struct Walk {
     run: WarmRun,
     /// For a kept path: the `last_removal` of [`ControlRequest::Keep`].
     keep: Option<u64>,
+    /// The user of a mount, whose rights limit the run (R298).
+    user: Option<MountUser>,
     term: Option<u64>,
     failures: Arc<Mutex<FirstFailures>>,
     /// Each call returns its file, if that has turned out to be a symbolic link.
-    calls: JoinSet<Option<InodeId>>,
+    calls: JoinSet<Option<Link>>,
     file_count: u64,
     /// The links that are still to be followed, and how many were found in all.
-    links: Vec<InodeId>,
+    links: Vec<Link>,
     link_count: usize,
     /// The run's root, and the targets of links. Nothing is walked twice.
     tops: HashSet<InodeId>,
@@ -133,8 +139,16 @@ impl Warmer {
     }
 
     /// Returns the progress of this leader's latest run for the subtree of `root`.
-    pub(crate) fn warm_progress(&self, root: InodeId) -> Option<WarmProgress> {
-        self.runs.progress_of(root, self.context.voter.leading_term())
+    pub(crate) fn warm_progress(
+        &self,
+        root: InodeId,
+        user: Option<&MountUser>,
+    ) -> Option<WarmProgress> {
+        self.runs.progress_of(&self.run_key(root, user))
+    }
+
+    fn run_key(&self, root: InodeId, user: Option<&MountUser>) -> RunKey {
+        RunKey { root, user: user.cloned(), term: self.context.voter.leading_term() }
     }
 
     /// Begins to warm the subtree of `root` in the background. The run waits for
@@ -142,13 +156,13 @@ impl Warmer {
     pub(crate) fn start_run(
         self: &Arc<Self>,
         root: InodeId,
+        user: Option<MountUser>,
         nodes_started: impl Future<Output = FsResult<()>> + Send + 'static,
         guard: impl Send + 'static,
     ) {
-        let (warmer, run) =
-            (Arc::clone(self), self.runs.begin(root, self.context.voter.leading_term()));
+        let (warmer, run) = (Arc::clone(self), self.runs.begin(self.run_key(root, user.as_ref())));
         tokio::spawn(async move {
-            warmer.run(root, &run, None, nodes_started).await;
+            warmer.run(root, &run, None, user, nodes_started).await;
             drop(guard);
         });
     }
@@ -160,6 +174,7 @@ impl Warmer {
         root: InodeId,
         run: &WarmRun,
         keep: Option<u64>,
+        user: Option<MountUser>,
         nodes_started: impl Future<Output = FsResult<()>>,
     ) {
         let (failures, calls, links, tops, sample) = Default::default();
@@ -167,6 +182,7 @@ impl Warmer {
         let mut walk = Walk {
             run,
             keep,
+            user,
             term,
             failures,
             calls,
@@ -193,16 +209,27 @@ impl Warmer {
         self.walk_tree(root, walk).await?;
         self.wait_for_calls(walk, 0).await;
         while !walk.links.is_empty() {
-            for link in std::mem::take(&mut walk.links) {
-                match follow_link(&self.context, &self.lookups, link).await {
+            let links = walk.links.split_off(walk.links.len().saturating_sub(LINKS_AT_ONCE_MAX));
+            let follow = |link| follow_link(&self.context, &self.lookups, link, walk.user.as_ref());
+            for (link, target) in links.iter().zip(join_all(links.iter().map(follow)).await) {
+                match target {
                     Ok(target) => self.walk_target(target.inode, walk).await?,
-                    Err(FsError::Invalid(why)) => self.skip_link(link, &why, walk),
+                    // Each shard has a run for the root.
+                    Err(FsError::Elsewhere { .. }) if root == InodeId::ROOT => {}
+                    Err(FsError::Elsewhere { .. }) => {
+                        let why = "it leads to another metadata shard: warm its target, too";
+                        self.skip_link(link.inode, why, walk);
+                    }
+                    Err(FsError::Invalid(why)) => self.skip_link(link.inode, &why, walk),
                     Err(e @ (FsError::S3Unavailable(_) | FsError::Io(_))) => return Err(e),
-                    Err(e) => self.skip_link(link, &e.to_string(), walk),
+                    Err(e) => self.skip_link(link.inode, &e.to_string(), walk),
                 }
             }
-            self.wait_for_calls(walk, 0).await;
+            if walk.links.is_empty() {
+                self.wait_for_calls(walk, 0).await;
+            }
         }
+        walk.run.progress().is_listed |= walk.keep.is_none();
         // Kept data needs no check, because a core refuses what it can't keep.
         if walk.keep.is_some() || walk.run.progress().first_error.is_some() {
             return Ok(());
@@ -233,12 +260,12 @@ impl Warmer {
         }
     }
 
-    fn add_link(&self, link: InodeId, walk: &mut Walk) {
+    fn add_link(&self, link: Link, walk: &mut Walk) {
         walk.link_count += 1;
         if walk.keep.is_some() {
-            self.skip_link(link, "a kept path follows no links", walk);
+            self.skip_link(link.inode, "a kept path follows no links", walk);
         } else if walk.link_count > LINKS_PER_RUN_MAX {
-            self.skip_link(link, "one warm follows only 100,000 links", walk);
+            self.skip_link(link.inode, "one warm follows only 100,000 links", walk);
         } else {
             walk.links.push(link);
         }
@@ -247,6 +274,13 @@ impl Warmer {
     fn skip_link(&self, link: InodeId, why: &str, walk: &Walk) {
         let path = self.context.path_text(link);
         walk.run.progress().add_skipped_link(format!("{path}: {why}"));
+    }
+
+    fn record_denied(&self, inode: InodeId, walk: &Walk) {
+        if walk.run.progress().first_error.is_none() {
+            let why = format!("{}: permission denied", self.context.path_text(inode));
+            walk.run.progress().first_error.get_or_insert(why);
+        }
     }
 
     /// Walks the target of a link, unless the run has it already.
@@ -262,23 +296,37 @@ impl Warmer {
     async fn walk_tree(self: &Arc<Self>, top: InodeId, walk: &mut Walk) -> FsResult<()> {
         let kept_files_max = self.bucket_manager.kept_files_max();
         walk.tops.insert(top);
-        self.bucket_manager.list_uncounted_objects(top, true).await?;
-        let found = self.context.voter.read_local_state(|_, r| r.attr_and_is_incomplete(top));
-        let mut entries: Vec<(Attr, _)> = vec![(found.map_err(fs_error)??.0, None)];
+        let user = walk.user.clone().filter(|user| !user.ignores_modes);
+        let found = match user {
+            Some(_) => Box::pin(self.lookups.getattr(top)).await?,
+            None => {
+                self.bucket_manager.list_uncounted_objects(top, true).await?;
+                self.context.read_state(|r| r.attr_and_is_incomplete(top))?.0
+            }
+        };
+        let mut entries: Vec<(Attr, _)> = vec![(found, None)];
         // The directories that are still to be read, each with the name after which it goes on.
         let mut dirs = Vec::new();
         loop {
             entries.retain(|(attr, _)| attr.inode == top || !walk.tops.contains(&attr.inode));
+            let is_denied = |attr: &Attr| user.as_ref().is_some_and(|user| !user.may_read(attr));
+            for (attr, _) in entries.extract_if(.., |(attr, _)| is_denied(attr)) {
+                self.record_denied(attr.inode, walk);
+            }
             let of_kind = |kind| entries.iter().filter(move |(attr, _)| attr.kind == kind);
             dirs.extend(of_kind(FileKind::Directory).rev().map(|(dir, _)| (dir.inode, Vec::new())));
-            of_kind(FileKind::Symlink).for_each(|(link, _)| self.add_link(link.inode, walk));
+            // A job's files have nothing to fetch.
+            for (link, place) in of_kind(FileKind::Symlink).filter(|(link, _)| !link.is_in_job_dir)
+            {
+                self.add_link(Link::new(link.inode, place.as_ref()), walk);
+            }
             entries.retain(|(attr, _)| attr.kind == FileKind::File);
             for (file, _) in &entries {
                 // This keeps the whole page from being evicted while it waits for its turn (R198).
                 self.bucket_manager.record_file_opened(file.inode);
                 walk.run.add_file(file.size);
             }
-            walk.run.progress().is_listed = dirs.is_empty();
+            walk.run.progress().is_listed = dirs.is_empty() && walk.links.is_empty();
             for (Attr { inode, size, .. }, place) in entries {
                 walk.file_count += 1;
                 // More would be evicted from the metadata, and each run would fetch them again.
@@ -295,7 +343,7 @@ impl Warmer {
                 self.begin_calls(Arc::new(FoundFile { inode, place }), size, walk).await?;
             }
             let Some((dir, after)) = dirs.pop() else { return Ok(()) };
-            let page = match self.read_page_to_warm(dir, &after).await {
+            let page = match self.read_page_to_warm(dir, &after, user.is_some()).await {
                 // The directory was deleted meanwhile.
                 Err(FsError::Stale | FsError::NotFound) => {
                     DirPage { entries: Vec::new(), is_last_page: true }
@@ -304,7 +352,13 @@ impl Warmer {
             };
             let last = page.entries.last().filter(|_| !page.is_last_page);
             dirs.extend(last.map(|entry| (dir, entry.name.clone())));
-            entries = page.entries.into_iter().map(|e| (e.attr, Some((dir, e.name)))).collect();
+            entries = Vec::new();
+            for entry in page.entries {
+                match user.is_some() && entry.attr_completeness != AttrCompleteness::Attrs {
+                    true => self.record_denied(entry.attr.inode, walk),
+                    false => entries.push((entry.attr, Some((dir, entry.name)))),
+                }
+            }
         }
     }
 
@@ -333,7 +387,7 @@ impl Warmer {
                 drop(place_in_window);
                 if size <= LINK_BYTES_MAX && warmer.prefetcher.is_fetched_link(inode).await {
                     run.remove_file(size);
-                    return Some(inode);
+                    return Some(Link::new(inode, file.place.as_ref()));
                 }
                 let describe = |why| format!("{}: {why}", warmer.context.path_text(inode));
                 run.record_fetch(range.end - range.start, result.map_err(describe));
@@ -344,17 +398,30 @@ impl Warmer {
     }
 
     /// Returns the entries of `dir` after the name `after`. Lists them from S3 if the directory
-    /// lacks any, so that a subtree may have more files than the state (R207).
-    async fn read_page_to_warm(&self, dir: InodeId, after: &[u8]) -> FsResult<DirPage> {
+    /// lacks any, so that a subtree may have more files than the state (R207). True modes, which
+    /// `with_attrs` asks for, may take a HEAD for each entry.
+    async fn read_page_to_warm(
+        &self,
+        dir: InodeId,
+        after: &[u8],
+        with_attrs: bool,
+    ) -> FsResult<DirPage> {
         let known = self.context.voter.read_local_state_then_yield(|_, r| {
             let is_complete = r.s3_prefix_and_listing_state(dir)?.1 == S3ListingState::Complete;
-            is_complete.then(|| r.read_dir_page(dir, after, DIR_PAGE_ENTRIES_MAX)).transpose()
+            (is_complete && !with_attrs)
+                .then(|| r.read_dir_page(dir, after, DIR_PAGE_ENTRIES_MAX))
+                .transpose()
         });
         if let Some(page) = known.await.map_err(fs_error)?? {
             return Ok(page);
         }
-        let listed =
-            self.lookups.readdir_in_this_shard(NO_SESSION, dir, after, DIR_PAGE_ENTRIES_MAX, false);
+        let listed = self.lookups.readdir_in_this_shard(
+            NO_SESSION,
+            dir,
+            after,
+            DIR_PAGE_ENTRIES_MAX,
+            with_attrs,
+        );
         let (entries, is_last_page) = Box::pin(listed).await?.into_page()?;
         Ok(DirPage { entries, is_last_page })
     }

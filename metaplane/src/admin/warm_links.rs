@@ -1,14 +1,29 @@
 //! Finds the target of a symbolic link for `ebb warm`. Each step stays in the link's volume,
-//! because the caller's right was checked only there.
+//! because the caller's right was checked only there. For the user of a mount, it also stays in the
+//! mount, and in directories that this user may search.
 
 use crate::base::ShardContext;
 use crate::clients::NO_SESSION;
 use crate::clients::lookups::Lookups;
 use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::mount_user::{MAY_SEARCH, MountUser};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult};
 
 /// Maximum number of links that are followed for one link, as in Linux.
 const LINKS_PER_TARGET_MAX: usize = 40;
+
+/// A symbolic link that a walk has found.
+pub(super) struct Link {
+    pub(super) inode: InodeId,
+    /// The directory in which it was found. A link with several names has another target in each.
+    dir: Option<InodeId>,
+}
+
+impl Link {
+    pub(super) fn new(inode: InodeId, place: Option<&(InodeId, Vec<u8>)>) -> Self {
+        Self { inode, dir: place.map(|(dir, _)| *dir) }
+    }
+}
 
 fn skipped(why: &str) -> FsError {
     FsError::Invalid(why.into())
@@ -24,13 +39,14 @@ pub(super) fn dirs_above(context: &ShardContext, inode: InodeId) -> FsResult<Vec
 pub(super) async fn follow_link(
     context: &ShardContext,
     lookups: &Lookups,
-    link: InodeId,
+    link: &Link,
+    user: Option<&MountUser>,
 ) -> FsResult<Attr> {
     let outside = || skipped("it leads out of its volume");
     let parent_of = async |inode| {
         lookups.getattr(*dirs_above(context, inode)?.first().ok_or_else(outside)?).await
     };
-    let mut at = lookups.getattr(link).await?;
+    let (mut at, mut dir) = (lookups.getattr(link.inode).await?, link.dir);
     // The names that are still to be looked up, the next one last.
     let (volume, mut names, mut link_count) = (at.volume, Vec::new(), 0);
     loop {
@@ -43,12 +59,22 @@ pub(super) async fn follow_link(
                 return Err(skipped("it leads through too many links"));
             }
             names.extend(target.rsplit(|byte| *byte == b'/').map(<[u8]>::to_vec));
-            at = parent_of(at.inode).await?;
+            at = match dir {
+                Some(dir) => lookups.getattr(dir).await?,
+                None => parent_of(at.inode).await?,
+            };
         }
+        dir = Some(at.inode);
         at = match names.pop().as_deref() {
             None => return Ok(at),
             Some(_) if at.kind != FileKind::Directory => return Err(FsError::NotDirectory),
+            Some(_) if user.is_some_and(|user| !user.may(MAY_SEARCH, &at)) => {
+                return Err(skipped("permission denied"));
+            }
             Some(b"" | b".") => continue,
+            Some(b"..") if user.is_some_and(|user| user.mount_root == at.inode) => {
+                return Err(skipped("it leads out of the mount"));
+            }
             Some(b"..") => parent_of(at.inode).await?,
             Some(name) => {
                 Box::pin(lookups.resolve_path(NO_SESSION, at.inode, &[name.to_vec()])).await?

@@ -2,6 +2,7 @@
 //! The table is only in memory: after a change of leader, `ebb warm --wait` begins a new run.
 
 use ebb_dataplane_protocol::InodeId;
+use ebb_metaplane_protocol::mount_user::MountUser;
 use ebb_metaplane_protocol::warm::WarmProgress;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -50,25 +51,35 @@ impl WarmRun {
     }
 }
 
-/// The latest run for each subtree, by the inode at its top and the Raft term in which it began.
+/// Which run a caller means.
+#[derive(PartialEq, Eq, Hash)]
+pub(crate) struct RunKey {
+    pub(crate) root: InodeId,
+    /// The user of a mount sees only the runs with the same rights.
+    pub(crate) user: Option<MountUser>,
+    /// The Raft term in which the run began.
+    pub(crate) term: Option<u64>,
+}
+
+/// The latest run for each subtree.
 #[derive(Default)]
-pub(crate) struct WarmRuns(Mutex<HashMap<(InodeId, Option<u64>), WarmRun>>);
+pub(crate) struct WarmRuns(Mutex<HashMap<RunKey, WarmRun>>);
 
 impl WarmRuns {
-    /// Records a new run for `root`, in place of the last. Whoever waited for that one now waits
+    /// Records a new run, in place of the last. Whoever waited for that one now waits
     /// for the new run, which covers the same files.
-    pub(crate) fn begin(&self, root: InodeId, term: Option<u64>) -> WarmRun {
+    pub(crate) fn begin(&self, key: RunKey) -> WarmRun {
         let mut runs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if runs.len() >= REMEMBERED_WARM_RUNS_MAX {
             runs.retain(|_, run| !run.progress().is_done);
         }
         let run = WarmRun::default();
-        runs.insert((root, term), run.clone());
+        runs.insert(key, run.clone());
         run
     }
 
-    pub(crate) fn progress_of(&self, root: InodeId, term: Option<u64>) -> Option<WarmProgress> {
+    pub(crate) fn progress_of(&self, key: &RunKey) -> Option<WarmProgress> {
         let runs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        runs.get(&(root, term)).map(|run| run.progress().clone())
+        runs.get(key).map(|run| run.progress().clone())
     }
 }

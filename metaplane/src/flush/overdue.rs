@@ -9,6 +9,7 @@ use super::result::FlushResult;
 use crate::base::fs_error;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict, WriteBackProblems};
+use ebb_metaplane_protocol::user_table::VolumeUsageInShard;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::UnflushedInodeChange;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
@@ -292,6 +293,41 @@ impl Flusher {
         })
     }
 
+    /// Returns the usage of this shard's volumes, each with a warning about one overdue file. Its
+    /// users read the warning, so it says nothing of other volumes.
+    pub(crate) async fn volume_usage_with_warnings(&self) -> FsResult<Vec<VolumeUsageInShard>> {
+        let mut uses =
+            self.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??;
+        let (now, tracker) = (Instant::now(), &self.flush_tracker);
+        let (_, failed) =
+            tracker.flush_failures.list_failures_to_warn_about(FLUSH_BATCH_INODES_MAX, now);
+        let mut overdue = Vec::from_iter(failed.iter().map(|(id, f)| (*id, f.first_failed_at)));
+        if self.flush_stall_warning(now).is_some() {
+            let active = tracker.lock_active_flushes();
+            overdue.extend(active.iter().map(|(id, flush)| (*id, flush.started_at)));
+        }
+        let mut by_volume = HashMap::new();
+        for (inode, since) in overdue {
+            let attr = self.read_state(|r| Ok(r.attr_and_is_incomplete(inode)?.0));
+            if let Some(attr) = attr.ok().filter(|attr| attr.is_dirty) {
+                by_volume.entry(attr.volume).or_insert((inode, since));
+            }
+        }
+        for used in &mut uses {
+            used.overdue = by_volume.get(&used.id).map(|&(inode, since)| {
+                let why = self.flush_failure_reason(inode);
+                let why = why.as_deref().unwrap_or("the bucket takes nothing");
+                self.overdue_warning(inode, (now - since).as_secs(), why)
+            });
+        }
+        Ok(uses)
+    }
+
+    fn overdue_warning(&self, inode: InodeId, seconds: u64, why: &str) -> String {
+        let path = self.path_text(inode);
+        format!("{path} is overdue: not in the bucket after {seconds} s: {why}")
+    }
+
     /// Returns this metadata shard's problems with writing to S3, for `ebb status`. These are the
     /// uploads and deletes that keep failing, and recent conflicts in which another program changed
     /// the same object.
@@ -318,9 +354,8 @@ impl Flusher {
         let (mut warnings, mut named) = (Vec::new(), HashSet::new());
         for (inode, failure) in named_files {
             let Some(why) = self.flush_failure_reason(inode) else { continue };
-            let (path, seconds) = (self.path_text(inode), waited(&failure));
-            warnings.push(format!("{path} is overdue: not in the bucket after {seconds} s: {why}"));
-            named.insert(path);
+            warnings.push(self.overdue_warning(inode, waited(&failure), &why));
+            named.insert(self.path_text(inode));
         }
         for (key, failure) in named_keys {
             let key = self.key_text(&key);

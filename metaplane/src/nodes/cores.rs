@@ -4,7 +4,9 @@
 
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::auth::CoreToCoreHello;
-use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
+use ebb_dataplane_protocol::control::{
+    CachedBytes, ControlReply, ControlRequest, INODES_PER_REQUEST_MAX,
+};
 use ebb_dataplane_protocol::{
     BucketId, CHUNKS_PER_STRIPE, ChunkIndex, ClusterMap, CoreId, CoreRef, NodeId, StripeIndex,
     WrongReply,
@@ -212,6 +214,32 @@ impl CoreConnections {
         };
         let cores = primaries_of_file(map, attr.inode, attr.size);
         join_all(cores.into_iter().map(on_core)).await.into_iter().sum()
+    }
+
+    /// Returns what `core` has of each file. `None`: it doesn't answer.
+    pub(crate) async fn cached_bytes_on_core(
+        &self,
+        map: &ClusterMap,
+        core: CoreRef,
+        files: Vec<&Attr>,
+    ) -> Option<Vec<CachedBytes>> {
+        let (mut sums, mut at) = (vec![CachedBytes::default(); files.len()], 0);
+        while at < files.len() {
+            let rest = files[at..].iter().zip(&sums[at..]).take(INODES_PER_REQUEST_MAX);
+            let from = |sum: &CachedBytes| sum.next_chunk.unwrap_or(ChunkIndex(0));
+            let asked = rest.map(|(file, sum)| (file.inode, file.content_id, from(sum)));
+            let request = ControlRequest::CachedBytes(asked.collect());
+            let call =
+                self.call(map, core, &request, USAGE_TIMEOUT, ControlReply::into_cached_bytes);
+            for part in call.await.ok().filter(|parts| !parts.is_empty())? {
+                let sum = sums.get_mut(at)?;
+                sum.stored_bytes += part.stored_bytes;
+                sum.kept_bytes += part.kept_bytes;
+                sum.next_chunk = part.next_chunk;
+                at += usize::from(part.next_chunk.is_none());
+            }
+        }
+        Some(sums)
     }
 
     async fn call_on(

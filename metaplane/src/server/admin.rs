@@ -2,6 +2,7 @@
 //! cluster or migrate placement groups. The requests that take long are in [`crate::admin`] and
 //! `cache.rs`.
 
+use crate::admin::totals::count_totals;
 use crate::base::fs_error;
 use crate::leader::group_moves::check_cores_exist;
 use crate::service::MetadataShardService;
@@ -9,6 +10,7 @@ use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::{AutoscaleLimits, FlushReport};
 use ebb_metaplane_protocol::dump::{DUMP_RECORDS_PER_PAGE_MAX, DumpLoadStep};
+use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Command, FsError, FsResult, check};
@@ -158,16 +160,20 @@ impl MetadataShardService {
             AdminCall::Evict { inode } => {
                 self.evict_subtree_from_cache(inode).await.map(|()| AdminReply::Done)
             }
-            AdminCall::Warm { inode } => {
+            AdminCall::Warm { inode } | AdminCall::WarmAs { inode, .. } => {
                 self.voter
                     .read(|_, r| r.attr_and_is_incomplete(inode))
                     .await
                     .map_err(fs_error)??;
-                self.start_warming(inode, ());
+                self.start_warming(inode, call.warming_user(), ());
                 Ok(AdminReply::Done)
             }
-            AdminCall::WarmProgress { inode } => {
-                Ok(AdminReply::Warming(self.admin.warmer.warm_progress(inode)))
+            AdminCall::WarmProgress { inode } | AdminCall::WarmProgressAs { inode, .. } => {
+                Ok(AdminReply::Warming(self.admin.warmer.warm_progress(inode, call.warming_user())))
+            }
+            AdminCall::Totals(request) => {
+                let counted = count_totals(&self.admin.flushes, &self.nodes, &request);
+                Box::pin(counted).await.map(AdminReply::Totals)
             }
             AdminCall::Shutdown { abandon } => Ok(AdminReply::Flushed(
                 self.admin.shutdown.advance_cluster_shutdown(abandon).await?,
@@ -250,9 +256,7 @@ impl MetadataShardService {
             AdminCall::AssignZone(assignment) => {
                 self.cluster.zones.assign_zone(assignment).await.map(|()| AdminReply::Done)
             }
-            AdminCall::Volumes => {
-                self.users.table.volume_statuses(None).await.map(AdminReply::Volumes)
-            }
+            AdminCall::Volumes => self.volume_statuses(None).await,
             AdminCall::Token(user) => {
                 self.users.table.issue_token(&user).await.map(AdminReply::Token)
             }
@@ -270,6 +274,15 @@ impl MetadataShardService {
                 self.voter.remove_voter(id).await.map(|()| AdminReply::Done)
             }
         }
+    }
+
+    /// Lists the volumes that a token with `rights` may use, or all.
+    pub(super) async fn volume_statuses(
+        &self,
+        rights: Option<&TokenRights>,
+    ) -> FsResult<AdminReply> {
+        let own_uses = self.flusher.volume_usage_with_warnings().await?;
+        self.users.table.volume_statuses(own_uses, rights).await.map(AdminReply::Volumes)
     }
 
     /// Fails if a cluster of `nodes` data nodes couldn't accept writes, because writes need more

@@ -6,6 +6,7 @@ use crate::base::fs_error;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, INODES_PER_REQUEST_MAX};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, NodeId, NodeState};
+use ebb_metaplane_protocol::mount_user::MountUser;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_rpc::awake::Instant;
 use futures::StreamExt;
@@ -92,10 +93,15 @@ impl MetadataShardService {
     }
 
     /// Begins to warm the subtree of `root` in the background. `guard` is dropped at the end.
-    pub(super) fn start_warming(self: &Arc<Self>, root: InodeId, guard: impl Send + 'static) {
+    pub(super) fn start_warming(
+        self: &Arc<Self>,
+        root: InodeId,
+        user: Option<&MountUser>,
+        guard: impl Send + 'static,
+    ) {
         let service = Arc::clone(self);
         let nodes_started = async move { service.start_nodes_and_wait().await };
-        self.admin.warmer.start_run(root, nodes_started, guard);
+        self.admin.warmer.start_run(root, user.cloned(), nodes_started, guard);
     }
 
     /// If a placement group has no data node, asks for nodes to be started. Then waits until the

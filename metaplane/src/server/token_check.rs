@@ -330,17 +330,13 @@ impl MetadataShardService {
                 let why = "only operators take a right away. The owner gives one, with a token that has no --volume and no --read-only";
                 return Err(FsError::Denied(why.into()));
             }
-            AdminCall::Volumes => {
-                return self
-                    .users
-                    .table
-                    .volume_statuses(Some(rights))
-                    .await
-                    .map(AdminReply::Volumes);
-            }
+            AdminCall::Volumes => return self.volume_statuses(Some(rights)).await,
             _ => self.check_caller_has_rights(caller, NO_SESSION, call.required_rights())?,
         }
-        if let AdminCall::Store { .. } | AdminCall::WarmProgress { .. } = call {
+        if let AdminCall::Store { .. }
+        | AdminCall::WarmProgress { .. }
+        | AdminCall::WarmProgressAs { .. } = call
+        {
             // `AdminCall::Store` flushes one file of a write-through directory to S3. Clients send
             // it for every close of such a file, so it is exempt from the user's limit of
             // concurrent admin calls. So is `WarmProgress`, whose run already counts.
@@ -363,8 +359,8 @@ impl MetadataShardService {
                 );
                 Ok(AdminReply::Flushed(FlushReport::default()))
             }
-            AdminCall::Warm { inode } => {
-                self.start_warming(inode, permit);
+            AdminCall::Warm { inode } | AdminCall::WarmAs { inode, .. } => {
+                self.start_warming(inode, call.warming_user(), permit);
                 Ok(AdminReply::Done)
             }
             AdminCall::Usage { since, user } if rights.cluster_wide_right.is_none() => {

@@ -1,6 +1,7 @@
 //! Operations on all metadata shards, mostly run by the first shard's leader: counts, flushes, and
 //! other calls of operators.
 
+use crate::admin::totals::count_totals;
 use crate::base::fs_error;
 use crate::peers::FORWARDED_ADMIN_CALL_TIMEOUT;
 use crate::service::MetadataShardService;
@@ -207,8 +208,15 @@ impl MetadataShardService {
             return Ok(Some(AdminReply::Flushed(Box::pin(self.flush_all_shards(call)).await?)));
         }
         let others = join_all(self.shard.other_shard_indexes().map(ask)).await;
-        if let AdminCall::WarmProgress { .. } = call {
-            let mut sum = self.admin.warmer.warm_progress(inode);
+        if let AdminCall::Totals(request) = call {
+            let mut sum = Box::pin(count_totals(&self.admin.flushes, &self.nodes, request)).await?;
+            for reply in others {
+                sum.merge(reply?.into_totals()?, request.query.limit);
+            }
+            return Ok(Some(AdminReply::Totals(sum)));
+        }
+        if let AdminCall::WarmProgress { .. } | AdminCall::WarmProgressAs { .. } = call {
+            let mut sum = self.admin.warmer.warm_progress(inode, call.warming_user());
             for reply in others {
                 let AdminReply::Warming(theirs) = reply? else { continue };
                 sum = sum.zip(theirs).map(|(sum, theirs)| sum.merged_with(theirs));

@@ -57,9 +57,9 @@ impl MetadataShardService {
             ShardCall::ReleaseBuckets => {
                 self.bucket_manager.release_added_buckets().await.map(|()| ShardReply::Done)?
             }
-            ShardCall::VolumeUsage => ShardReply::VolumeUsage(
-                self.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??,
-            ),
+            ShardCall::VolumeUsage => {
+                ShardReply::VolumeUsage(self.flusher.volume_usage_with_warnings().await?)
+            }
             ShardCall::CheckNoHardLinksCross(path) => self
                 .users
                 .table

@@ -11,7 +11,7 @@ use ebb_dataplane_protocol::token::Token;
 use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::shards::{ShardCall, shard_of_s3_key};
 use ebb_metaplane_protocol::user_table::{
-    TokenStatus, UserTable, UserTableChange, Volume, VolumeStatus,
+    TokenStatus, UserTable, UserTableChange, Volume, VolumeStatus, VolumeUsageInShard,
 };
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_voter::raft::clock;
@@ -210,10 +210,9 @@ impl UserTableAdmin {
     /// `None`, returns all volumes.
     pub(crate) async fn volume_statuses(
         &self,
+        mut uses: Vec<VolumeUsageInShard>,
         rights: Option<&TokenRights>,
     ) -> FsResult<Vec<VolumeStatus>> {
-        let mut uses =
-            self.context.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??;
         for reply in self.context.call_other_shard_leaders(&ShardCall::VolumeUsage).await? {
             uses.extend(reply.into_volume_usage()?);
         }
@@ -236,6 +235,7 @@ impl UserTableAdmin {
                 bytes: used.map_or(0, |used| used.used_bytes),
                 names: used.map_or(0, |used| used.dir_entry_count),
                 counted: used.is_none_or(|used| used.is_usage_count_complete),
+                overdue: used.and_then(|used| used.overdue.clone()),
             }
         };
         let is_shown = |v: &&Volume| rights.is_none_or(|rights| rights.right_in(v.id).is_some());

@@ -82,6 +82,10 @@ impl CliError {
     pub fn code(&self) -> u8 {
         self.code
     }
+    /// Whether the command has found no cluster that lets it in.
+    pub fn is_no_access(&self) -> bool {
+        [Self::no_cluster("").code, EXIT_CODE_DENIED].contains(&self.code)
+    }
     /// Creates an error with any exit code, for example the code of a child process that failed.
     pub fn with_code(message: impl Into<String>, code: u8) -> Self {
         Self { message: replace_control_chars(&message.into()), code }

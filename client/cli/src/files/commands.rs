@@ -30,15 +30,15 @@ pub(crate) struct LsArgs {
     /// Show modes, owners, sizes and times
     #[arg(short, long)]
     pub long: bool,
-    /// Directory or file
-    #[arg(default_value = "/")]
-    pub path: String,
+    /// Directories or files, in the cluster or in a mount
+    #[arg(default_value = "/", value_name = "PATH")]
+    pub paths: Vec<String>,
 }
 
 /// The arguments of `ebb cat` and `ebb stat`.
 #[derive(Args, Debug)]
 pub(crate) struct PathArgs {
-    /// Paths in the file system (ebb:/path or /path)
+    /// Paths in the cluster or in a mount
     #[arg(required = true)]
     pub paths: Vec<String>,
 }
@@ -57,8 +57,9 @@ pub(crate) struct MkdirArgs {
 /// The command-line arguments of `ebb mv`.
 #[derive(Args, Debug)]
 pub(crate) struct MvArgs {
-    /// Old path
-    pub source: String,
+    /// Old paths
+    #[arg(required = true, value_name = "SOURCE")]
+    pub sources: Vec<String>,
     /// New path, or a directory to move into
     pub target: String,
 }
@@ -165,46 +166,54 @@ async fn is_directory(fs: &FileSystem, place: &CopyLocation) -> bool {
 /// Runs the command `ebb ls`.
 pub(crate) async fn ls_command(cli: &GlobalOptions, args: &LsArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
-        let attr = fs
-            .resolve_following_symlinks(strip_ebb_prefix(&args.path))
-            .await
-            .map_err(error_with_path(&args.path))?;
-        if attr.kind == FileKind::Directory && !args.long && !cli.json {
-            let mut after = Vec::new();
-            loop {
-                let page = fs.readdir_with_partial_attrs(attr.inode, &after, u32::MAX).await;
-                let (mut page, end) = page.map_err(error_with_path(&args.path))?;
-                page.iter()
-                    .try_for_each(|e| output::print_line(&String::from_utf8_lossy(&e.name)))?;
-                let Some(last) = page.pop().filter(|_| !end) else { return Ok(()) };
-                after = last.name;
+        let (mut rows, is_one_of_several) = (Vec::new(), args.paths.len() > 1);
+        for path in &args.paths {
+            let attr = fs.resolve_following_symlinks(strip_ebb_prefix(path)).await;
+            let attr = attr.map_err(error_with_path(path))?;
+            let is_dir = attr.kind == FileKind::Directory;
+            if is_dir && is_one_of_several && !cli.json {
+                output::print_line(&format!("{path}:"))?;
             }
-        }
-        let entries = if attr.kind == FileKind::Directory {
-            fs.list(attr.inode)
-                .await
-                .map_err(error_with_path(&args.path))?
-                .into_iter()
-                .map(|e| (e.name, e.attr))
-                .collect()
-        } else {
-            vec![(strip_ebb_prefix(&args.path).to_vec(), attr)]
-        };
-        if cli.json {
-            let rows: Vec<_> = entries.iter().map(|(n, a)| file_attrs_json(n, a)).collect();
-            return output::print_json(&rows);
-        }
-        for (name, attr) in &entries {
-            let name = String::from_utf8_lossy(name);
-            if args.long {
-                output::print_line(&long_listing_line(&name, attr))?;
+            if is_dir && !args.long && !cli.json {
+                print_names(fs, path, &attr).await?;
+                continue;
+            }
+            let entries = if is_dir {
+                let entries = fs.list(attr.inode).await.map_err(error_with_path(path))?;
+                entries.into_iter().map(|e| (e.name, e.attr)).collect()
             } else {
-                output::print_line(&name)?;
+                vec![(strip_ebb_prefix(path).to_vec(), attr)]
+            };
+            for (name, attr) in &entries {
+                let text = String::from_utf8_lossy(name);
+                if cli.json {
+                    let mut row = file_attrs_json(name, attr);
+                    if is_dir && is_one_of_several {
+                        row["directory"] = String::from_utf8_lossy(strip_ebb_prefix(path)).into();
+                    }
+                    rows.push(row);
+                } else if args.long {
+                    output::print_line(&long_listing_line(&text, attr))?;
+                } else {
+                    output::print_line(&text)?;
+                }
             }
         }
-        Ok(())
+        if cli.json { output::print_json(&rows) } else { Ok(()) }
     })
     .await
+}
+
+/// Prints the names in a directory. That needs no attributes, and so no HEAD for each file.
+async fn print_names(fs: &FileSystem, path: &str, dir: &Attr) -> Result<(), CliError> {
+    let mut after = Vec::new();
+    loop {
+        let page = fs.readdir_with_partial_attrs(dir.inode, &after, u32::MAX).await;
+        let (mut page, end) = page.map_err(error_with_path(path))?;
+        page.iter().try_for_each(|e| output::print_line(&String::from_utf8_lossy(&e.name)))?;
+        let Some(last) = page.pop().filter(|_| !end) else { return Ok(()) };
+        after = last.name;
+    }
 }
 
 /// Runs the command `ebb cat`.
@@ -251,7 +260,7 @@ pub(crate) async fn stat_command(cli: &GlobalOptions, args: &PathArgs) -> Result
             }
             output::print_line(&long_listing_line(path, &attr))?;
             let place = match (attr.kind, attr.is_dirty) {
-                (FileKind::Directory, _) => "for its contents run `ebb flush --wait`",
+                (FileKind::Directory, _) => "for its contents run `ebb du`",
                 (_, true) => "not in the bucket",
                 (_, false) => "in the bucket",
             };
@@ -366,24 +375,30 @@ pub(crate) async fn mkdir_command(cli: &GlobalOptions, args: &MkdirArgs) -> Resu
 /// Runs the command `ebb mv`.
 pub(crate) async fn mv_command(cli: &GlobalOptions, args: &MvArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
-        let (parent, name) = fs
-            .resolve_parent(strip_ebb_prefix(&args.source))
-            .await
-            .map_err(error_with_path(&args.source))?;
-        let (new_parent, new_name) =
-            match fs.resolve_following_symlinks(strip_ebb_prefix(&args.target)).await {
-                Ok(attr) if attr.kind == FileKind::Directory => (attr.inode, name.clone()),
-                _ => {
-                    let (dir, name) = fs
-                        .resolve_parent(strip_ebb_prefix(&args.target))
-                        .await
-                        .map_err(error_with_path(&args.target))?;
-                    (dir.inode, name)
-                }
+        let target = strip_ebb_prefix(&args.target);
+        let dir = fs.resolve_following_symlinks(target).await.ok();
+        let dir = dir.filter(|attr| attr.kind == FileKind::Directory);
+        if dir.is_none() && args.sources.len() > 1 {
+            return Err(CliError::usage(format!("{} is not a directory", args.target)));
+        }
+        let mut moved_names = std::collections::BTreeSet::new();
+        for source in &args.sources {
+            let (parent, name) = fs
+                .resolve_parent(strip_ebb_prefix(source))
+                .await
+                .map_err(error_with_path(source))?;
+            let (new_parent, new_name) = match &dir {
+                Some(dir) => (dir.clone(), name.clone()),
+                None => fs.resolve_parent(target).await.map_err(error_with_path(&args.target))?,
             };
-        fs.rename(parent.inode, &name, new_parent, &new_name, 0)
-            .await
-            .map_err(error_with_path(&args.source))
+            if !moved_names.insert(name.clone()) {
+                let why = "it would replace an earlier source of the same name";
+                return Err(CliError::usage(format!("{source}: {why}")));
+            }
+            let moved = fs.rename(parent.inode, &name, new_parent.inode, &new_name, 0).await;
+            moved.map_err(error_with_path(source))?;
+        }
+        Ok(())
     })
     .await
 }

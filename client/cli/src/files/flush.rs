@@ -1,16 +1,18 @@
 //! `ebb flush` uploads a subtree's changes to S3, and `ebb evict` drops its cached data.
 
-use super::session::{resolve_subtree_roots, strip_ebb_prefix};
+use super::paths::Route;
+use super::session::subtrees_at;
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
+use ebb_client::{Subtree, SubtreeCall};
 use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict};
 use ebb_metaplane_protocol::buckets::BucketStatus;
-use ebb_metaplane_protocol::{AdminCall, ClusterStatus, FsError, Request};
+use ebb_metaplane_protocol::{AdminCall, ClusterStatus, Request};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
@@ -18,9 +20,6 @@ use std::time::Duration;
 /// Timeout of a call that works on a whole directory tree. It is long, because the metadata leader
 /// may reply only when the work is done.
 pub(super) const RECURSIVE_ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Timeout of the flush call itself. It is very long, because a flush that stalls is detected
-/// separately, by `--timeout`.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// How often `ebb flush --wait` polls the progress.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How far the leader's estimate of the bucket's clock may be behind, in ms. S3 tells its time in
@@ -32,9 +31,9 @@ const CLEAN_CUT_WAIT_MAX: Duration = Duration::from_secs(15);
 /// The command-line arguments of `ebb flush`.
 #[derive(Args, Debug)]
 pub(crate) struct FlushArgs {
-    /// Flush only the files below this path
-    #[arg(default_value = "/")]
-    pub path: String,
+    /// Flush only these files and directories, in the cluster or in a mount
+    #[arg(default_value = "/", value_name = "PATH")]
+    pub paths: Vec<String>,
     /// Wait until all data written so far is in S3; if the bucket keeps versions, print the time
     /// for `ebb restore --at`
     #[arg(long)]
@@ -49,30 +48,39 @@ pub(crate) struct FlushArgs {
     pub deletes_first: bool,
 }
 
-/// The argument of `ebb evict`.
+/// The command-line arguments of `ebb evict`.
 #[derive(Args, Debug)]
-pub(crate) struct SinglePathArg {
-    /// Path in the file system
-    pub path: String,
+pub(crate) struct EvictArgs {
+    /// Files or directories, in the cluster or in a mount
+    #[arg(required = true, value_name = "PATH")]
+    pub paths: Vec<String>,
 }
 
 /// Runs the command `ebb flush`.
-pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Result<(), CliError> {
-    let subtrees = resolve_subtree_roots(cli, &args.path).await?;
-    let meta = find::admin_meta_client(cli)?;
+pub(crate) async fn flush_command(
+    cli: &GlobalOptions,
+    args: &FlushArgs,
+    route: Route,
+) -> Result<(), CliError> {
+    let subtrees = subtrees_at(cli, route, &args.paths).await?;
+    // Only the cluster itself shows its status, not a mount.
+    let meta = (route == Route::Cluster).then(|| find::admin_meta_client(cli)).transpose()?;
+    let fetch_status = async || fetch_status(meta.as_ref()?).await;
     let timeout = Duration::from_secs(args.timeout);
-    for &inode in subtrees.iter().filter(|_| args.deletes_first) {
-        let call = Request::Admin(AdminCall::SendDeletes(inode));
-        meta.call_long(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?.into_admin()??;
+    for subtree in subtrees.iter().filter(|_| args.deletes_first) {
+        subtree.send(SubtreeCall::SendDeletes).await?;
     }
-    let old_conflicts = s3_key_conflicts(fetch_status(&meta).await);
-    let report = flush_unless_stalled(&meta, &subtrees, args.wait, timeout, cli.json).await?;
-    let status = fetch_status(&meta).await;
+    let old_conflicts = s3_key_conflicts(fetch_status().await);
+    let report =
+        flush_unless_stalled(meta.as_ref(), &subtrees, args.wait, timeout, cli.json).await?;
+    let status = fetch_status().await;
     let is_stored = args.wait && report.failed_paths_and_reasons.is_empty();
-    let clocks_ms = match status.as_ref().filter(|_| is_stored) {
-        Some(status) => clocks_ms_of_versioned_buckets(status, &args.path, &report)?,
-        None => Vec::new(),
-    };
+    let mut clocks_ms = Vec::new();
+    if let Some(status) = status.as_ref().filter(|_| is_stored) {
+        for Subtree { path, .. } in &subtrees {
+            clocks_ms.extend(clocks_ms_of_versioned_buckets(status, path, &report)?);
+        }
+    }
     if clocks_ms.is_empty() && !report.dirs_with_suspended_versioning.is_empty() {
         output::print_note(
             "no clean cut, because the bucket's versioning is suspended: turn it on",
@@ -103,7 +111,8 @@ pub(crate) async fn flush_everything(
     timeout: Duration,
 ) -> Result<(), CliError> {
     let meta = find::admin_meta_client(cli)?;
-    let report = flush_unless_stalled(&meta, &[InodeId::ROOT], true, timeout, cli.json).await?;
+    let everything = [whole_cluster(&meta)];
+    let report = flush_unless_stalled(Some(&meta), &everything, true, timeout, cli.json).await?;
     let failures = report.failed_paths_and_reasons;
     if failures.is_empty() {
         return Ok(());
@@ -112,20 +121,43 @@ pub(crate) async fn flush_everything(
     Err(CliError::data_at_risk("the bucket lacks these files:").with_list(lines))
 }
 
-async fn flush_unless_stalled(
+pub(crate) async fn flush_subtrees(
     meta: &MetaClient,
-    subtrees: &[InodeId],
+    _: &[InodeId],
+    wait: bool,
+) -> Result<FlushReport, CliError> {
+    Ok(ebb_client::flush_subtrees(&[whole_cluster(meta)], wait).await?.0)
+}
+
+/// The subtree of the root directory.
+pub(crate) fn whole_cluster(meta: &MetaClient) -> Subtree {
+    Subtree::at_leader("/".into(), meta, InodeId::ROOT, None)
+}
+
+/// Without `meta`, only the leader ends a flush that stalls.
+async fn flush_unless_stalled(
+    meta: Option<&MetaClient>,
+    subtrees: &[Subtree],
     wait: bool,
     timeout: Duration,
     is_quiet: bool,
 ) -> Result<FlushReport, CliError> {
     let spinner = output::spinner("flushing to the bucket", is_quiet || !wait);
-    let report = tokio::select! {
-        report = flush_subtrees(meta, subtrees, wait) => report,
-        error = poll_flush_and_fail_on_stall(meta, timeout, |text| spinner.set_message(text)) => Err(error),
+    let stall = async {
+        Some(poll_flush_and_fail_on_stall(meta?, timeout, |text| spinner.set_message(text)).await)
+    };
+    let flushed = tokio::select! {
+        flushed = ebb_client::flush_subtrees(subtrees, wait) => flushed.map_err(CliError::from),
+        Some(error) = stall => Err(error),
     };
     spinner.finish_and_clear();
-    report
+    let (report, skipped) = flushed?;
+    skipped.iter().for_each(|path| note_skipped_volume(path));
+    Ok(report)
+}
+
+fn note_skipped_volume(path: &str) {
+    output::print_note(&format!("ebb: left out {path}, which the token may only read"));
 }
 
 /// The leader's estimates of the clocks of the buckets that keep versions, and that a flush of
@@ -140,7 +172,7 @@ fn clocks_ms_of_versioned_buckets(
     let of_first = counter.filter(|_| !status.read_only && is_on("")).map(|(_, ms)| *ms);
     let of_added = |b: &BucketStatus| b.versioned_time_ms.filter(|_| is_on(&b.directory));
     let mut added = status.added_buckets.iter();
-    Ok(match ebb_client::path::components(strip_ebb_prefix(path))?.first() {
+    Ok(match ebb_client::path::components(path.as_bytes())?.first() {
         None => added.filter_map(of_added).chain(of_first).collect(),
         Some(top) => {
             let own = added.find(|bucket| bucket.directory.as_bytes() == *top);
@@ -155,26 +187,6 @@ fn clocks_ms_of_versioned_buckets(
 fn clean_cut_ms_and_wait(clocks_ms: &[u64]) -> Option<(u64, Duration)> {
     let cut_ms = (clocks_ms.iter().max()? + S3_CLOCK_LAG_MS_MAX).next_multiple_of(1000);
     Some((cut_ms, Duration::from_millis(cut_ms + 1000 - clocks_ms.iter().min()?)))
-}
-
-/// Asks the metadata leader to flush the dirty files below each inode in `subtrees` to S3, and
-/// returns the sum of the leader's reports. Waits for the end of the flush only if `wait` is set.
-pub(crate) async fn flush_subtrees(
-    meta: &MetaClient,
-    subtrees: &[InodeId],
-    wait: bool,
-) -> Result<FlushReport, CliError> {
-    let mut sum = FlushReport::default();
-    for &inode in subtrees {
-        let call = Request::Admin(AdminCall::Flush { inode, wait });
-        match meta.call_long(&call, FLUSH_TIMEOUT).await?.into_admin()? {
-            // Skip a volume that the user's token may only read, so that the user's other volumes
-            // are still flushed.
-            Err(FsError::Denied(_)) if subtrees.len() > 1 => {}
-            reply => sum.merge(reply?.into_flushed()?),
-        }
-    }
-    Ok(sum)
 }
 
 /// `None`: the leader doesn't answer, or the user's token may not read the status.
@@ -327,28 +339,11 @@ pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(),
 /// Runs the command `ebb evict`.
 pub(crate) async fn evict_cache_command(
     cli: &GlobalOptions,
-    args: &SinglePathArg,
+    args: &EvictArgs,
 ) -> Result<(), CliError> {
-    let (subtrees, meta) =
-        (resolve_subtree_roots(cli, &args.path).await?, find::admin_meta_client(cli)?);
-    send_admin_call_per_subtree(&meta, &subtrees, |inode| AdminCall::Evict { inode }).await
-}
-
-/// Sends the administrative call `call` once for each inode in `subtrees`.
-///
-/// If there are several inodes, they are the roots of a user's volumes. A volume for which the
-/// user's token doesn't allow the call is then skipped, so that the other volumes are still
-/// processed. With a single inode, a denied call is an error.
-pub(crate) async fn send_admin_call_per_subtree(
-    meta: &MetaClient,
-    subtrees: &[InodeId],
-    call: fn(InodeId) -> AdminCall,
-) -> Result<(), CliError> {
-    for &inode in subtrees {
-        let request = Request::Admin(call(inode));
-        match meta.call_long(&request, RECURSIVE_ADMIN_CALL_TIMEOUT).await?.into_admin()? {
-            Err(FsError::Denied(_)) if subtrees.len() > 1 => {}
-            reply => drop(reply?),
+    for subtree in subtrees_at(cli, Route::Cluster, &args.paths).await? {
+        if subtree.send_unless_skipped(SubtreeCall::Evict).await?.is_none() {
+            note_skipped_volume(&subtree.path);
         }
     }
     Ok(())

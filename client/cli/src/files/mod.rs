@@ -11,12 +11,15 @@
 //!
 //! `commands.rs` also has `ls`, `cat`, `stat`, `mkdir`, `mv` and `rm`. `flush.rs` has the commands
 //! that the metadata leader carries out: `flush` and `evict` for a subtree. `warm.rs` has `warm`,
-//! and `revert.rs` has `revert`.
+//! `du.rs` has `du`, and `revert.rs` has `revert`. Before any of them runs, `paths.rs` turns local
+//! paths into those of the cluster.
 
 pub(crate) mod commands;
 pub(crate) mod copy;
+pub(crate) mod du;
 pub(crate) mod flush;
 pub(crate) mod local_tree;
+pub(crate) mod paths;
 pub(crate) mod revert;
 pub(crate) mod session;
 pub(crate) mod warm;

@@ -1,18 +1,16 @@
 //! `ebb warm` has the data nodes fetch a subtree from S3, and shows how far they have come. With
 //! `--keep`, they keep it. With `--local`, a mount fetches the subtree into its local cache.
 
-use super::flush::send_admin_call_per_subtree;
-use super::session::{error_with_path, resolve_subtree_roots, strip_ebb_prefix, with_session};
+use super::paths::Route;
+use super::session::{error_with_path, strip_ebb_prefix, subtrees_at, with_session};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
+use ebb_client::{FileKind, Warming};
 use ebb_controller::run::fetch_cluster_status_with_timeout;
-use ebb_dataplane_protocol::InodeId;
 use ebb_fuse::MountStats;
 use ebb_metaplane_protocol::warm::WarmProgress;
-use ebb_metaplane_protocol::{AdminCall, FileKind, FsError, Request};
-use ebb_rpc::MetaClient;
 use futures::{StreamExt, stream};
 use std::collections::BTreeSet;
 use std::io;
@@ -30,8 +28,9 @@ const LOCAL_FILES_IN_FLIGHT_MAX: usize = 16;
 /// The command-line arguments of `ebb warm`.
 #[derive(Args, Debug)]
 pub(crate) struct WarmArgs {
-    /// Path in the file system. With --local: a path on this machine, in a mount
-    pub path: String,
+    /// Files or directories, in the cluster or in a mount. With --local: in a mount
+    #[arg(required = true, value_name = "PATH")]
+    pub paths: Vec<String>,
     /// Wait until the data nodes have fetched all data, and show the progress
     #[arg(long)]
     pub wait: bool,
@@ -42,7 +41,7 @@ pub(crate) struct WarmArgs {
     /// cluster's key
     #[arg(long, conflicts_with = "local")]
     pub keep: bool,
-    /// Stop keeping this path, and fetch nothing
+    /// Stop keeping these paths, and fetch nothing
     #[arg(long, conflicts_with_all = ["local", "keep", "wait"])]
     pub no_keep: bool,
 }
@@ -51,33 +50,35 @@ pub(crate) struct WarmArgs {
 pub(crate) async fn warm_cache_command(
     cli: &GlobalOptions,
     args: &WarmArgs,
+    route: Route,
 ) -> Result<(), CliError> {
     if args.local {
-        return warm_local_cache(Path::new(&args.path), cli.json).await;
+        return warm_local_cache(&args.paths, cli.json).await;
     }
     if args.keep || args.no_keep {
         return change_kept_paths(cli, args).await;
     }
-    let subtrees = resolve_subtree_roots(cli, &args.path).await?;
-    let meta = find::admin_meta_client(cli)?;
-    send_admin_call_per_subtree(&meta, &subtrees, |inode| AdminCall::Warm { inode }).await?;
+    let mut warming = Warming::begin(&subtrees_at(cli, route, &args.paths).await?).await?;
     if !args.wait {
         if !cli.json {
             output::print_note("ebb: the nodes fetch it now; `ebb warm --wait` shows how far");
         }
         return Ok(());
     }
-    show_progress(cli.json, CliError::s3, async || fetch_progress(&meta, &subtrees).await).await?;
-    note_hidden_keys(cli, &args.path).await
+    show_progress(cli.json, CliError::s3, async || Ok(warming.progress().await?)).await?;
+    if route == Route::Cluster { note_hidden_keys(cli, &args.paths).await } else { Ok(()) }
 }
 
-async fn note_hidden_keys(cli: &GlobalOptions, path: &str) -> Result<(), CliError> {
+async fn note_hidden_keys(cli: &GlobalOptions, paths: &[String]) -> Result<(), CliError> {
     with_session(cli, async |fs| {
-        let top = fs.resolve(strip_ebb_prefix(path)).await.map_err(error_with_path(path))?;
-        if top.kind == FileKind::Directory
-            && let Some(keys) = fs.hidden_keys(top.inode).await?.describe()
-        {
-            output::print_note(&format!("ebb: left out {keys}"));
+        for path in paths {
+            let top = fs.resolve_in_target_of_parent(strip_ebb_prefix(path)).await;
+            let top = top.map_err(error_with_path(path))?;
+            if top.kind == FileKind::Directory
+                && let Some(keys) = fs.hidden_keys(top.inode).await?.describe()
+            {
+                output::print_note(&format!("ebb: left out {keys}"));
+            }
         }
         Ok(())
     })
@@ -86,9 +87,13 @@ async fn note_hidden_keys(cli: &GlobalOptions, path: &str) -> Result<(), CliErro
 
 /// Runs `ebb warm --keep` or `--no-keep`.
 async fn change_kept_paths(cli: &GlobalOptions, args: &WarmArgs) -> Result<(), CliError> {
-    let path = with_session(cli, async |fs| {
-        let changed = fs.set_path_kept(strip_ebb_prefix(&args.path), args.keep).await;
-        changed.map_err(error_with_path(&args.path))
+    let mut paths = BTreeSet::new();
+    with_session(cli, async |fs| {
+        for path in &args.paths {
+            let changed = fs.set_path_kept(strip_ebb_prefix(path), args.keep).await;
+            paths.insert(changed.map_err(error_with_path(path))?);
+        }
+        Ok(())
     })
     .await?;
     if !args.wait {
@@ -100,11 +105,16 @@ async fn change_kept_paths(cli: &GlobalOptions, args: &WarmArgs) -> Result<(), C
     let meta = find::admin_meta_client(cli)?;
     let next = async || -> Result<WarmProgress, CliError> {
         let status = fetch_cluster_status_with_timeout(&meta, PROGRESS_CALL_TIMEOUT).await?;
-        let kept = status.kept.into_iter().find(|kept| kept.path == path);
-        Ok(kept.ok_or_else(|| CliError::new(format!("/{path} is no longer kept")))?.progress)
+        let mut sum = WarmProgress { is_listed: true, is_done: true, ..WarmProgress::default() };
+        for path in &paths {
+            let kept = status.kept.iter().find(|kept| kept.path == *path);
+            let kept = kept.ok_or_else(|| CliError::new(format!("/{path} is no longer kept")))?;
+            sum = sum.merged_with(kept.progress.clone());
+        }
+        Ok(sum)
     };
     show_progress(cli.json, CliError::new, next).await?;
-    note_hidden_keys(cli, &args.path).await
+    note_hidden_keys(cli, &args.paths).await
 }
 
 /// Shows the progress until it is done. `failure` makes the error if not all was fetched.
@@ -156,14 +166,21 @@ fn note_skipped_links(end: &WarmProgress) {
 }
 
 /// Runs `ebb warm --local`. The mount does the work, so this needs no credential of its own.
-async fn warm_local_cache(root: &Path, is_json: bool) -> Result<(), CliError> {
+async fn warm_local_cache(paths: &[String], is_json: bool) -> Result<(), CliError> {
+    let roots = Vec::from_iter(paths.iter().map(PathBuf::from));
+    let Some(root) = roots.first() else { return Ok(()) };
     let wrong = |why: &str| CliError::usage(format!("{}: {why}", root.display()));
     let device = root.metadata().map_err(error_at(root))?.dev();
+    for other in &roots {
+        if other.metadata().map_err(error_at(other))?.dev() != device {
+            return Err(wrong(&format!("{} is not in the same mount", other.display())));
+        }
+    }
     let cache_stats = || MountStats::read(root).map(|stats| stats.local_cache);
     let before = cache_stats().map_err(|_| wrong("--local needs a path in a mount of Ebbtide"))?;
     let before = before.ok_or_else(|| wrong("its mount has no local cache: set cache_dir"))?;
     let mut start = WarmProgress { is_listed: true, ..Default::default() };
-    let files = list_local_files(root, device, &mut start)?;
+    let files = list_local_files(roots.clone(), device, &mut start)?;
     let total_bytes = files.iter().fold(0, |sum: u64, (_, size)| sum.saturating_add(*size));
     let sizes = files.iter().map(|(_, size)| *size);
     ebb_client::check_room_for_warm(sizes, before.size_bytes).map_err(|why| wrong(&why))?;
@@ -198,14 +215,14 @@ async fn warm_local_cache(root: &Path, is_json: bool) -> Result<(), CliError> {
     tokio::join!(warm_all, show_progress(is_json, CliError::new, next)).1
 }
 
-/// Returns the path and size of each file at or below `root` on `device`, sorted by path. Follows
+/// Returns the path and size of each file at or below `roots` on `device`, sorted by path. Follows
 /// symbolic links, each target once, and adds those that it can't follow to `progress`.
 fn list_local_files(
-    root: &Path,
+    roots: Vec<PathBuf>,
     device: u64,
     progress: &mut WarmProgress,
 ) -> Result<Vec<(PathBuf, u64)>, CliError> {
-    let (mut files, mut seen, mut pending) = (Vec::new(), BTreeSet::new(), vec![root.to_owned()]);
+    let (mut files, mut seen, mut pending) = (Vec::new(), BTreeSet::new(), roots);
     while let Some(path) = pending.pop() {
         let mut skip = |why: &str| progress.add_skipped_link(format!("{}: {why}", path.display()));
         match path.metadata() {
@@ -233,24 +250,4 @@ fn list_local_files(
 
 fn error_at(path: &Path) -> impl Fn(io::Error) -> CliError + '_ {
     move |e| CliError::new(format!("{}: {e}", path.display()))
-}
-
-/// Returns the progress of all subtrees together. Begins a run again if the leader doesn't know it,
-/// as after a change of leader.
-async fn fetch_progress(meta: &MetaClient, subtrees: &[InodeId]) -> Result<WarmProgress, CliError> {
-    let mut sum = WarmProgress { is_listed: true, is_done: true, ..WarmProgress::default() };
-    for &inode in subtrees {
-        let call = Request::Admin(AdminCall::WarmProgress { inode });
-        let response = meta.call_until_decided(&call, PROGRESS_CALL_TIMEOUT).await?;
-        let progress = match response.into_admin()? {
-            // As in `send_admin_call_per_subtree`.
-            Err(FsError::Denied(_)) if subtrees.len() > 1 => continue,
-            reply => reply?.into_warming()?,
-        };
-        if progress.is_none() {
-            send_admin_call_per_subtree(meta, &[inode], |inode| AdminCall::Warm { inode }).await?;
-        }
-        sum = sum.merged_with(progress.unwrap_or_default());
-    }
-    Ok(sum)
 }

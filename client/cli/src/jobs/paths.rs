@@ -1,17 +1,9 @@
 //! Translates the paths of a job's temporary files between two forms: the path in the cluster
 //! (`/.ebb/jobs/…`), and the local path below a mount point. If the cluster is mounted, `$EBB_JOB`
 //! has the local form, so the `ebb` file commands accept that form for a job's files.
-//!
-//! Any other path argument is taken as a path in the cluster, even if it begins with a mount point.
-//! Otherwise, with the cluster mounted on `/data`, `ebb rm -r /data` would mean the cluster's root
-//! directory, and remove all files. The exceptions are the local paths of `ebb cp`, and the target
-//! of `ebb job keep`.
-//!
-//! A relative path in the cluster is refused while the working directory is a subdirectory of a
-//! mount. The user could mean it relative to the working directory or to the cluster's root
-//! directory.
+//! `files/paths.rs` decides about all other paths.
 
-use crate::files::session::{path_relative_to_mount, with_session};
+use crate::files::session::with_session;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_client::FileSystem;
@@ -98,22 +90,6 @@ pub(crate) async fn resolve_copy_out_target(fs: &FileSystem, path: &str) -> Stri
     let below_mount =
         if exists_in_cluster { None } else { mount_path_to_ebb_path(fs, path, "").await };
     below_mount.unwrap_or_else(|| path.to_owned())
-}
-
-/// Refuses a relative path while the working directory is a subdirectory of a mount. The command
-/// would resolve the path from the cluster's root directory, and might remove another file than the
-/// user means.
-pub(crate) fn refuse_ambiguous_relative_path(path: &str) -> Result<(), CliError> {
-    if path.starts_with('/') || path.starts_with("ebb:") {
-        return Ok(());
-    }
-    match std::env::current_dir().ok().and_then(|here| path_relative_to_mount(&here)) {
-        Some(here) if here != Path::new("") => Err(CliError::usage(format!(
-            "{path}: paths begin at the cluster's root, not in this folder: write /{}",
-            here.join(path).display()
-        ))),
-        _ => Ok(()),
-    }
 }
 
 /// Rewrites each argument that is the local path of a job's file (below a mount) to the form

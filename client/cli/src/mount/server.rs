@@ -13,7 +13,7 @@ use ebb_fuse::{MountConfig, MountError, MountProcessRole, StopSignals, Superviso
 use ebb_http::metrics::{MetricsServer, usable_memory_bytes};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -185,6 +185,13 @@ pub(crate) async fn run_fuse_server(
         }
     }
     config.subdirectory = subdirectory;
+    let absolute = |file: &Option<PathBuf>| std::path::absolute(file.as_ref()?).ok();
+    let local_dir = find::local_cluster_dir(cli).ok().filter(|_| cli.cluster.is_none());
+    config.origin = ebb_fuse::MountOrigin {
+        cluster_dir: local_dir.map(|dir| dir.dir().to_owned()),
+        key_file: absolute(&cli.key_file),
+        token_file: absolute(&cli.token_file),
+    };
     let label =
         format!("mount on {}, pid {} of {}", dir.display(), std::process::id(), host_name());
     let request_meter = Arc::clone(&config.request_meter);

@@ -39,6 +39,12 @@ pub(super) async fn handle_api_request(
         all.find(|(name, _)| name == wanted).map(|(_, value)| value.into_owned())
     };
     let path = || argument("path").ok_or_else(|| bad_request("give path=/DIRECTORY"));
+    let ids = || {
+        let ids = argument("ids").unwrap_or_default();
+        let ids = ids.split(',').map(|id| Some(InodeId(id.parse().ok()?)));
+        let ids = ids.collect::<Option<Vec<_>>>().filter(|ids| ids.len() <= ENTRIES_PER_PAGE_MAX);
+        ids.ok_or_else(|| bad_request(format!("give ids=1,2,3: at most {ENTRIES_PER_PAGE_MAX}")))
+    };
     let shown = argument("id").map(|id| id.parse().map(InodeId)).transpose();
     let shown = shown.map_err(|_| bad_request("id is the id_text of a file"))?;
     let is_action = matches!(name, "flush" | "warm" | "evict" | "scale");
@@ -86,14 +92,9 @@ pub(super) async fn handle_api_request(
             let known = argument("known").unwrap_or_default();
             return to_json_body(&watcher.fetch_version(&path()?, &known).await?);
         }
+        "totals" => return to_json_body(&watcher.fetch_totals(ids()?).await),
         "files" => {
-            let ids = argument("ids").unwrap_or_default();
-            let ids = ids.split(',').map(|id| Some((String::new(), InodeId(id.parse().ok()?))));
-            let ids =
-                ids.collect::<Option<Vec<_>>>().filter(|ids| ids.len() <= ENTRIES_PER_PAGE_MAX);
-            let ids = ids.ok_or_else(|| {
-                bad_request(format!("give ids=1,2,3: at most {ENTRIES_PER_PAGE_MAX}"))
-            })?;
+            let ids = ids()?.into_iter().map(|id| (String::new(), id)).collect();
             let files = watcher.fetch_file_states(ids).await?;
             return to_json_body(
                 &files

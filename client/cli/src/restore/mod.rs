@@ -15,7 +15,7 @@ mod walk;
 use crate::cluster::buckets::config_for_this_process;
 use crate::cluster::launch::bucket_config;
 use crate::cluster::local::cluster_dir_if_local;
-use crate::files::session::{parse_cluster_path, strip_ebb_prefix, with_session};
+use crate::files::session::{strip_ebb_prefix, with_session};
 use clap::Args;
 use ebb_bucket::{Bucket, BucketConfig, ErrorKind, ListedObject, S3Error, format_unix_ms};
 use ebb_cli::admin::STATUS_TIMEOUT;
@@ -39,14 +39,13 @@ const EMPTY_DIRECTORIES_NOTE: &str =
 /// The command-line arguments of `ebb restore`.
 #[derive(Args, Debug)]
 pub(crate) struct RestoreArgs {
-    /// The file or directory to bring back, from the cluster's root: /a for ~/tide/a
-    #[arg(value_parser = parse_cluster_path)]
+    /// The file or directory to bring back, in the cluster or in a mount
     pub path: String,
     /// The time, such as 2026-12-28T09:00Z, 2026-12-28 or "2h ago"
     #[arg(long, value_name = "TIME", value_parser = ebb_cli::clock::parse_time_ms)]
     pub at: i64,
-    /// Restore under this path in the cluster, and leave the original as it is
-    #[arg(long, value_name = "PATH", value_parser = parse_cluster_path)]
+    /// Restore under this path, and leave the original as it is
+    #[arg(long, value_name = "PATH")]
     pub to: Option<String>,
     /// List the files that would be restored, and change nothing
     #[arg(long)]
@@ -213,8 +212,7 @@ fn refuse_unless_restorable(
     if checked.listed_objects == 0 {
         let note = lacks_empty_directories.then(|| format!(". Note that {EMPTY_DIRECTORIES_NOTE}"));
         return Err(CliError::new(format!(
-            "the bucket had no /{path} at {}: check the path, which begins at the cluster's root, \
-             or give another time{}",
+            "the bucket had no /{path} at {}: check the path, or give another time{}",
             format_unix_ms(at),
             note.unwrap_or_default()
         )));

@@ -1,7 +1,7 @@
 //! `ebb usage` and `ebb cache clear` (docs/run/USERS.md).
 
 use super::volume::fetch_volumes;
-use crate::files::session::resolve_subtree_roots;
+use crate::files::session::{error_with_path, with_session};
 use clap::{Args, Subcommand};
 use ebb_cli::admin::{send_admin_call, send_admin_call_with_timeout};
 use ebb_cli::clock::now_s;
@@ -191,15 +191,12 @@ pub(crate) async fn clear_cache_command(
     {
         let path = format!("/{}", volume.path);
         spinner.set_message(format!("clearing the cache of {path}"));
-        for inode in resolve_subtree_roots(cli, &path).await? {
-            let cleared = send_admin_call_with_timeout(
-                &meta,
-                AdminCall::Clear { inode },
-                CLEAR_CACHE_TIMEOUT,
-            )
-            .await;
-            cleared.map_err(|e| e.context(&path))?;
-        }
+        let top = with_session(cli, async |fs| {
+            fs.resolve(path.as_bytes()).await.map_err(error_with_path(&path))
+        });
+        let call = AdminCall::Clear { inode: top.await?.inode };
+        let cleared = send_admin_call_with_timeout(&meta, call, CLEAR_CACHE_TIMEOUT).await;
+        cleared.map_err(|e| e.context(&path))?;
         paths.push(path);
     }
     spinner.finish_and_clear();

@@ -1,7 +1,7 @@
 //! `ebb volume`: directories with an owner and a quota (docs/run/USERS.md).
 
 use super::limit::{none_if_unlimited, parse_byte_limit, parse_count_limit};
-use crate::files::session::{error_with_path, parse_cluster_path, with_session};
+use crate::files::session::{error_with_path, with_session};
 use clap::{Args, Subcommand};
 use ebb_cli::admin::send_admin_call;
 use ebb_cli::exit::CliError;
@@ -21,12 +21,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const USER_TABLE_SPREAD_TIME: Duration = Duration::from_secs(4);
 
 /// The subcommands of `ebb volume`.
-#[derive(Subcommand, Debug)]
+#[derive(Subcommand, Clone, Debug)]
 pub(crate) enum VolumeCommand {
     /// Make a directory a volume, creating it if necessary
     Create {
         /// The directory, such as /teams/vision
-        #[arg(value_parser = |text: &str| parse_volume_path(&parse_cluster_path(text)?))]
         path: String,
         /// User who owns the volume, may write to it, and is billed for it; default: no owner (for
         /// operators only)
@@ -40,7 +39,6 @@ pub(crate) enum VolumeCommand {
     /// Let a user read a volume
     Share {
         /// The volume's directory, such as /teams/vision
-        #[arg(value_parser = parse_volume_path)]
         path: String,
         /// User to share the volume with
         user: String,
@@ -55,7 +53,6 @@ pub(crate) enum VolumeCommand {
     #[command(group = clap::ArgGroup::new("limit").args(["bytes", "names"]).required(true).multiple(true))]
     Quota {
         /// The volume's directory, such as /teams/vision
-        #[arg(value_parser = parse_volume_path)]
         path: String,
         #[command(flatten)]
         quota: QuotaArgs,
@@ -65,7 +62,6 @@ pub(crate) enum VolumeCommand {
     /// Its users lose a right, so all their clients get new sessions, and lose their locks.
     Remove {
         /// The volume's directory, such as /teams/vision
-        #[arg(value_parser = parse_volume_path)]
         path: String,
         /// Delete the directory and all its files, also in the bucket; no client loses its session
         #[arg(long)]
@@ -76,8 +72,21 @@ pub(crate) enum VolumeCommand {
     },
 }
 
+impl VolumeCommand {
+    /// The volume's path as the user has typed it. `None` for a command on all volumes.
+    pub(crate) fn path_mut(&mut self) -> Option<&mut String> {
+        match self {
+            Self::Create { path, .. }
+            | Self::Share { path, .. }
+            | Self::Quota { path, .. }
+            | Self::Remove { path, .. } => Some(path),
+            Self::List => None,
+        }
+    }
+}
+
 /// Limits of a volume.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 #[group(skip)]
 pub(crate) struct QuotaArgs {
     /// Maximum total size of the volume's files, or "none" (the default for a new volume)
@@ -102,31 +111,35 @@ pub(crate) async fn volume_command(
     cli: &GlobalOptions,
     subcommand: &VolumeCommand,
 ) -> Result<(), CliError> {
+    let Some(path) = subcommand.clone().path_mut().cloned() else {
+        return print_volumes(cli, &fetch_volumes(&find::admin_meta_client(cli)?).await?);
+    };
+    let path = &parse_volume_path(&path).map_err(CliError::usage)?;
     let meta = find::admin_meta_client(cli)?;
     let change = match subcommand {
-        VolumeCommand::Create { path, owner, quota } => {
+        VolumeCommand::Create { owner, quota, .. } => {
             let [bytes, names] = [quota.bytes, quota.names].map(|limit| limit.unwrap_or(u64::MAX));
             let (limits, owner) = (QuotaLimits { bytes, names }, owner.clone());
             UserTableChange::CreateVolume { path: path.clone(), owner, limits }
         }
-        VolumeCommand::Share { path, user, write, remove } => {
+        VolumeCommand::Share { user, write, remove, .. } => {
             let right =
                 (!remove).then_some(if *write { AccessRight::Write } else { AccessRight::Read });
             UserTableChange::Share { path: path.clone(), user: user.clone(), right }
         }
-        VolumeCommand::Quota { path, quota } => {
+        VolumeCommand::Quota { quota, .. } => {
             UserTableChange::Limit { path: path.clone(), bytes: quota.bytes, names: quota.names }
         }
-        VolumeCommand::Remove { path, with_files: false, .. } => {
+        VolumeCommand::Remove { with_files: false, .. } => {
             UserTableChange::RemoveVolume(path.clone())
         }
-        VolumeCommand::Remove { path, with_files: true, yes } => {
+        VolumeCommand::Remove { with_files: true, yes, .. } => {
             return delete_volume(cli, &meta, path, *yes).await;
         }
-        VolumeCommand::List => return print_volumes(cli, &fetch_volumes(&meta).await?),
+        VolumeCommand::List => return Ok(()),
     };
     send_admin_call(&meta, AdminCall::Change(change)).await?;
-    let VolumeCommand::Create { path, .. } = subcommand else { return Ok(()) };
+    let VolumeCommand::Create { .. } = subcommand else { return Ok(()) };
     create_volume_directory(cli, path).await?;
     let spinner = output::spinner("counting the volume's files", cli.json);
     while let Some(volume) =
@@ -217,7 +230,7 @@ pub(crate) fn volume_json(v: &VolumeStatus) -> serde_json::Value {
         v.shares.iter().map(|(user, right)| (user.clone(), serde_json::json!(right))).collect();
     serde_json::json!({
         "path": format!("/{}", v.path), "owner": v.owner, "shares": shares,
-        "bytes": v.bytes, "names": v.names, "counted": v.counted,
+        "bytes": v.bytes, "names": v.names, "counted": v.counted, "overdue": v.overdue,
         "quota": { "bytes": none_if_unlimited(v.limits.bytes), "names": none_if_unlimited(v.limits.names) },
     })
 }
@@ -246,6 +259,7 @@ fn print_volumes(cli: &GlobalOptions, all: &[VolumeStatus]) -> Result<(), CliErr
             if v.counted { "" } else { " (still counting)" },
             shares.collect::<String>(),
         ))?;
+        v.overdue.iter().try_for_each(|warning| output::print_line(&format!("  {warning}")))?;
     }
     Ok(())
 }

@@ -21,5 +21,6 @@ pub(crate) mod object;
 pub(crate) mod ops;
 pub(crate) mod publish;
 pub(crate) mod rename;
+pub(crate) mod totals;
 pub(crate) mod truncate;
 pub(crate) mod xattr;

@@ -256,6 +256,7 @@ impl StateReader<'_> {
             let is_usage_count_complete = !is_volume_pass_running
                 && dir.dir.as_ref().is_some_and(|d| d.s3_uncounted_dir_count == 0);
             uses.push(VolumeUsageInShard {
+                overdue: None,
                 id: volume.id,
                 used_bytes: used.file_bytes,
                 dir_entry_count: used.dir_entry_count,

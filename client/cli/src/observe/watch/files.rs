@@ -6,14 +6,15 @@
 
 use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
 use crate::files::commands::file_attrs_json;
-use crate::files::flush::{flush_subtrees, send_admin_call_per_subtree};
 use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
 use ebb_cli::output::{self, format_count};
 use ebb_client::path::components;
+use ebb_client::{Subtree, SubtreeCall, Warming, flush_subtrees};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::rights::TokenRights;
+use ebb_metaplane_protocol::totals::{Totals, TotalsQuery};
 use ebb_metaplane_protocol::user_table::{AccessRight, is_path_within};
-use ebb_metaplane_protocol::{AdminCall, Attr, FileKind, FsError, Query};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, Query};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 use std::time::Duration;
@@ -22,6 +23,8 @@ use std::time::Duration;
 pub(crate) const ENTRIES_PER_PAGE_MAX: usize = 50;
 /// How many files are queried for their state at the same time.
 const CONCURRENT_FILE_QUERIES_MAX: usize = 25;
+/// How many directories are summed up at the same time.
+const CONCURRENT_TOTALS_MAX: usize = 2;
 /// Timeout of a call that may list the bucket.
 pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a web request waits for a `CacheOperation`: a flush to S3, a prefetch into the cache,
@@ -122,10 +125,14 @@ impl ClusterWatcher {
     }
 
     pub(super) async fn resolve_path(&self, path: &str) -> Result<InodeId, CliError> {
+        Ok(self.attr_at(path).await?.inode)
+    }
+
+    async fn attr_at(&self, path: &str) -> Result<Attr, CliError> {
         let (names, text) = split_path(path)?;
         let query = Query::Resolve { path: names };
         match query_meta_leader(&self.meta_client, query, LIST_TIMEOUT).await? {
-            Ok(reply) => Ok(reply.into_attr()?.inode),
+            Ok(reply) => Ok(reply.into_attr()?),
             Err(e) => Err(CliError::from(e).context(format!("/{text}"))),
         }
     }
@@ -160,6 +167,15 @@ impl ClusterWatcher {
         stream::iter(queries).buffered(CONCURRENT_FILE_QUERIES_MAX).try_collect().await
     }
 
+    /// Returns the figures of `ebb du` for each directory, or `None` if it has none now.
+    pub(crate) async fn fetch_totals(&self, dirs: Vec<InodeId>) -> Vec<Option<Totals>> {
+        let count = |dir| async move {
+            let subtree = Subtree::at_leader(String::new(), &self.meta_client, dir, None);
+            Some(subtree.totals(TotalsQuery::default()).await.ok()?.own)
+        };
+        stream::iter(dirs).map(count).buffered(CONCURRENT_TOTALS_MAX).collect().await
+    }
+
     /// One page of a directory: the names that sort after `after`. Only the last page has fewer
     /// than [`ENTRIES_PER_PAGE_MAX`].
     pub(crate) async fn list_directory_page(
@@ -170,9 +186,16 @@ impl ClusterWatcher {
         let (_, text) = split_path(path)?;
         if let Some(rights) = self.token_rights_if_above_volumes(&text) {
             let names = rights.visible_names_in_dir(&text).into_iter().filter(|name| *name > after);
-            let synthetic_dir =
-                |name: &str| FileBrowserEntry { name: name.into(), attr: None, cached_bytes: None };
-            return Ok(names.take(ENTRIES_PER_PAGE_MAX).map(synthetic_dir).collect());
+            let mut found = Vec::new();
+            for name in names.take(ENTRIES_PER_PAGE_MAX) {
+                let below = format!("{text}/{name}");
+                let attr = match rights.volume_containing_path(below.trim_start_matches('/')) {
+                    Some(_) => self.attr_at(&below).await.ok(),
+                    None => None,
+                };
+                found.push(FileBrowserEntry { name: name.into(), attr, cached_bytes: None });
+            }
+            return Ok(found);
         }
         let (inode, mut after) = (self.resolve_path(path).await?, after.as_bytes().to_vec());
         let mut found = Vec::new();
@@ -240,7 +263,9 @@ impl ClusterWatcher {
         if shown.is_some_and(|shown| subtrees != [shown]) {
             return Err(CliError::new(format!("/{text} is another file now, so nothing was done")));
         }
-        let (path, meta) = (join_paths(&allowed), self.meta_client.clone());
+        let at_leader = |inode| Subtree::at_leader(String::new(), &self.meta_client, inode, None);
+        let subtrees = Vec::from_iter(subtrees.into_iter().map(at_leader));
+        let path = join_paths(&allowed);
         let in_background = format!("{action:?} of {path} goes on in the background.");
         // Run the operation as a separate task, so that it continues with the remaining subtrees
         // after this request has timed out.
@@ -249,21 +274,17 @@ impl ClusterWatcher {
             let _permit = permit;
             match action {
                 CacheOperation::Warm => {
-                    send_admin_call_per_subtree(&meta, &subtrees, |inode| AdminCall::Warm {
-                        inode,
-                    })
-                    .await?;
+                    Warming::begin(&subtrees).await?;
                     Ok(format!("The nodes fetch {path} from the bucket now."))
                 }
                 CacheOperation::Evict => {
-                    send_admin_call_per_subtree(&meta, &subtrees, |inode| AdminCall::Evict {
-                        inode,
-                    })
-                    .await?;
+                    for subtree in &subtrees {
+                        subtree.send(SubtreeCall::Evict).await?;
+                    }
                     Ok(format!("Evicted {path} from the cache. Dirty data stays."))
                 }
                 CacheOperation::Flush => {
-                    let report = flush_subtrees(&meta, &subtrees, true).await?;
+                    let (report, _) = flush_subtrees(&subtrees, true).await?;
                     let Some((file, why)) = report.failed_paths_and_reasons.first() else {
                         let (files, bytes) = (
                             format_count(report.flushed_inode_count, "change"),

@@ -24,6 +24,12 @@ let listing = 0,
   hasFailed = false,
   isRefreshing = false,
   areStatesDue = false;
+// The figures of `ebb du` for the shown folders, by id. Counting may take long, so the pause after
+// it is much longer.
+const PAUSE_TO_COUNT_RATIO = 20;
+let totals = new Map(),
+  countAfter = 0,
+  areTotalsDue = false;
 
 export const linkTo = (to) => `#${new URLSearchParams({ path: to })}`;
 const below = (name) => `${path === "/" ? "" : path}/${name}`;
@@ -40,8 +46,29 @@ function crumbs() {
   ];
 }
 
+// Says where a folder's data is, as the state of a file does.
+function folderState(sum) {
+  const parts = [
+    sum.dirty && `${sum.dirty_bytes ? bytes(sum.dirty_bytes) : "changes"} not in the bucket`,
+    sum.cached_bytes && `${bytes(sum.cached_bytes)} cached`,
+    sum.kept_bytes && `${bytes(sum.kept_bytes)} kept`,
+    sum.files_on_silent_nodes && "a node is silent",
+    sum.unlisted_directories && "not all listed",
+  ].filter(Boolean);
+  const cached = !sum.cached_bytes ? "s3" : sum.cached_bytes < sum.bytes ? "partly" : "cached";
+  return h(
+    "span",
+    {
+      class: `state ${sum.dirty ? "dirty" : cached}`,
+      style: `--filled:${percent(sum.cached_bytes, sum.bytes)}`,
+    },
+    parts.join(", ") || (sum.bytes ? "only in the bucket" : "in the bucket"),
+  );
+}
+
 function row(file) {
   const isDirectory = file.kind === "directory",
+    sum = isDirectory && totals.get(file.id_text),
     name = named(file.name);
   const icon = svg(
     "svg",
@@ -72,7 +99,7 @@ function row(file) {
         ? h("a", { href: linkTo(below(file.name)) }, icon, name)
         : h("span", {}, icon, name),
     ),
-    h("td", { class: "number size" }, !isDirectory && bytes(file.size)),
+    h("td", { class: "number size" }, isDirectory ? sum && bytes(sum.bytes) : bytes(file.size)),
     h(
       "td",
       { class: "number optional quiet" },
@@ -81,7 +108,9 @@ function row(file) {
     h(
       "td",
       { class: "where" },
-      !isDirectory && h("span", { class: `state ${file.state}`, style: filled }, file.state_text),
+      isDirectory
+        ? sum && folderState(sum)
+        : h("span", { class: `state ${file.state}`, style: filled }, file.state_text),
     ),
     h("td", { class: "actions" }, actions.map(button)),
   );
@@ -93,6 +122,18 @@ function draw() {
   for (const button of $("directory-actions").children) button.dataset.path = path;
   $("previous").ariaDisabled = String(!after);
   $("next").ariaDisabled = String(!isFull);
+}
+
+async function countFolders() {
+  const ids = rows.filter((file) => file.kind === "directory").flatMap((dir) => dir.id_text ?? []);
+  if (!areTotalsDue || !ids.length || performance.now() < countAfter) return;
+  const began = performance.now();
+  [areTotalsDue, countAfter] = [false, Infinity];
+  const sums = await api("totals", { ids: ids.join() }).catch(() => []);
+  totals = new Map(ids.map((id, at) => [id, sums[at]]));
+  const isSamePage = rows.some((file) => totals.has(file.id_text));
+  countAfter = isSamePage ? began + (performance.now() - began) * PAUSE_TO_COUNT_RATIO : 0;
+  draw();
 }
 
 // Lists the shown page, or the one before it. A quiet listing doesn't dim the table.
@@ -118,6 +159,9 @@ async function list({ isBack = false, isQuiet = false } = {}) {
   const hadFocus = $("files").contains(document.activeElement),
     key = document.activeElement.closest("tr")?.dataset.key;
   draw();
+  areTotalsDue = true;
+  if (!isQuiet && countAfter < Infinity) countAfter = 0;
+  countFolders();
   if (!hadFocus || document.activeElement !== document.body) return;
   const moved = [...$("entries").children].find((tr) => tr.dataset.key === key);
   (moved?.querySelector("a, button") ?? $("crumbs")).focus({ preventScroll: isQuiet });
@@ -138,6 +182,7 @@ export function open() {
 // Forgets the shown directory.
 export function close() {
   [path, rows, version, hasFailed] = ["/", [], null, false];
+  totals.clear();
   listing++;
   show($("files-note"));
   draw();
@@ -163,6 +208,8 @@ async function renew(own) {
 // Brings the shown names up to date, and their states if `withStates` is set.
 export async function refresh(withStates) {
   areStatesDue ||= withStates;
+  areTotalsDue ||= withStates;
+  countFolders();
   if (isRefreshing || $("files").ariaBusy) return;
   isRefreshing = true;
   const own = listing,

@@ -352,11 +352,14 @@ function showAll(top) {
     showNodes(cluster);
     showTraffic(cluster);
   } else {
+    const overdue = top.volumes.rows.flatMap((volume) => volume.overdue ?? []);
     showVerdict(
-      "user",
+      overdue.length ? "danger" : "user",
       `Signed in as ${user}`,
-      "Your volumes",
-      "The bucket lacks the changes of a dirty file. A flush sends them now.",
+      overdue.length ? "Your changes don't reach the bucket" : "Your volumes",
+      overdue.length
+        ? "They stay on the cluster's disks, and the cluster keeps trying."
+        : "The bucket lacks the changes of a dirty file. A flush sends them now.",
     );
     show(
       $("stats"),
@@ -366,7 +369,10 @@ function showAll(top) {
         count(top.volumes.count, "volume"),
       ),
     );
-    show($("warnings"));
+    show(
+      $("warnings"),
+      overdue.map((text) => h("li", { class: "warning" }, prose(reveal(text)))),
+    );
   }
   showBuckets(cluster?.buckets ?? []);
   showKept(cluster?.kept ?? []);
