@@ -6,7 +6,7 @@ use crate::size::{
     PLACEHOLDER_LOAD_TO_START_A_NODE, recommend_node_count,
 };
 use ebb_dataplane_protocol::control::{CoreStats, JOB_SPACE_PRESSURE_PERMILLE_MAX};
-use ebb_dataplane_protocol::{NodeId, NodeState};
+use ebb_dataplane_protocol::{NodeId, NodeState, ProtocolChange};
 use ebb_metaplane_protocol::admin::NodeStatus;
 use ebb_metaplane_protocol::{ClusterStatus, JobTotals};
 use std::collections::{HashMap, VecDeque};
@@ -152,6 +152,10 @@ impl Autoscaler {
                 .unwrap_or(self.node_startup_duration_ms),
             replica_count,
             nodes_min: sizing.min,
+            // Stopping the last node of a shared machine loses the cache, and saves nothing.
+            keeps_last_node: !provisioning_limits.has_machine_per_node
+                && !sizing.is_zero_requested
+                && status.upgrade.cluster_version.has(ProtocolChange::LastLocalNodeStays),
             nodes_max,
             node_limit_cause,
         };
@@ -423,7 +427,7 @@ impl JobLoadTracker {
 mod tests {
     use super::*;
     use crate::plan::tests::empty_status;
-    use ebb_dataplane_protocol::{NodeInfo, PgId};
+    use ebb_dataplane_protocol::{NodeInfo, PgId, ProtocolVersion};
     use ebb_metaplane_protocol::admin::{AutoscaleLimits, UnreachableNode};
     use ebb_metaplane_protocol::keep::KeptStatus;
     use ebb_metaplane_protocol::warm::WarmProgress;
@@ -547,6 +551,26 @@ mod tests {
         toy.status.wake_wanted = false;
         toy.status.jobs.jobs = 1;
         assert_eq!(toy.run(400, 0.0), 1, "a job does");
+    }
+
+    #[test]
+    fn one_machine_keeps_its_last_node_unless_zero_is_requested() {
+        let (new, old) = (ProtocolVersion::NEWEST, ProtocolVersion::WITH_EARLY_FORM);
+        for (own_machines, is_zero_requested, version, nodes) in [
+            (false, false, new, 1),
+            (false, true, new, 0),
+            (true, false, new, 0),
+            (false, false, old, 0),
+        ] {
+            let limits = AutoscaleLimits { is_zero_requested, ..AutoscaleLimits::default() };
+            let stored = AutoscaleLimits::from_bits(limits.to_bits()).expect("sizing is on");
+            let mut toy = Toy::recent_jobs_with_start_ms(stored);
+            (toy.own_machines, toy.status.upgrade.cluster_version) = (own_machines, version);
+            assert!(toy.run(20, 2.0) > 1);
+            assert_eq!(toy.run(1_000, 0.0), nodes, "{limits:?}, {own_machines}, {version}");
+            toy.resize(0);
+            assert_eq!(toy.run(60, 0.0), 0, "no node returns after `ebb scale 0`");
+        }
     }
 
     #[test]
@@ -708,8 +732,11 @@ mod tests {
 
     #[test]
     fn limits_hold_and_a_person_ends_it() {
-        let mut toy =
-            Toy::recent_jobs_with_start_ms(AutoscaleLimits { min: 2, max: 3, dry_run: false });
+        let mut toy = Toy::recent_jobs_with_start_ms(AutoscaleLimits {
+            min: 2,
+            max: 3,
+            ..Default::default()
+        });
         assert_eq!(toy.run(20, 9.0), 3);
         assert_eq!(toy.run(400, 0.0), 2);
         toy.status.sizing = None;

@@ -110,6 +110,25 @@ def test_a_scale_to_zero_leaves_automatic_sizing_on_and_other_numbers_say_that_t
         check("is off" in said and not c.status()["sizing"], f"it doesn't say so: {said}")
 
 
+def test_one_machine_keeps_its_last_node_unless_the_minimum_is_0():
+    with cluster(start=False) as c:
+        c.ebb("up", "--detach", "--size", "256MiB")
+
+        def says(words):
+            wait_for(f"the reason {words!r}", lambda: words in c.status()["sizing"][1])
+
+        says("the cache stays on 1 node")
+        c.ebb("scale", "auto", "--min", 0)
+        says("until the load has been watched for 300 s")
+        c.down("--keep")
+        c.ebb("up", "--detach")
+        says("until the load has been watched for 300 s")
+        c.ebb("scale", "auto", "--max", 2)
+        says("the cache stays on 1 node")
+        c.ebb("scale", 0, "--wait")
+        says("no node")
+
+
 @slow
 def test_a_program_starts_nodes_on_other_machines():
     """Its failures are named and repeated, a controller that dies in the middle leaves nothing

@@ -498,6 +498,15 @@ impl FileSystem {
         Ok(self.state.cluster.query(Query::StatFs).await?.into_statfs()?)
     }
 
+    /// Returns the URL of the cluster's first bucket, unless the cluster's version is too old.
+    pub async fn bucket_url(&self) -> Result<Option<String>> {
+        let cluster = &self.state.cluster;
+        if !cluster.meta_client.cluster_version().has(ProtocolChange::ClientsLearnBucketUrl) {
+            return Ok(None);
+        }
+        Ok(Some(cluster.query(Query::BucketUrl(())).await?.into_bucket_url()?))
+    }
+
     /// Returns the bytes in the write buffer, and the bytes of readahead data. Tests use this to
     /// check the memory limits.
     pub fn write_and_read_buffer_bytes(&self) -> (usize, usize) {

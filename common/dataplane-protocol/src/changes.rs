@@ -61,6 +61,11 @@ pub enum ProtocolChange {
     BucketHasProfile,
     /// Data nodes report first reads, and fetch for opens and for the prefetcher (R296, R297).
     LeaderPrefetches,
+    /// Automatic sizing keeps the last data node of one machine, unless an operator has asked for a
+    /// minimum of 0. An earlier version can't store that request.
+    LastLocalNodeStays,
+    /// Each client may ask for the URL of the first bucket.
+    ClientsLearnBucketUrl,
 }
 
 impl ProtocolChange {
@@ -90,6 +95,8 @@ impl ProtocolChange {
             | Self::AbandonAdoptsObjectAtKey
             | Self::BucketHasProfile
             | Self::LeaderPrefetches
+            | Self::LastLocalNodeStays
+            | Self::ClientsLearnBucketUrl
             | Self::FolderWinsOverEmptyObject => ProtocolVersion(3),
         }
     }

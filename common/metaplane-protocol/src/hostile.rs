@@ -172,6 +172,7 @@ fn requests() -> Vec<Vec<u8>> {
         query,
         Request::Query { session: SessionId(1), query: Query::IsOpenForWriting(InodeId(2)) },
         Request::Query { session: SessionId(1), query: Query::HiddenKeys(InodeId(2)) },
+        Request::Query { session: SessionId(1), query: Query::BucketUrl(()) },
         mutate(publish(op::FileReplaceCondition::WithoutWriter(InodeId(4), Some(UnixNanos(5))))),
         Request::Session(open),
         Request::Session(SessionCall::Watch(

@@ -157,6 +157,8 @@ pub enum Query {
     IsOpenForWriting(#[rkyv(with = Needs<2>)] InodeId),
     /// Asks for the keys below a directory that no path shows. Reply [`QueryReply::HiddenKeys`].
     HiddenKeys(#[rkyv(with = Needs<3>)] InodeId),
+    /// Asks for the URL of the cluster's first bucket. Reply [`QueryReply::BucketUrl`].
+    BucketUrl(#[rkyv(with = Needs<3>)] ()),
 }
 
 /// The further files and directories that a client asks for when it opens a file with
@@ -267,6 +269,8 @@ pub enum QueryReply {
     IsOpenForWriting(#[rkyv(with = Needs<2>)] bool),
     /// The keys that no path shows.
     HiddenKeys(#[rkyv(with = Needs<3>)] crate::admin::HiddenKeys),
+    /// The URL of the cluster's first bucket, with its prefix.
+    BucketUrl(#[rkyv(with = Needs<3>)] String),
 }
 
 /// A page of a directory that a client may cache.

@@ -54,6 +54,7 @@ reply_accessors! { QueryReply:
     into_page -> (Vec<DirEntry>, bool) { Page { entries, end } => (entries, end) }
     into_link -> Vec<u8> { Link(target) => target }
     into_map -> ClusterMapUpdate { Map(update) => update }
+    into_bucket_url -> String { BucketUrl(url) => url }
     into_statfs -> StatFs { StatFs(counts) => counts }
     into_locked -> Option<ConflictingLock> { Locked(lock) => lock }
     into_xattrs -> Xattrs { Xattrs(xattrs) => xattrs }

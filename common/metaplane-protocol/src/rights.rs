@@ -340,7 +340,7 @@ impl Query {
             Self::Rights(Some(_)) => Some(RequiredRight::Operator("the rights of another token")),
             // These queries need no right: the leader limits the reply to what the token may see.
             Self::Resolve { .. } | Self::Jobs | Self::Rights(None) => None,
-            Self::Map { .. } | Self::StatFs | Self::Handles { .. } => None,
+            Self::Map { .. } | Self::StatFs | Self::BucketUrl(()) | Self::Handles { .. } => None,
         }
     }
 }

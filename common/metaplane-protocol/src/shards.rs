@@ -213,7 +213,7 @@ pub fn shard_of_request(request: &Request, shard_count: u8) -> u8 {
             | Query::Fetch(inode, _) => shard_of_inode(*inode, shard_count),
             Query::Jobs => shard_of_root_dir_entry(RESERVED_DIR_NAME, shard_count),
             Query::Handles { shard, .. } => *shard % shard_count,
-            Query::Map { .. } | Query::StatFs | Query::Rights(_) => 0,
+            Query::Map { .. } | Query::StatFs | Query::BucketUrl(()) | Query::Rights(_) => 0,
         },
         Request::Node(crate::NodeCall::FirstReads { reads, .. }) => {
             reads.first().map_or(0, |read| shard_of_inode(read.inode, shard_count))

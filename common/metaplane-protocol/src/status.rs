@@ -52,6 +52,11 @@ pub struct AutoscaleLimits {
     pub max: u32,
     /// Whether the controller only reports its sizing decisions, and doesn't carry them out.
     pub dry_run: bool,
+    /// Whether an operator has asked for a `min` of 0. Otherwise a cluster on one machine keeps its
+    /// last data node.
+    #[rkyv(with = Since<3>)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_zero_requested: bool,
 }
 
 impl AutoscaleLimits {
@@ -61,10 +66,10 @@ impl AutoscaleLimits {
     /// Packs the limits into one number, which is never 0.
     pub fn to_bits(self) -> u64 {
         let limits = u64::from(self.min) << 24 | u64::from(self.max);
-        1 << 63 | u64::from(self.dry_run) << 62 | limits
+        1 << 63 | u64::from(self.dry_run) << 62 | u64::from(self.is_zero_requested) << 61 | limits
     }
 
-    /// Unpacks the minimum and maximum node counts and the dry-run flag from a number that
+    /// Unpacks the minimum and maximum node counts and the flags from a number that
     /// [`Self::to_bits`] has made. Returns `None` for 0, which encodes no limits.
     pub fn from_bits(bits: u64) -> Option<Self> {
         let nodes = |bits: u64| bits as u32 & Self::NODES_MAX;
@@ -72,6 +77,7 @@ impl AutoscaleLimits {
             min: nodes(bits >> 24),
             max: nodes(bits),
             dry_run: bits >> 62 & 1 != 0,
+            is_zero_requested: bits >> 61 & 1 != 0,
         })
     }
 }

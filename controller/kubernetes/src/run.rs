@@ -229,7 +229,7 @@ impl Controller {
             None => {
                 let (nodes, reason) = (copies.max(min).min(max), "the cluster is new".into());
                 let first = is_new.then_some(AdminCall::Resize { nodes, reason });
-                [AdminCall::EnableAutoSizing(AutoscaleLimits { min, max, dry_run: false })]
+                [AdminCall::EnableAutoSizing(AutoscaleLimits { min, max, ..Default::default() })]
                     .into_iter()
                     .chain(first)
                     .collect()

@@ -163,6 +163,9 @@ pub struct AutoscalePolicy {
     pub replica_count: u32,
     /// The minimum number of nodes. A lower `nodes_max` overrides it.
     pub nodes_min: u32,
+    /// Whether a cluster that has nodes never goes to zero by itself. Unlike `nodes_min`, this
+    /// starts no node.
+    pub keeps_last_node: bool,
     /// The maximum number of nodes. If dirty data needs more, writers wait for S3.
     pub nodes_max: u32,
     /// The setting or resource from which `nodes_max` comes. It is shown to the operator when the
@@ -484,6 +487,9 @@ impl AutoscaleInputs<'_> {
         // A cluster with only `replica_count` nodes can shrink only to zero, because each replica
         // needs a node. That step loses the whole cache, so it has its own long delay.
         let are_last = current <= self.replica_count;
+        if are_last && current > 0 && self.policy.keeps_last_node {
+            return self.keep_current_node_count(AutoscaleReason::Last { nodes: current });
+        }
         let window_ms = match are_last {
             true => SCALE_TO_ZERO_DELAY_MS,
             false => (SCALE_DOWN_DELAY_STARTUP_MULTIPLIER * self.node_startup_duration_ms)

@@ -67,6 +67,9 @@ pub enum AutoscaleReason {
     /// The autoscaler doesn't scale down, because the removed nodes couldn't flush their dirty data
     /// in time: S3 is too slow or unreachable.
     Flush { dirty_bytes: u64 },
+    /// The last `nodes` nodes stay, one for each replica
+    /// ([`super::AutoscalePolicy::keeps_last_node`]).
+    Last { nodes: u32 },
     /// The load needs as many nodes as there are.
     RightSize { nodes: u32 },
     /// The cluster scales down, because this many nodes would have been enough during the last
@@ -160,6 +163,10 @@ impl fmt::Display for AutoscaleReason {
             Self::Flush { dirty_bytes } => {
                 let dirty = DisplayBytes(dirty_bytes);
                 write!(f, "S3 is too slow for {dirty} of dirty data: no node leaves")
+            }
+            Self::Last { nodes } => {
+                let nodes = DisplayNodeCount(nodes);
+                write!(f, "the cache stays on {nodes}; `ebb scale auto --min 0` allows none")
             }
             Self::RightSize { nodes: 0 } => write!(f, "no node is needed"),
             Self::RightSize { nodes } => {

@@ -13,6 +13,7 @@ const QUICK: AutoscalePolicy = AutoscalePolicy {
     node_startup_duration_ms: 2_000,
     replica_count: 1,
     nodes_min: 0,
+    keeps_last_node: false,
     nodes_max: 64,
     node_limit_cause: NodeLimitCause::Max,
 };

@@ -45,6 +45,7 @@ impl NamespaceStateMachine {
             | Query::Rights(_)
             | Query::BytesOnNodes(_)
             | Query::HiddenKeys(_)
+            | Query::BucketUrl(())
             | Query::Handles { .. } => Err(FsError::Invalid("this query needs a session".into())),
             Query::IsWriteThrough(inode) => r
                 .inode(*inode)

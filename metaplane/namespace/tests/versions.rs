@@ -162,7 +162,7 @@ fn a_node_joins_only_if_it_supports_the_cluster_version() {
 #[test]
 fn a_size_and_a_final_shutdown_are_taken_only_in_their_modes() {
     let mut w = World::new();
-    let limits = AutoscaleLimits { min: 1, max: 5, dry_run: false };
+    let limits = AutoscaleLimits { min: 1, max: 5, ..AutoscaleLimits::default() };
     for (command, mode) in [
         (Command::Resize(3), Command::SetSizing(Some(limits))),
         (Command::ConfirmShutdown, Command::SetShutdown(true)),

@@ -128,6 +128,7 @@ impl MetadataShardService {
                     .readdir_in_this_shard(session, *inode, after, *limit, with_attrs)
                     .await
             }
+            Query::BucketUrl(()) => Ok(QueryReply::BucketUrl(self.config.bucket.url())),
             Query::HiddenKeys(dir) => Box::pin(self.query_hidden_keys(session, *dir)).await,
             Query::IsWriteThrough(inode) => {
                 self.clients.lookups.getattr(*inode).await?;

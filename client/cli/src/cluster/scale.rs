@@ -28,9 +28,9 @@ pub(crate) struct ScaleArgs {
     /// Number of data nodes (0: none until a client needs one), or `auto` to scale with the load
     #[arg(value_name = "N|auto", value_parser = parse_node_count)]
     pub nodes: RequestedNodeCount,
-    /// With auto: minimum number of data nodes
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    pub min: u32,
+    /// With auto: minimum number of data nodes; default: 0, but one machine keeps its last node
+    #[arg(long, value_name = "N")]
+    pub min: Option<u32>,
     /// With auto: maximum number of data nodes; default: one per processor, or 8 if the nodes run
     /// on other machines
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
@@ -79,8 +79,9 @@ pub(crate) fn admin_call_for_node_count(status: &ClusterStatus, nodes: u32) -> A
 pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Result<(), CliError> {
     let meta = find::admin_meta_client(cli)?;
     let local = cluster_dir_if_local(cli);
+    let min = args.min.unwrap_or(0);
     let nodes = match args.nodes {
-        RequestedNodeCount::Number(_) if args.min > 0 || args.max > 0 || args.dry_run => {
+        RequestedNodeCount::Number(_) if min > 0 || args.max > 0 || args.dry_run => {
             return Err(CliError::usage("--min, --max and --dry-run are for `ebb scale auto`"));
         }
         RequestedNodeCount::Number(nodes) => nodes,
@@ -88,8 +89,13 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
             return Err(CliError::usage("--wait is for a number of nodes: auto never ends"));
         }
         RequestedNodeCount::Auto => {
-            check_machine_capacity_if_local(local.as_ref(), args.min)?;
-            let sizing = AutoscaleLimits { min: args.min, max: args.max, dry_run: args.dry_run };
+            check_machine_capacity_if_local(local.as_ref(), min)?;
+            let sizing = AutoscaleLimits {
+                min,
+                max: args.max,
+                dry_run: args.dry_run,
+                is_zero_requested: args.min == Some(0),
+            };
             admin_call_with_timeout(&meta, AdminCall::EnableAutoSizing(sizing), STATUS_TIMEOUT)
                 .await?;
             return match cli.json {
