@@ -45,6 +45,7 @@ pub struct MachineCapacity {
     /// starting. RAM-backed nodes don't count.
     existing_node_count: u32,
     disk_bytes: u64,
+    disk_free_bytes: u64,
     /// Free bytes of the disk, plus the bytes that the nodes already use.
     disk_usable_bytes: u64,
     /// Free bytes of memory, plus the bytes that the nodes already use.
@@ -57,10 +58,12 @@ impl MachineCapacity {
     pub fn measure(cluster_dir: &ClusterDir) -> Self {
         let nodes = cluster_dir.data_nodes_dir();
         let disk = nodes.ancestors().find_map(|dir| nix::sys::statvfs::statvfs(dir).ok());
+        let disk_free_bytes = disk.map_or(0, |fs| fs.blocks_available() * fs.fragment_size());
         let mut capacity = Self {
             existing_node_count: 0,
             disk_bytes: disk.map_or(0, |fs| fs.blocks() * fs.fragment_size()),
-            disk_usable_bytes: disk.map_or(0, |fs| fs.blocks_available() * fs.fragment_size()),
+            disk_free_bytes,
+            disk_usable_bytes: disk_free_bytes,
             memory_usable_bytes: free_memory_bytes(),
         };
         for node in std::fs::read_dir(&nodes).into_iter().flatten().flatten() {
@@ -78,6 +81,17 @@ impl MachineCapacity {
             capacity.memory_usable_bytes += resident.unwrap_or(0) << 10;
         }
         capacity
+    }
+
+    /// Returns the capacity after all data nodes have left, and their number.
+    pub fn without_nodes(self) -> (Self, u32) {
+        (Self { existing_node_count: 0, ..self }, self.existing_node_count)
+    }
+
+    /// How many more data nodes of `node_bytes` fit on the disk, whatever size the others have.
+    pub(crate) fn max_new_nodes(&self, node_bytes: u64) -> usize {
+        let reserve = disk_bytes_to_keep_free(self.disk_bytes);
+        (self.disk_free_bytes.saturating_sub(reserve + reserve / 4) / node_bytes.max(1)) as usize
     }
 
     /// The maximum number of data nodes, and the resource that limits it.
@@ -192,6 +206,7 @@ mod tests {
         let capacity = MachineCapacity {
             existing_node_count,
             disk_bytes: 1 << 40,
+            disk_free_bytes: 0,
             disk_usable_bytes,
             memory_usable_bytes,
         };

@@ -18,8 +18,9 @@
 //!    For nodes on other machines, [`machines`] decides and [`exec`] runs the operator's
 //!    provisioning program. In Kubernetes, [`pods`] decides.
 //!
-//! [`roll`] decides in which order the servers restart in an upgrade. [`layout`] has the directory
-//! of a local cluster, and [`tuning`] the settings of `ebb up --config`.
+//! [`roll`] decides in which order the servers restart in an upgrade, and [`node_size`] replaces
+//! nodes after a change of their size. [`layout`] has the directory of a local cluster, and
+//! [`tuning`] the settings of `ebb up --config`.
 
 pub mod capacity;
 pub mod error;
@@ -28,6 +29,7 @@ pub mod layout;
 pub mod local;
 pub mod machines;
 pub mod memory;
+pub mod node_size;
 pub mod plan;
 pub mod pods;
 pub mod process;

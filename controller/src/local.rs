@@ -121,6 +121,10 @@ impl<L: ServerLauncher> LocalCluster<L> {
     /// Restarts servers that died. A port that a server chose is kept for its next start, so that
     /// clients find the server again.
     pub fn supervise(&mut self) -> Result<(), Error> {
+        // `ebb up` may change the size while the cluster runs.
+        if let Ok(saved) = self.cluster_dir.load_config() {
+            self.config.node_capacity_bytes = saved.node_capacity_bytes;
+        }
         let known = self.config.clone();
         if let Some(s3) = &mut self.embedded_s3_process {
             if !s3.poll_is_running() {

@@ -5,6 +5,7 @@ use crate::error::ControllerError as Error;
 use crate::exec::MachineCommandRunner;
 use crate::layout::{ClusterDir, ClusterEndpoints, write_atomically};
 use crate::local::{LocalCluster, ServerLauncher};
+use crate::node_size::{nodes_of_another_size, plan_next_replacement};
 use crate::plan::{
     ScalingAction, drop_node_starts_over_limit, plan_nodes_of_all_media,
     plan_scaling_of_remote_nodes,
@@ -438,6 +439,15 @@ async fn reconcile_once<L: ServerLauncher>(
             &mut actions,
             CONCURRENT_NODE_STARTS_MAX.saturating_sub(starting),
         );
+        let to_replace = nodes_of_another_size(&cluster.cluster_dir, &cluster.config);
+        if !to_replace.is_empty() {
+            // On a full disk, a substitute must wait for the space of the old node.
+            let room = machine.max_new_nodes(cluster.config.node_capacity_bytes);
+            drop_node_starts_over_limit(&mut actions, room.saturating_sub(starting));
+            if actions.is_empty() {
+                actions.extend(plan_next_replacement(&status, &devices, &to_replace));
+            }
+        }
         if warnings != status.controller_warnings {
             send_admin_call(meta, AdminCall::SetWarnings(warnings)).await?;
         }

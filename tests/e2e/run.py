@@ -129,6 +129,7 @@ MODULES = [
     "zones",
     "sizing",
     "limits",
+    "node_size",
     "connections",
     "stalls",
     "jobs",

@@ -38,8 +38,17 @@ pub(crate) fn check_machine_capacity(
     config: &ClusterConfig,
     nodes: u32,
 ) -> Result<(), CliError> {
-    let (nodes_max, limit) =
-        MachineCapacity::measure(cluster_dir).max_nodes_and_limiting_resource(config);
+    check_capacity(MachineCapacity::measure(cluster_dir), cluster_dir, config, nodes)
+}
+
+/// Like [`check_machine_capacity`], for a given capacity.
+pub(super) fn check_capacity(
+    machine: MachineCapacity,
+    cluster_dir: &ClusterDir,
+    config: &ClusterConfig,
+    nodes: u32,
+) -> Result<(), CliError> {
+    let (nodes_max, limit) = machine.max_nodes_and_limiting_resource(config);
     if nodes <= nodes_max || config.tuning.nodes_elsewhere {
         return Ok(());
     }

@@ -7,6 +7,7 @@
 //! configuration file and the command line that `launch.rs` writes. Without `--detach`,
 //! `foreground.rs` then waits for a signal, or runs the user's command. `permissions.rs` closes a
 //! server's files to other users. `credentials.rs` compares the shell's keys with the servers'.
+//! `node_size.rs` checks a new `--size`, and waits until the nodes have it.
 //!
 //! While the cluster runs, `scale.rs` sets the number of data nodes, `node.rs` drains or abandons
 //! one, and `meta.rs` adds and removes metadata servers. `dump.rs` saves and loads the namespace.
@@ -27,6 +28,7 @@ pub(crate) mod launch;
 pub(crate) mod local;
 pub(crate) mod meta;
 pub(crate) mod node;
+mod node_size;
 pub(crate) mod orderly;
 pub(crate) mod permissions;
 pub(crate) mod ports;

@@ -3,6 +3,7 @@
 use super::credentials::{ensure_aws_env_not_for_gateway, warn_if_servers_have_others};
 use super::foreground;
 use super::local::check_machine_capacity;
+use super::node_size::{check_new_size, wait_for_new_size};
 use super::orderly;
 use super::ports::find_free_ports;
 use super::roll::{check_cluster_version, roll_to_own_executable};
@@ -164,7 +165,7 @@ pub(super) async fn start_cluster(cli: &GlobalOptions, args: &UpArgs) -> Result<
         wait_until_serving(&cluster_dir, &mut started, config.tuning.nodes_elsewhere, progress)
             .await;
     spinner.finish_and_clear();
-    let status = match status {
+    let mut status = match status {
         Ok(status) => status,
         Err(e) => {
             if started {
@@ -179,12 +180,15 @@ pub(super) async fn start_cluster(cli: &GlobalOptions, args: &UpArgs) -> Result<
         ));
     }
     debug_assert_eq!(config.cluster, cluster_dir.load_config()?.cluster);
+    let identity = CallerIdentity::new(cluster_dir.load_cluster_key()?, CallerRole::Controller);
+    let meta = MetaClient::new(cluster_dir.load_endpoints()?.meta, identity);
     if let Some(nodes) = args.nodes
         && (nodes != status.desired_nodes || status.sizing.is_some())
     {
-        let identity = CallerIdentity::new(cluster_dir.load_cluster_key()?, CallerRole::Controller);
-        let meta = MetaClient::new(cluster_dir.load_endpoints()?.meta, identity);
         send_admin_call(&meta, AdminCall::SetDesiredNodes { nodes }).await?;
+    }
+    if args.size.is_some() && wait_for_new_size(&cluster_dir, &config, &meta, cli.json).await? {
+        status = wait_until_serving(&cluster_dir, &mut started, false, |_| {}).await?;
     }
     if config.read_only && started {
         super::read_only::warn_if_bucket_is_empty(&config).await?;
@@ -247,9 +251,6 @@ fn load_or_create_config(
         let endpoint = before.endpoint.as_ref().map(|e| format!(" at {e}")).unwrap_or_default();
         return immutable("the bucket", format!("{}{endpoint}", before.bucket));
     }
-    if args.size.is_some_and(|size| size != before.node_capacity_bytes) {
-        return immutable("the size", output::format_bytes(before.node_capacity_bytes));
-    }
     if args.address.is_some() && parse_address_option(args)?.0 != before.host {
         return immutable("the address", before.host);
     }
@@ -265,6 +266,7 @@ fn load_or_create_config(
         trust_users: args.trust_users || before.trust_users && before.read_only,
         tuning: tuning.unwrap_or_else(|| before.tuning.clone()),
         nodes: args.nodes.unwrap_or(before.nodes),
+        node_capacity_bytes: args.size.unwrap_or(before.node_capacity_bytes),
         automatic: before.automatic && args.nodes.is_none(),
         ..before.clone()
     };
@@ -273,7 +275,9 @@ fn load_or_create_config(
     }
     args.bucket_options.apply_to_existing_cluster(&mut config, cluster_dir)?;
     check_settings(args, &config, voters)?;
-    if let Some(nodes) = args.nodes {
+    if config.node_capacity_bytes != before.node_capacity_bytes {
+        check_new_size(cluster_dir, &config, args.nodes)?;
+    } else if let Some(nodes) = args.nodes {
         check_machine_capacity(cluster_dir, &config, nodes)?;
     }
     if config.tuning.node_core_count() != before.tuning.node_core_count() {
