@@ -17,6 +17,7 @@ from pathlib import Path
 import access
 import harness
 import pages
+from front import refuse
 from harness import Skipped, also_timed, check, cluster, slow, time_limit, wait_for
 from pages import LARGE, TOOLS
 from users import team
@@ -91,7 +92,9 @@ def test_fsspec_and_its_users():
 @slow
 def test_dask_datasets_and_a_later_python():
     need("pytest", "distributed", "datasets", "zarr", python=LARGE)
-    return suite("test_engines.py", "test_processes.py", python=LARGE)
+    # Otherwise `datasets` reports each load to its makers.
+    quiet = {"HF_UPDATE_DOWNLOAD_COUNTS": "0"}
+    return suite("test_engines.py", "test_processes.py", python=LARGE, **quiet)
 
 
 LOCAL_CACHE = """
@@ -163,6 +166,128 @@ def test_a_token_reaches_its_volumes_and_a_wrong_one_is_a_permission_error():
         install(c)
         ada, bob = team(c)
         run(c, "-c", TOKENS, ada.token, bob.token, ada.file)
+
+
+FLUSH = """
+import asyncio, ebbtide, fsspec, pytest, sys
+client, fs = ebbtide.Client(), fsspec.filesystem("ebb")
+for name in "sync/a", "async/a", "url/a", "target/a", "users/ada/a", "refused/a":
+    client.put(name, bytes(100_000))
+client.put("sync/queued", b"1", sync=False)
+client.flush("sync")
+fs.flush("ebb://url")
+client.flush("link")
+ebbtide.Client(token=sys.argv[1]).flush()
+async def main():
+    async with ebbtide.AsyncClient() as client:
+        await client.flush("async/a", timeout="5m")
+asyncio.run(main())
+with pytest.raises(OSError, match="refused/a: .*AccessDenied"):
+    client.flush("refused")
+with pytest.raises(TimeoutError, match="goes on"):
+    client.flush("refused", timeout=0)
+with pytest.raises(FileNotFoundError):
+    client.flush("missing")
+with client.job() as job, pytest.raises(OSError, match="keep them"):
+    job.flush()
+"""
+
+
+def test_flush_waits_for_the_bucket_and_names_refused_files():
+    need("pytest", "fsspec")
+    with cluster(nodes=1, s3="any") as c:
+        install(c)
+        ada, _ = team(c)
+        (c.mount() / "link").symlink_to("target")
+        c.s3.front.rule = lambda r: (
+            refuse(403, "AccessDenied") if r.op == "PUT" and r.key == "refused/a" else None
+        )
+        run(c, "-c", FLUSH, ada.token)
+        stored = {key for key in c.s3.keys() if key.endswith(("/a", "/queued"))}
+        flushed = {"sync/a", "sync/queued", "async/a", "url/a", "target/a", "users/ada/a"}
+        check(flushed <= stored and "refused/a" not in stored, stored)
+        c.s3.front.rule = None
+
+
+WARM = """
+import asyncio, ebbtide, fsspec, pytest
+client = ebbtide.Client()
+with pytest.raises(OSError, match="lost: not all of it is cached"):
+    client.warm("lost")
+with pytest.warns(RuntimeWarning, match="dangling"):
+    client.warm("sync")
+fsspec.filesystem("ebb").warm("ebb://url/a")
+async def main():
+    async with ebbtide.AsyncClient() as client:
+        await client.warm("async", timeout=300)
+asyncio.run(main())
+"""
+
+
+def test_warm_returns_when_reads_need_no_bucket():
+    need("pytest", "fsspec")
+    with cluster(nodes=1, s3="any") as c:
+        install(c)
+        data, m = os.urandom(5 << 20), c.mount()
+        for name in "sync", "async", "url", "lost":
+            c.s3.put(f"{name}/a", data)
+        (m / "sync/dangling").symlink_to("nowhere")
+
+        def refuse_reads(*keys):
+            c.s3.front.rule = lambda r: (
+                refuse(403, "AccessDenied") if r.op == "GET" and r.key in keys else None
+            )
+
+        refuse_reads("lost/a")
+        run(c, "-c", WARM)
+        refuse_reads("sync/a", "async/a", "url/a")
+        for name in "sync", "async", "url":
+            check((m / name / "a").read_bytes() == data, f"{name}/a has other bytes")
+
+
+BUCKET_IN_URL = """
+import asyncio, ebbtide, fsspec, pandas, pytest, sys
+token, root = sys.argv[1:]
+client, fs, name = ebbtide.Client(), fsspec.filesystem("ebb"), root.split("/")[0]
+url = f"ebb://{root}/out/x"
+client.put("a", b"1")
+async def put():
+    async with ebbtide.AsyncClient() as client:
+        await client.put(url, b"")
+for call in (
+    lambda: pandas.DataFrame({"n": [1]}).to_csv(url),
+    lambda: pandas.read_csv(url),
+    lambda: fsspec.open(url, "wb").open(),
+    lambda: fs.exists(url),
+    lambda: fs.glob(f"{url}/*"),
+    lambda: fs.cat_ranges([url], 0, 1),
+    lambda: fs.pipe({url: b""}),
+    lambda: fs.mv("a", url),
+    lambda: client.put(url, b""),
+    lambda: client.get_many(["a", url]),
+    lambda: client.copy("a", url),
+    lambda: asyncio.run(put()),
+    lambda: ebbtide.Client(token=token).get(url),
+):
+    with pytest.raises(ValueError, match="use ebb://out"):
+        call()
+with pytest.raises(ValueError, match=f"ebb://PATH means .*://{root}/PATH"):
+    client.put(f"ebb://{name}/teammate/x", b"")
+assert not client.exists(name)
+client.put(f"ebb://{name}2/x", b"")
+client.create_dir(name)
+fs.pipe(url, b"meant")
+assert client.get(url) == client.get(f"{root}/out/x") == b"meant"
+"""
+
+
+def test_a_url_that_begins_with_the_buckets_name_is_refused_with_the_right_one():
+    need("pytest", "fsspec", "pandas")
+    with cluster(start=False, nodes=1, s3="any") as c:
+        bucket = f"{c.up_options['bucket']}/team"
+        c.up(bucket=bucket)
+        install(c)
+        run(c, "-c", BUCKET_IN_URL, team(c)[0].token, bucket.partition("://")[2])
 
 
 AMONG_OTHERS = """

@@ -110,6 +110,16 @@ impl Client {
         self.runtime.block_on(self.client.create_dir(path))
     }
 
+    /// Waits until the bucket has a path. See [`crate::Client::flush`].
+    pub fn flush(&self, path: &str) -> Result<()> {
+        self.runtime.block_on(self.client.flush(path))
+    }
+
+    /// Waits until the data nodes have cached a path. See [`crate::Client::warm`].
+    pub fn warm(&self, path: &str) -> Result<Vec<String>> {
+        self.runtime.block_on(self.client.warm(path))
+    }
+
     /// Keeps a path in the cluster's cache. See [`crate::Client::keep_warm`].
     pub fn keep_warm(&self, path: &str) -> Result<()> {
         self.runtime.block_on(self.client.keep_warm(path))

@@ -521,6 +521,12 @@ impl Client {
         kept.map(drop).map_err(Error::map_client_error(path))
     }
 
+    /// The URL of the bucket on which the cluster has started, with its prefix. `None` if the
+    /// cluster is of release 0.2, or hasn't finished its upgrade.
+    pub async fn bucket_url(&self) -> Result<Option<String>> {
+        self.fs()?.bucket_url().await.map_err(Error::map_client_error("the bucket"))
+    }
+
     /// The number of this client's session, as `ebb status --verbose` shows it. It changes if the
     /// cluster has ended the session, after 30 s without contact.
     pub fn session_id(&self) -> u64 {
@@ -533,7 +539,7 @@ impl Client {
     }
 
     /// Waits until all puts of this client are durable in the cluster, with their names. It does
-    /// not wait for S3: see [`Meta::in_s3`].
+    /// not wait for S3: see [`Self::flush`].
     pub async fn sync(&self) -> Result<()> {
         self.fs()?.sync_all().await.map_err(Error::map_client_error("sync"))
     }

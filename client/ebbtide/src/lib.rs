@@ -55,6 +55,7 @@ mod error;
 mod file;
 mod job;
 mod meta;
+mod subtree;
 mod take;
 
 /// The content of a file. Clones and slices share its memory.

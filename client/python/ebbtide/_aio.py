@@ -195,8 +195,9 @@ class AsyncFiles(PathScope):
 
     async def put_many(self, files: Mapping[str, Buffer], *, progress: Progress = None) -> None:
         """Puts several files: see `Client.put_many`."""
+        connection = self._connection_for(files)
         meter, files = Meter("files", progress), {self._path(p): d for p, d in files.items()}
-        await run(_steps.put_many(self._session.connection(), files, meter), meter)
+        await run(_steps.put_many(connection, files, meter), meter)
 
     async def get(
         self,
@@ -217,7 +218,7 @@ class AsyncFiles(PathScope):
 
     async def get_many(self, paths: Iterable[Path]) -> builtins.list[bytes]:
         """Reads several files: see `Client.get_many`."""
-        return await run(_steps.get_many(self._session.connection(), whole_files(self, paths)))
+        return await run(_steps.get_many(*whole_files(self, paths)))
 
     async def read_into(
         self,
@@ -339,6 +340,14 @@ class AsyncFiles(PathScope):
         connection, path = self._resolve(path)
         await wait(connection.create_dir(path))
 
+    async def flush(self, path: Path = "", *, timeout: float | str | None = None) -> None:
+        """Waits until the bucket has all at and below `path`: see `Client.flush`."""
+        await run(_steps.flush(*self._resolve(path), timeout))
+
+    async def warm(self, path: Path = "", *, timeout: float | str | None = None) -> None:
+        """Waits until the data nodes have cached all at and below `path`: see `Client.warm`."""
+        await run(_steps.warm(*self._resolve(path), timeout))
+
     async def keep_warm(self, path: Path) -> None:
         """Has the cluster fetch a file or directory, and keep it in its cache, as
         `ebb warm --keep` does. Doesn't wait for the fetch. Needs the cluster's key."""
@@ -367,12 +376,12 @@ class AsyncFiles(PathScope):
 
     async def rename(self, source: Path, target: Path, *, if_absent: bool = False) -> None:
         """Renames a file or directory in one step: see `Client.rename`."""
-        connection, source = self._resolve(source)
+        connection, source = self._resolve(source, target)
         await wait(connection.rename(source, self._path(target), if_absent))
 
     async def copy(self, source: Path, target: Path, *, if_absent: bool = False) -> Meta:
         """Puts a copy of a file. The bytes pass through this process."""
-        connection, source = self._resolve(source)
+        connection, source = self._resolve(source, target)
         call = connection.copy(source, self._path(target), PutOptions(if_absent))
         return Meta._make(await wait(call))
 
@@ -386,7 +395,7 @@ class AsyncJob(JobBase, AsyncFiles):
 
     async def keep(self, source: Path, target: Path) -> int:
         """Copies a file or directory out of the job: see `Job.keep`."""
-        connection, source = self._resolve(source)
+        connection, source = self._resolve(source, target)
         copied: int = await wait(connection.keep(self.dir, source, PathScope()._path(target)))
         return copied
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from . import _steps
 from ._io import Reader, ReadState, TextWriter, Writer, WriteState
+from ._native import Connection
 from ._session import PathScope, Session, Settings, byte_count, duration
 from ._steps import Meter, Range, run
 from ._types import (
@@ -57,8 +58,9 @@ class Files(PathScope):
 
     def put_many(self, files: Mapping[str, Buffer], *, progress: Progress = None) -> None:
         """Puts several files, faster than one by one. After an error, some of them may exist."""
+        connection = self._connection_for(files)
         meter, files = Meter("files", progress), {self._path(p): d for p, d in files.items()}
-        run(_steps.put_many(self._session.connection(), files, meter), meter)
+        run(_steps.put_many(connection, files, meter), meter)
 
     def get(
         self,
@@ -91,7 +93,7 @@ class Files(PathScope):
         """Reads several files. Raises the error of the first one that fails.
 
         Up to 256 files share one request, so small files come much faster than with `get`."""
-        return run(_steps.get_many(self._session.connection(), whole_files(self, paths)))
+        return run(_steps.get_many(*whole_files(self, paths)))
 
     def read_into(
         self,
@@ -230,6 +232,24 @@ class Files(PathScope):
         connection, path = self._resolve(path)
         connection.create_dir(path).wait()
 
+    def flush(self, path: Path = "", *, timeout: float | str | None = None) -> None:
+        """Waits until the bucket has all that was written at and below `path`, also through a
+        mount, as `ebb flush --wait` does. A file of `open` counts from its close.
+
+        Raises `OSError` with the files that the bucket hasn't taken, or `TimeoutError` after
+        `timeout` seconds. The cluster then keeps the files, and goes on trying.
+        """
+        run(_steps.flush(*self._resolve(path), timeout))
+
+    def warm(self, path: Path = "", *, timeout: float | str | None = None) -> None:
+        """Waits until the data nodes have cached all files at and below `path`, as
+        `ebb warm --wait` does. A `RuntimeWarning` names the symbolic links that it skips.
+
+        Raises `OSError` if the files don't fit or can't be fetched. Raises `TimeoutError` after
+        `timeout` seconds, and the fetch then goes on.
+        """
+        run(_steps.warm(*self._resolve(path), timeout))
+
     def keep_warm(self, path: Path) -> None:
         """Has the cluster fetch a file or directory, and keep it in its cache, as
         `ebb warm --keep` does. Doesn't wait for the fetch. Needs the cluster's key."""
@@ -259,12 +279,12 @@ class Files(PathScope):
     def rename(self, source: Path, target: Path, *, if_absent: bool = False) -> None:
         """Renames a file or directory in one step, but not into a job or out of one. Replaces a
         file at `target`, or with `if_absent` raises `FileExistsError`."""
-        connection, source = self._resolve(source)
+        connection, source = self._resolve(source, target)
         connection.rename(source, self._path(target), if_absent).wait()
 
     def copy(self, source: Path, target: Path, *, if_absent: bool = False) -> Meta:
         """Puts a copy of a file. The bytes pass through this process."""
-        connection, source = self._resolve(source)
+        connection, source = self._resolve(source, target)
         return Meta._make(connection.copy(source, self._path(target), PutOptions(if_absent)).wait())
 
     def sync(self) -> None:
@@ -275,10 +295,13 @@ class Files(PathScope):
 DEFAULT_PUT = PutOptions()
 
 
-def whole_files(scope: PathScope, paths: Iterable[Path]) -> list[tuple[str, None, None]]:
+def whole_files(
+    scope: PathScope, paths: Iterable[Path]
+) -> tuple[Connection, list[tuple[str, None, None]]]:
     if isinstance(paths, str):
         raise TypeError("get_many takes a list of paths: for one path use get")
-    return [(scope._path(path), None, None) for path in paths]
+    paths = [*paths]
+    return scope._connection_for(paths), [(scope._path(path), None, None) for path in paths]
 
 
 def job_hints(
@@ -368,7 +391,7 @@ class Job(JobBase, Files):
     def keep(self, source: Path, target: Path) -> int:
         """Copies a file or directory of the job to `target`, which begins at the root. The copy
         appears in one step. Returns its bytes."""
-        connection, source = self._resolve(source)
+        connection, source = self._resolve(source, target)
         copied: int = connection.keep(self.dir, source, PathScope()._path(target)).wait()
         return copied
 

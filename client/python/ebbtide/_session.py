@@ -7,6 +7,7 @@ import os
 import re
 import warnings
 import weakref
+from collections.abc import Iterable
 from typing import Any, Self
 
 from . import _exit, _native
@@ -142,9 +143,21 @@ class PathScope:
 
     _session: Session
     _prefix = ""
+    # fsspec removes `ebb://` before it calls a file system, so there each path counts as a URL.
+    _has_only_urls = False
 
-    def _resolve(self, path: Path) -> tuple[_native.Connection, str]:
-        return self._session.connection(), self._path(path)
+    def _resolve(self, path: Path, *others: Path) -> tuple[_native.Connection, str]:
+        resolved = self._path(path)
+        # `_path` changes each URL, so an unchanged path needs no check.
+        if resolved is path and not others and not self._has_only_urls:
+            return self._session.connection(), resolved
+        return self._connection_for((path, *others)), resolved
+
+    def _connection_for(self, paths: Iterable[Path]) -> _native.Connection:
+        """The connection for a call on these paths. It refuses a URL with the bucket's name."""
+        urls = [self._path(p) for p in paths if self._has_only_urls or str(p).startswith("ebb://")]
+        connection = self._session.connection()
+        return connection.with_urls(urls) if urls else connection
 
     def _path(self, path: Path) -> str:
         path = os.fspath(path)

@@ -21,6 +21,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from . import _native
 from ._native import Call, Connection
+from ._session import duration
 from ._types import Buffer, ChangedError, Meta, Path, Progress, PutOptions
 
 T = TypeVar("T")
@@ -322,6 +323,16 @@ def download(c: Connection, path: str, local: Path, meter: Meter) -> Steps[Meta]
             os.unlink(partial)
         raise
     return meta
+
+
+def flush(c: Connection, path: str, timeout: float | str | None) -> Steps[None]:
+    yield c.flush(path, None if timeout is None else duration(timeout))
+
+
+def warm(c: Connection, path: str, timeout: float | str | None) -> Steps[None]:
+    if links := (yield c.warm(path, None if timeout is None else duration(timeout))):
+        text = f"{path}: some symbolic links were not followed: {'; '.join(links)}"
+        warnings.warn(text, RuntimeWarning, stacklevel=4)
 
 
 def exists(c: Connection, path: str) -> Steps[bool]:

@@ -27,6 +27,9 @@ __all__ = ["EbbFileSystem"]
 
 # Callers pass these options to any file system. They are ignored, because no listing is cached.
 _IGNORED = {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths"}
+# `datasets` passes the options of its HTTP client, and those of `open`, to any file system.
+_IGNORED |= {"block_size", "client_kwargs"}
+_TEXT_OPTIONS = ("encoding", "errors", "newline")
 _MAGIC = re.compile(r"[*?\[]")
 
 
@@ -114,10 +117,12 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def __init__(self, settings: Settings | None = None, **options: Any) -> None:
         super().__init__()
         options = {name: value for name, value in options.items() if name not in _IGNORED}
+        self._text_options = {name: options.pop(name) for name in _TEXT_OPTIONS if name in options}
         if settings and options:
             raise TypeError(f"client.storage_options takes no other options: {sorted(options)}")
         self._session = Session(settings or Settings.find(**options))
         self._client = _from_session(Client, self._session)
+        self._client._has_only_urls = True
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._session.settings,)
@@ -213,6 +218,10 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
         entries = {e["name"]: e for e in found if withdirs or e["type"] != "directory"}
         return entries if detail else list(entries)
 
+    def open(self, path: Path, mode: str = "rb", *arguments: Any, **more: Any) -> Any:
+        defaults = {} if "b" in mode else self._text_options
+        return super().open(path, mode, *arguments, **defaults | more)
+
     def _open(self, path: Path, mode: str = "rb", autocommit: bool = True, **more: Any) -> Any:
         path = self._strip_protocol(path)
         if mode == "rb" and more.get("cache_type") == "none" and "size" in more:
@@ -245,7 +254,8 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
             raise TypeError("paths must be a list")
         starts, ends = (b if hasattr(b, "__len__") else [b] * len(paths) for b in (starts, ends))
         ranges = [*zip(self._strip_protocol(paths), starts, ends, strict=True)]
-        results: list[bytes | Exception] = self._session.connection().get_many(ranges).wait()
+        connection = self._client._connection_for({path for path, _, _ in ranges})
+        results: list[bytes | Exception] = connection.get_many(ranges).wait()
         for index, result in enumerate(results):
             if isinstance(result, ChangedError):
                 try:
@@ -473,6 +483,14 @@ class EbbFileSystem(AbstractFileSystem):  # type: ignore[misc]
             self.pipe_file(path, b"")
         else:
             self.open(path, "ab").close()
+
+    def flush(self, path: Path = "", *, timeout: float | str | None = None) -> None:
+        """Waits until the bucket has all at and below `path`: see `Client.flush`."""
+        self._client.flush(self._strip_protocol(path), timeout=timeout)
+
+    def warm(self, path: Path = "", *, timeout: float | str | None = None) -> None:
+        """Waits until the data nodes have cached all at and below `path`: see `Client.warm`."""
+        self._client.warm(self._strip_protocol(path), timeout=timeout)
 
     def modified(self, path: Path) -> datetime.datetime:
         return datetime.datetime.fromtimestamp(self.info(path)["mtime"], datetime.UTC)

@@ -6,6 +6,7 @@ use crate::failure::{CallError, Result};
 use crate::file::{Reader, SliceBounds, Writer};
 use crate::process::{ProcessLocal, ProcessRuntime, lock};
 use crate::raw::{BorrowedPythonBuffers, PythonInputBuffer};
+use crate::url::check_url_path;
 use ebbtide::{Bytes, Client, Config, ErrorKind, JobHints, Secret, WriteOptions};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -83,6 +84,7 @@ pub(crate) struct Session {
     config: Config,
     call_timeout: Duration,
     client: OnceCell<Client>,
+    bucket_url: OnceCell<Option<String>>,
     /// Whether a put without `sync` was made, whose file may not be durable yet. If so, closing the
     /// session syncs first.
     has_unsynced_puts: AtomicBool,
@@ -138,11 +140,13 @@ impl Session {
 /// The settings of a client, and its session in this process.
 #[pyclass(frozen, module = "ebbtide._native")]
 pub(crate) struct Connection {
-    config: Config,
+    config: Arc<Config>,
     call_timeout: Duration,
+    /// The paths of `ebb://` URLs, which each call checks first. See [`Self::with_urls`].
+    url_paths: Vec<String>,
     /// The current session, if any. Only a thread that holds the GIL locks this mutex. A fork needs
     /// the GIL too, so a forked child never finds the mutex locked.
-    session: Mutex<Option<ProcessLocal<Arc<Session>>>>,
+    session: Arc<Mutex<Option<ProcessLocal<Arc<Session>>>>>,
 }
 
 impl Connection {
@@ -156,9 +160,11 @@ impl Connection {
             return Ok((process, Arc::clone(session)));
         }
         let session = Arc::new(Session {
-            config: self.config.clone().label(format!("Python, pid {}", std::process::id())),
+            config: Config::clone(&self.config)
+                .label(format!("Python, pid {}", std::process::id())),
             call_timeout: self.call_timeout,
             client: OnceCell::new(),
+            bucket_url: OnceCell::new(),
             has_unsynced_puts: AtomicBool::new(false),
             close_task: OnceLock::new(),
         });
@@ -173,7 +179,17 @@ impl Connection {
         work: impl FnOnce(Client) -> F + Send + 'static,
     ) -> PyResult<Call> {
         let (process, session) = self.session(py)?;
-        Ok(Call::new(process, async move { work(session.client().await?).await }))
+        let url_paths = self.url_paths.clone();
+        Ok(Call::new(process, async move {
+            let client = session.client().await?;
+            for path in url_paths {
+                let bucket_url = session.bucket_url.get_or_try_init(|| client.bucket_url()).await?;
+                if let Some(bucket_url) = bucket_url {
+                    check_url_path(&client, bucket_url, &path).await?;
+                }
+            }
+            work(client).await
+        }))
     }
 
     /// Converts Python's put options to the library's. If the put doesn't sync, records that
@@ -230,6 +246,21 @@ async fn get_ranges(
     stream::iter(all).buffer_unordered(CONCURRENT_TRANSFERS_MAX).collect().await
 }
 
+/// Waits for a flush or a warm of `path`, but not longer than `timeout`.
+async fn wait_at_most<T>(
+    timeout: Option<Duration>,
+    path: &str,
+    work: impl Future<Output = ebbtide::Result<T>>,
+) -> Result<T> {
+    let timeout = timeout.unwrap_or(Duration::MAX);
+    let Ok(result) = tokio::time::timeout(timeout, work).await else {
+        let text =
+            format!("{path}: not done after {timeout:?}; the cluster goes on: see `ebb status`");
+        return Err(CallError::Os(libc::ETIMEDOUT, text));
+    };
+    Ok(result?)
+}
+
 /// The methods that Python calls. The Python class `ebbtide.Client` documents each of them.
 #[pymethods]
 impl Connection {
@@ -258,7 +289,18 @@ impl Connection {
         if let Some(bytes) = memory {
             config = config.memory(bytes).map_err(CallError::from)?;
         }
-        Ok(Self { config, call_timeout, session: Mutex::default() })
+        Ok(Self {
+            config: Arc::new(config),
+            call_timeout,
+            url_paths: Vec::new(),
+            session: Arc::default(),
+        })
+    }
+
+    /// Returns the same connection, for a call whose arguments include URLs with these paths.
+    fn with_urls(&self, url_paths: Vec<String>) -> Self {
+        let (config, session) = (Arc::clone(&self.config), Arc::clone(&self.session));
+        Self { config, call_timeout: self.call_timeout, url_paths, session }
     }
 
     fn connect(&self, py: Python<'_>) -> PyResult<Call> {
@@ -427,6 +469,18 @@ impl Connection {
     fn create_dir(&self, py: Python<'_>, path: String) -> PyResult<Call> {
         self.wrap_client_future_for_python(py, async move |client| {
             Ok(client.create_dir(&path).await?)
+        })
+    }
+
+    fn flush(&self, py: Python<'_>, path: String, timeout: Option<Duration>) -> PyResult<Call> {
+        self.wrap_client_future_for_python(py, async move |client| {
+            wait_at_most(timeout, &path, client.flush(&path)).await
+        })
+    }
+
+    fn warm(&self, py: Python<'_>, path: String, timeout: Option<Duration>) -> PyResult<Call> {
+        self.wrap_client_future_for_python(py, async move |client| {
+            wait_at_most(timeout, &path, client.warm(&path)).await
         })
     }
 

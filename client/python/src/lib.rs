@@ -24,6 +24,7 @@ mod failure;
 mod file;
 mod process;
 mod raw;
+mod url;
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;

@@ -365,3 +365,13 @@ def test_a_move_out_of_a_job_leaves_a_version_that_it_has_not_copied(fs, client,
         with pytest.raises(ebbtide.ChangedError):
             fs.mv(f"{job.url}/file", top)
         assert job.get("file") == b"new"
+
+
+def test_the_options_that_datasets_passes_are_taken_and_others_refused(client, top):
+    client.put(top, "é\r\n".encode("latin-1"))
+    options = {"block_size": 0, "client_kwargs": {}, "encoding": "latin-1", "newline": ""}
+    fs = fsspec.filesystem("ebb", **options, **client.storage_options)
+    assert (fs.open(top, "r").read(), fs.open(top).read()) == ("é\r\n", b"\xe9\r\n")
+    assert fs.open(top, "r", newline=None).read() == "é\n"
+    with pytest.raises(TypeError, match="tokn"):
+        fsspec.filesystem("ebb", tokn="")
