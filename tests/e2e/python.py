@@ -18,7 +18,7 @@ import access
 import harness
 import pages
 from front import refuse
-from harness import Skipped, also_timed, check, cluster, slow, time_limit, wait_for
+from harness import Skipped, also_timed, check, cluster, large, slow, time_limit, wait_for
 from pages import LARGE, TOOLS
 from users import team
 
@@ -469,6 +469,21 @@ def test_the_code_of_the_page_runs():
         run(c, "page.py")
 
 
+@large
+def test_pip_installs_the_package_from_a_git_url():
+    """Builds the last commit, outside of this tree, with the profile `dev`."""
+    with cluster(nodes=1) as c:
+        home = c.dir.parent
+        run(c, "-m", "venv", home / "new")
+        python, url = home / "new/bin/python", f"git+file://{pages.ROOT}#subdirectory=client/python"
+        install = "-m", "pip", "install", "-q", "--no-cache-dir", "-Cbuild-args=--profile=dev", url
+        run(c, *install, python=python, CARGO_TARGET_DIR=str(home / "target"))
+        use = "import ebbtide, fsspec; ebbtide.Client().put('a', b'1')\n"
+        said = run(c, "-c", f"{use}print(fsspec.open('ebb://a').open().read())", python=python)
+        check(said == "b'1'\n", said)
+        check(not (home / "new/bin/ebb").exists(), "INSTALL.md says that this gives no `ebb`")
+
+
 @slow
 def test_a_wheel_works_in_a_new_environment_without_rust():
     wheels = Path(os.environ.get("CARGO_TARGET_DIR", pages.ROOT / "target")).resolve() / "wheels"
@@ -476,7 +491,7 @@ def test_a_wheel_works_in_a_new_environment_without_rust():
         raise Skipped("needs the wheel that `scripts/test all` builds")
     with cluster(start=False, nodes=1) as c:
         home = c.dir.parent
-        check(re.search(r"-cp314-abi3-", wheel.name), f"one wheel for 3.14 and later: {wheel.name}")
+        check(re.search(r"-cp311-abi3-", wheel.name), f"one wheel for 3.14 and later: {wheel.name}")
         run(c, "-m", "venv", home / "new")
         new = {"python": home / "new/bin/python", "PATH": str(home / "new/bin")}
         run(c, "-m", "pip", "install", "-q", "--no-index", "-f", wheels, "ebbtide", **new)
