@@ -3,9 +3,14 @@
 //! Each attempt counts. Requests that only renew the session and its leases, or fetch the cluster
 //! map, are not counted.
 
+use ebb_metaplane_protocol::history::ClientLoad;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Instant;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A client measures its load over at least this time.
+const LOAD_PERIOD_MIN: Duration = Duration::from_secs(2);
 
 /// The totals of a client's requests of one kind: number, latency and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -212,4 +217,59 @@ pub(crate) struct ClientStatsCounters {
     pub(crate) s3_reads: ClientRequestCounters,
     pub(crate) write_through_s3_flushes: ClientRequestCounters,
     pub(crate) delegation_recalls: AtomicU64,
+    load_period: Mutex<Option<LoadPeriod>>,
+}
+
+/// The period over which a client is measuring its load.
+#[derive(Debug)]
+struct LoadPeriod {
+    began_at: Instant,
+    totals_at_start: [u64; 4],
+    load_of_last_period: ClientLoad,
+}
+
+impl ClientStatsCounters {
+    /// Returns the load in the last period. A period ends with the first call after
+    /// [`LOAD_PERIOD_MIN`].
+    pub(crate) fn measure_load(&self, now: Instant) -> ClientLoad {
+        let [read, uncached, written] =
+            [&self.data_node_reads, &self.s3_reads, &self.data_node_writes]
+                .map(|counters| counters.snapshot().bytes);
+        let requests =
+            self.leader_queries.snapshot().count + self.metadata_mutations.snapshot().count;
+        let totals = [read, uncached, written, requests];
+        let next =
+            |load| LoadPeriod { began_at: now, totals_at_start: totals, load_of_last_period: load };
+        let mut period = self.load_period.lock().unwrap_or_else(PoisonError::into_inner);
+        let period = period.get_or_insert_with(|| next(ClientLoad::default()));
+        let length = now.saturating_duration_since(period.began_at);
+        if length >= LOAD_PERIOD_MIN {
+            let rate = |at: usize| {
+                totals[at].saturating_sub(period.totals_at_start[at]) * 1_000
+                    / length.as_millis() as u64
+            };
+            *period = next(ClientLoad {
+                read_bytes_per_s: rate(0),
+                uncached_bytes_per_s: rate(1),
+                written_bytes_per_s: rate(2),
+                metadata_requests_per_s: rate(3),
+            });
+        }
+        period.load_of_last_period
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_load_is_that_of_the_last_whole_period() {
+        let (counters, start) = (ClientStatsCounters::default(), Instant::now());
+        let written_at =
+            |s| counters.measure_load(start + Duration::from_secs(s)).written_bytes_per_s;
+        assert_eq!(written_at(0), 0);
+        counters.data_node_writes.record_request(start, 4_000);
+        assert_eq!([1, 4, 5, 6].map(written_at), [0, 1_000, 1_000, 0]);
+    }
 }

@@ -90,8 +90,10 @@ async fn renew_leases_and_handle_recalls(
         }
     };
     // The first metadata shard has the cluster's totals.
-    if let Some(cache) = shared.local_cache.as_ref().filter(|_| shard == 0) {
-        watch.local_cache_hits = cache.take_unreported_hits();
+    if shard == 0 {
+        watch.local_cache_hits =
+            shared.local_cache.as_ref().map_or(0, |c| c.take_unreported_hits());
+        watch.load = shared.request_counters.measure_load(sent);
     }
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
     // Choose the timeout of this long poll. Normally it is the duration of the cache lease, because

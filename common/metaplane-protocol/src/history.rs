@@ -5,6 +5,7 @@
 //! contain running totals, so merging old samples loses no counted bytes or requests.
 
 use crate::admin::RequestTotals;
+use ebb_dataplane_protocol::codec::Since;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Time between two samples of the cluster's load, in ms.
@@ -53,6 +54,33 @@ pub struct AutoscaleDecision {
     pub dry_run: bool,
 }
 
+/// One client's recent requests to the cluster, as the client has measured them.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
+)]
+pub struct ClientLoad {
+    /// Bytes read from the data nodes.
+    pub read_bytes_per_s: u64,
+    /// The part of these that a node had to fetch first.
+    pub uncached_bytes_per_s: u64,
+    /// Bytes written to the data nodes.
+    pub written_bytes_per_s: u64,
+    /// Queries and changes sent to the metadata leaders.
+    pub metadata_requests_per_s: u64,
+}
+
+/// A client with its load.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
+pub struct BusyClient {
+    /// The label of its session, such as "mount on /data, pid 7 of host".
+    pub label: String,
+    /// The user of its token. `None`: it has the cluster's key.
+    pub user: Option<String>,
+    /// What it has last reported.
+    #[serde(flatten)]
+    pub load: ClientLoad,
+}
+
 /// The load samples and autoscaling decisions of the last hour, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ClusterLoadHistory {
@@ -63,6 +91,9 @@ pub struct ClusterLoadHistory {
     pub samples: Vec<ClusterLoadSample>,
     /// The changes of the wanted number of data nodes, oldest first.
     pub autoscale_decisions: Vec<AutoscaleDecision>,
+    /// The clients with the highest load now, in that order.
+    #[rkyv(with = Since<3>)]
+    pub busiest_clients: Vec<BusyClient>,
 }
 
 impl ClusterLoadHistory {

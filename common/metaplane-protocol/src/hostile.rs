@@ -186,6 +186,7 @@ fn requests() -> Vec<Vec<u8>> {
                 open_leases_granted_in_epoch: 6,
                 is_idle: true,
                 local_cache_hits: 8,
+                load: Default::default(),
             },
         )),
         Request::Admin(AdminCall::Repair(vec![
@@ -242,6 +243,13 @@ fn requests() -> Vec<Vec<u8>> {
             open: op::OpenMode { write: true, is_reclaim: true, ..Default::default() },
         }),
         Request::Admin(AdminCall::Tokens(())),
+        Request::Session(SessionCall::Watch(
+            SessionId(1),
+            RecallWatchRequest {
+                load: crate::history::ClientLoad { read_bytes_per_s: 9, ..Default::default() },
+                ..Default::default()
+            },
+        )),
         Request::Admin(AdminCall::SuspendFlushDelay(())),
         Request::Admin(AdminCall::SendDeletes(InodeId(2))),
         Request::Admin(AdminCall::Totals(Default::default())),

@@ -16,7 +16,9 @@
 //! callbacks per inode.
 
 use crate::attr::Attr;
+use crate::history::ClientLoad;
 use ebb_dataplane_protocol::InodeId;
+use ebb_dataplane_protocol::codec::Since;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::time::Duration;
 
@@ -115,6 +117,9 @@ pub struct RecallWatchRequest {
     /// Reads that the client's local cache has answered since the previous call. Only for
     /// statistics: a lost or repeated call makes the sum inexact.
     pub local_cache_hits: u32,
+    /// The client's load, for `ebb top`. Only the first metadata shard gets it.
+    #[rkyv(with = Since<3>)]
+    pub load: ClientLoad,
 }
 
 /// The leader's reply to a client's long poll ([`RecallWatchRequest`]). Renews the lease of the

@@ -1,9 +1,11 @@
-//! When each session was last renewed. `sessions.rs` ends the sessions that have expired.
+//! When each session was last renewed, and what its client has reported with that. `sessions.rs`
+//! ends the sessions that have expired.
 
 use ebb_dataplane_protocol::{ProtocolVersion, SessionId};
+use ebb_metaplane_protocol::history::ClientLoad;
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::awake::Instant;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -12,6 +14,12 @@ const SESSION_TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
 const GRACE_PERIOD_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The grace period ends after this time, even if clients still return.
 const GRACE_PERIOD_MAX: Duration = Duration::from_millis(4 * SESSION_TTL_MS);
+/// A reported load counts for this long. An idle client reports every 10 s.
+const LOAD_REPORT_TTL: Duration = Duration::from_secs(15);
+/// For the order of the busiest clients, a request to the leader counts as this many bytes.
+const BYTES_PER_METADATA_REQUEST: u64 = 64 << 10;
+/// Maximum number of the busiest clients that `ebb top` gets.
+const BUSIEST_CLIENTS_MAX: usize = 20;
 
 /// The time after an election in which the sessions of earlier leaders don't expire (R184).
 #[derive(Debug)]
@@ -37,6 +45,8 @@ pub(crate) struct SessionRenewals {
     /// The sessions whose clients have an older protocol version than this program. All of them
     /// have a renewal.
     sessions_of_older_clients: Mutex<BTreeSet<SessionId>>,
+    /// The last report of each session that has a load, and its time. All of them have a renewal.
+    loads_by_session: Mutex<BTreeMap<SessionId, (ClientLoad, Instant)>>,
     /// `None` until the leader has read the sessions.
     grace_period: Mutex<Option<GracePeriod>>,
 }
@@ -66,8 +76,37 @@ impl SessionRenewals {
         }
     }
 
+    fn lock_loads(&self) -> MutexGuard<'_, BTreeMap<SessionId, (ClientLoad, Instant)>> {
+        self.loads_by_session.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records the load that a session's client has reported.
+    pub(crate) fn record_load(&self, session: SessionId, load: ClientLoad) {
+        if load == ClientLoad::default() {
+            self.lock_loads().remove(&session);
+        } else if self.lock_renewals().contains_key(&session) {
+            self.lock_loads().insert(session, (load, Instant::now()));
+        }
+    }
+
+    /// The sessions with the highest load, in that order. Some of them may have just ended.
+    pub(crate) fn busiest_sessions(&self) -> Vec<(SessionId, ClientLoad)> {
+        let loads = self.lock_loads();
+        let current = loads.iter().filter(|(_, (_, at))| at.elapsed() < LOAD_REPORT_TTL);
+        let mut busiest = Vec::from_iter(current.map(|(session, (load, _))| (*session, *load)));
+        drop(loads);
+        busiest.sort_by_key(|(_, load)| {
+            let requests = load.metadata_requests_per_s.saturating_mul(BYTES_PER_METADATA_REQUEST);
+            let bytes = load.read_bytes_per_s.saturating_add(load.written_bytes_per_s);
+            std::cmp::Reverse(bytes.saturating_add(requests))
+        });
+        busiest.truncate(BUSIEST_CLIENTS_MAX);
+        busiest
+    }
+
     /// Forgets all renewals.
     pub(crate) fn clear(&self) {
+        self.lock_loads().clear();
         self.lock_older_clients().clear();
         self.lock_renewals().clear();
         *self.lock_grace_period() = None;
@@ -114,6 +153,7 @@ impl SessionRenewals {
         });
         *all = sessions.iter().map(|id| (*id, all.get(id).copied().unwrap_or(now))).collect();
         self.lock_older_clients().retain(|id| all.contains_key(id));
+        self.lock_loads().retain(|id, _| all.contains_key(id));
         sessions.retain(|id| all.get(id).is_some_and(|renewed| *renewed + SESSION_TTL <= now));
         sessions.retain(|id| !grace.protects(*id, now));
         sessions
@@ -141,6 +181,24 @@ mod tests {
         assert_eq!(find_expired(2 * SESSION_TTL), [renewed, unknown]);
         assert_eq!(clock.find_expired_sessions(Vec::new(), start), []);
         assert!(clock.lock_renewals().is_empty(), "ended sessions are forgotten");
+    }
+
+    #[test]
+    fn only_live_sessions_have_a_load_and_the_busiest_come_first() {
+        let renewals = SessionRenewals::default();
+        let load = |n| ClientLoad {
+            read_bytes_per_s: n,
+            metadata_requests_per_s: n,
+            ..Default::default()
+        };
+        (0..100).for_each(|n| renewals.renew(SessionId(n)));
+        (0..200).for_each(|n| renewals.record_load(SessionId(n), load(n)));
+        renewals.record_load(SessionId(1), load(u64::MAX));
+        renewals.record_load(SessionId(99), load(0));
+        let busiest = || Vec::from_iter(renewals.busiest_sessions().iter().map(|(id, _)| id.0));
+        assert_eq!((&busiest()[..3], busiest().len()), (&[1, 98, 97][..], BUSIEST_CLIENTS_MAX));
+        renewals.find_expired_sessions(vec![SessionId(5)], Instant::now());
+        assert_eq!(busiest(), [5]);
     }
 
     #[test]

@@ -52,9 +52,7 @@ impl MetadataShardService {
             AdminCall::UnsyncedPgs(node) => {
                 self.nodes.count_unsynced_pgs(node).await.map(AdminReply::UnsyncedPgs)
             }
-            AdminCall::History => {
-                Ok(AdminReply::History(self.cluster.history.load_history_snapshot()))
-            }
+            AdminCall::History => self.load_history().map(AdminReply::History),
             AdminCall::Labels { prefix, is_cluster_key_required } => {
                 let labels = self
                     .voter

@@ -556,6 +556,7 @@ impl MetadataShardService {
             }
             SessionCall::Watch(session, watch) => {
                 self.nodes.cluster_counters.add_local_cache_hits(watch.local_cache_hits);
+                self.clients.sessions.renewals.record_load(session, watch.load);
                 self.clients
                     .sessions
                     .renewals

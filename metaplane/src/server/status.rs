@@ -10,6 +10,7 @@ use ebb_dataplane_protocol::stats::SLOW_SYNC_MS;
 use ebb_metaplane_protocol::admin::{
     NodeStatus, PgStateCounts, RequestTotals, UnreachableNode, VoterRole,
 };
+use ebb_metaplane_protocol::history::{BusyClient, ClusterLoadHistory};
 use ebb_metaplane_protocol::shards::ShardStats;
 use ebb_metaplane_protocol::warning::Warning;
 use ebb_metaplane_protocol::{ClusterStatus, FsResult};
@@ -127,6 +128,19 @@ impl MetadataShardService {
         let server = format!("metadata server {}", self.config.node_id);
         let who = node.map_or(server, |node| format!("node {node}"));
         (age_ms < S3_FAILURE_WARNING_TTL_MS).then(|| Warning::bucket_fails(&who, &error).text)
+    }
+
+    /// The load of the last hour, and the clients that cause the most of it now.
+    pub(super) fn load_history(&self) -> FsResult<ClusterLoadHistory> {
+        let mut history = self.cluster.history.load_history_snapshot();
+        let users = self.user_table()?;
+        for (session, load) in self.clients.sessions.renewals.busiest_sessions() {
+            if let Some((_, label, token)) = self.read_state(|r| r.session_client_info(session))? {
+                let user = token.and_then(|token| Some(users.user_by_id(token.user)?.name.clone()));
+                history.busiest_clients.push(BusyClient { label, user, load });
+            }
+        }
+        Ok(history)
     }
 
     pub(crate) async fn status(&self) -> FsResult<ClusterStatus> {

@@ -1,5 +1,5 @@
 //! Lays out a frame, which is one screen of `ebb status` or `ebb top`: the headline and all
-//! warnings, a summary, the data nodes and the charts. No I/O.
+//! warnings, a summary, the data nodes, the busiest clients and the charts. No I/O.
 
 use super::text::{Style, StyledText};
 use super::{details, tide};
@@ -12,12 +12,15 @@ use crate::observe::watch::{
 use ebb_cli::output::{format_bytes, format_count, format_duration_ms};
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::buckets::BucketState;
+use ebb_metaplane_protocol::history::BusyClient;
 
 /// Number of terminal columns that the text in a data node's line takes. The usage bar gets the
 /// rest.
 const NODE_TEXT_COLUMNS: usize = 72;
 /// Maximum number of kept paths that are listed without `--verbose`.
 const KEPT_ROWS_MAX: usize = 5;
+/// Maximum number of busy clients that are listed without `--verbose`.
+const CLIENT_ROWS_MAX: usize = 5;
 
 /// The data for one screen of `ebb status` or `ebb top`.
 pub(super) struct StatusScreen {
@@ -46,6 +49,7 @@ impl StatusScreen {
             text.add_labelled_row("metrics", url);
         }
         render_node_usage_bars(text, cluster, self.verbose);
+        render_busiest_clients(text, cluster, self.verbose);
         tide::render_history_charts(text, cluster);
         if self.verbose {
             details::render_verbose_sections(text, cluster, self.shard_summary.as_ref());
@@ -204,6 +208,26 @@ fn render_hit_rate_and_s3_cost(text: &mut StyledText, traffic: &TrafficSummary) 
         cost += &format!("; {} a month at this pace", format_usd(month));
     }
     text.add_labelled_row("cost", &cost);
+}
+
+/// Writes a line for each of the clients with the highest load.
+fn render_busiest_clients(text: &mut StyledText, cluster: &OperatorOverview, verbose: bool) {
+    if cluster.busiest_clients.is_empty() {
+        return;
+    }
+    let row = |[read, uncached, written, requests, client]: [&str; 5]| {
+        format!("{read:>13}{uncached:>13}{written:>13}{requests:>10}  {client}")
+    };
+    text.add_heading("Busiest clients", &format!("of {}", cluster.status.session_count));
+    text.add_line([(Style::Dim, row(["read", "uncached", "written", "metadata", "client"]))]);
+    let rows_max = if verbose { usize::MAX } else { CLIENT_ROWS_MAX };
+    for BusyClient { label, user, load } in cluster.busiest_clients.iter().take(rows_max) {
+        let bytes = [load.read_bytes_per_s, load.uncached_bytes_per_s, load.written_bytes_per_s];
+        let [read, uncached, written] = bytes.map(|bytes| format_bytes(bytes) + "/s");
+        let requests = format!("{}/s", load.metadata_requests_per_s);
+        let client = user.as_ref().map_or(label.clone(), |user| format!("{user}: {label}"));
+        text.add_line([(Style::Plain, row([&read, &uncached, &written, &requests, &client]))]);
+    }
 }
 
 /// Writes a line for each data node, with a bar that shows the node's dirty, cached and free space.

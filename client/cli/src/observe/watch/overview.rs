@@ -11,7 +11,9 @@ use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, StorageMedium};
 use ebb_metaplane_protocol::admin::{AutoscaleLimits, RequestTotals, VoterRole, VoterStatus};
 use ebb_metaplane_protocol::buckets::{BucketCall, BucketStatus};
-use ebb_metaplane_protocol::history::{AutoscaleDecision, ClusterLoadHistory, ClusterLoadSample};
+use ebb_metaplane_protocol::history::{
+    AutoscaleDecision, BusyClient, ClusterLoadHistory, ClusterLoadSample,
+};
 use ebb_metaplane_protocol::job::JobInfo;
 use ebb_metaplane_protocol::keep::KeptStatus;
 use ebb_metaplane_protocol::user_table::{User, VolumeStatus};
@@ -181,6 +183,7 @@ pub(crate) struct OperatorOverview {
     /// nodes is fixed.
     pub(crate) sizing: Option<(AutoscaleLimits, String)>,
     pub(crate) nodes: Vec<DataNodeOverview>,
+    pub(crate) busiest_clients: Vec<BusyClient>,
     pub(crate) kept: Vec<KeptStatus>,
     pub(crate) traffic: TrafficSummary,
     /// The metadata leader's full status, for the details that only `ebb status` and `ebb top`
@@ -212,6 +215,7 @@ impl OperatorOverview {
                 .collect(),
             traffic: TrafficSummary::from_history(&history),
             decisions: history.autoscale_decisions,
+            busiest_clients: history.busiest_clients,
             desired_nodes: status.desired_nodes,
             nodes: status
                 .map
