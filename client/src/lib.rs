@@ -57,6 +57,7 @@ pub use calls::fs::FileSystem;
 pub use calls::takeover::SessionTakeoverInput;
 pub use calls::tmpfile::PublishFileOptions;
 pub use connection::cluster::Cluster;
+pub use connection::waits::{WaitCause, WaitDiagnosis};
 pub use ebb_dataplane_protocol::{InlineData, InodeId};
 pub use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange, UnixNanos};
 pub use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;

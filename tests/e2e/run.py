@@ -147,6 +147,8 @@ MODULES = [
     "first_command",
     "first_steps",
     "mount_options",
+    "subdirectories",
+    "slow_jobs",
     "large_mounts",
     "pages",
     "access",

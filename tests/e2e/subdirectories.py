@@ -112,7 +112,7 @@ def test_fstab_run_a_token_and_warm_take_a_subdirectory() -> None:
         wait_for("the warm", lambda: mount_stats(m)["local_cache"]["stored_bytes"])
 
 
-def test_a_wrong_source_says_what_to_do_and_mounts_nothing() -> None:
+def test_a_wrong_source_gets_advice_and_mounts_nothing() -> None:
     with cluster(nodes=1) as c:
         whole, m = c.mount("whole"), c.dir.parent / "m"
         m.mkdir()

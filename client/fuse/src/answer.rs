@@ -50,6 +50,7 @@ impl MountState {
         match result {
             Ok(a) => {
                 let fuse_node_id = self.record_lookup(&a, parent, name);
+                reply.record_name(fuse_node_id, name);
                 let sending =
                     self.kernel_cache.block_invalidations_and_get_attr_ttl(fuse_node_id, &a);
                 let dentry_ttl =
@@ -103,6 +104,7 @@ impl MountState {
             self.prepare_kernel_for_size(&mut file.attr).await;
         }
         let node = self.admit_created_file(&file);
+        name.inspect(|(_, name)| reply.record_name(node, name));
         let fopen_flags =
             self.prepare_kernel_cache_for_open(&file, node, true, flags, thread).await;
         let OpenResult { handle, attr, .. } = file;

@@ -9,9 +9,12 @@
 //! first signal. So after an interrupt, the mount polls the thread's pending signals in /proc until
 //! the request has its reply.
 
+use crate::activity::kind_and_name;
 use crate::convert::{fopen_reply_flags, log_and_get_errno};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use crate::processes::read_thread_file;
+use crate::stats::RequestKind;
+use crate::usage::{FileLoad, FileUsage, UsedNode};
 use ebb_client::{ClientError, Syscall};
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
@@ -62,12 +65,24 @@ enum SyscallKind {
     Other,
 }
 
+/// A request that has no reply yet.
 #[derive(Clone, Debug)]
-struct PendingRequest {
+pub(crate) struct PendingRequest {
     syscall: Arc<Syscall>,
-    caller_thread_id: u32,
-    began_at: Instant,
+    pub(crate) caller_thread_id: u32,
+    pub(crate) began_at: Instant,
     syscall_kind: SyscallKind,
+    pub(crate) used_node: UsedNode,
+    /// This and `name` are from [`kind_and_name`].
+    pub(crate) kind: Option<RequestKind>,
+    pub(crate) name: Box<[u8]>,
+    write_bytes: u32,
+}
+
+impl PendingRequest {
+    pub(crate) fn waits_for_lock(&self) -> bool {
+        self.syscall_kind == SyscallKind::Lock
+    }
 }
 
 /// The open /dev/fuse of a mount, and the kernel's requests that have no reply yet, keyed by their
@@ -78,6 +93,7 @@ pub(crate) struct Connection {
     /// Whether the kernel writes back and drops the cached pages that a direct write covers.
     pub(crate) has_coherent_direct_io: AtomicBool,
     pending_requests_by_id: Mutex<HashMap<u64, PendingRequest>>,
+    pub(crate) usage: FileUsage,
 }
 
 /// The obligation to answer one kernel request. If it is dropped without a reply, the request gets
@@ -87,7 +103,11 @@ pub(crate) struct Reply {
     connection: Arc<Connection>,
     unique: u64,
     pub(crate) syscall: Arc<Syscall>,
+    /// The request's node, and its caller.
+    pub(crate) used_node: UsedNode,
     is_sent: bool,
+    /// The length of the reply's body. `None`: the reply is an error, or isn't sent yet.
+    sent_bytes: Option<usize>,
 }
 
 impl Connection {
@@ -96,6 +116,7 @@ impl Connection {
             device,
             has_coherent_direct_io: false.into(),
             pending_requests_by_id: Mutex::default(),
+            usage: FileUsage::default(),
         })
     }
 
@@ -121,14 +142,31 @@ impl Connection {
             }
             _ => SyscallKind::Other,
         };
+        let used_node = UsedNode { node: request.fuse_node_id, uid: request.caller_uid_gid.uid };
+        let (kind, name) = kind_and_name(&request.operation).unzip();
+        self.usage.keep_name(used_node);
         let pending = PendingRequest {
             syscall: Arc::clone(&call),
             caller_thread_id,
             began_at: Instant::now(),
             syscall_kind,
+            used_node,
+            kind,
+            name: name.unwrap_or_default().into(),
+            write_bytes: match request.operation {
+                Operation::Write(io, _) => io.size_bytes,
+                _ => 0,
+            },
         };
         self.lock_pending_requests().insert(unique, pending);
-        Reply { connection: Arc::clone(self), unique, syscall: call, is_sent: false }
+        Reply {
+            connection: Arc::clone(self),
+            unique,
+            syscall: call,
+            used_node,
+            is_sent: false,
+            sent_bytes: None,
+        }
     }
 
     /// Whether the request with the id `unique` has no reply yet.
@@ -140,7 +178,14 @@ impl Connection {
     pub(crate) fn has_only_lock_waits_older_than(&self, age: Duration) -> bool {
         self.lock_pending_requests()
             .values()
-            .all(|p| p.syscall_kind == SyscallKind::Lock && p.began_at.elapsed() >= age)
+            .all(|p| p.waits_for_lock() && p.began_at.elapsed() >= age)
+    }
+
+    /// The requests that have had no reply for this long, with their unique ids.
+    pub(crate) fn requests_older_than(&self, age: Duration) -> Vec<(u64, PendingRequest)> {
+        let (all, now) = (self.lock_pending_requests(), Instant::now());
+        let old = all.iter().filter(|(_, p)| p.began_at + age <= now);
+        old.map(|(unique, p)| (*unique, p.clone())).collect()
     }
 
     /// The unique id and the system call of each kernel request that has no reply yet.
@@ -189,8 +234,9 @@ impl Connection {
         self: &Arc<Self>,
         unique: u64,
     ) -> Option<impl Future<Output = ()> + use<>> {
-        let PendingRequest { syscall: call, caller_thread_id: thread, began_at, syscall_kind } =
-            self.lock_pending_requests().get(&unique)?.clone();
+        let PendingRequest {
+            syscall: call, caller_thread_id: thread, began_at, syscall_kind, ..
+        } = self.lock_pending_requests().get(&unique)?.clone();
         let (connection, call) = (Arc::clone(self), Arc::downgrade(&call));
         Some(async move {
             let is_pending = || connection.is_pending(unique);
@@ -280,8 +326,16 @@ fn delay_before_eintr(signals: Option<PendingSignals>, kind: SyscallKind) -> Opt
 impl Reply {
     /// Sends the reply. `false`: the kernel doesn't wait for it any more.
     pub(crate) fn try_send(&mut self, result: Result<&[u8], i32>) -> bool {
-        self.is_sent = true;
+        (self.is_sent, self.sent_bytes) = (true, result.ok().map(<[u8]>::len));
         self.connection.device.try_reply(self.unique, result)
+    }
+
+    /// Records that this reply gives its caller `node` under `name`, in the request's directory.
+    pub(crate) fn record_name(&self, node: u64, name: &[u8]) {
+        if !matches!(name, b"." | b"..") {
+            let named = UsedNode { node, ..self.used_node };
+            self.connection.usage.record_name(named, self.used_node.node, name);
+        }
     }
 
     pub(crate) fn try_send_ok(mut self, body: &[u8]) -> bool {
@@ -323,7 +377,15 @@ impl Drop for Reply {
         if !self.is_sent {
             self.try_send(Err(libc::EIO));
         }
-        self.connection.lock_pending_requests().remove(&self.unique);
+        let request = self.connection.lock_pending_requests().remove(&self.unique);
+        let Some(request) = request.filter(|request| request.kind.is_some()) else { return };
+        let (read, written) = match (request.kind, self.sent_bytes) {
+            (Some(RequestKind::Read), Some(bytes)) => (bytes as u64, 0),
+            (_, Some(_)) => (0, request.write_bytes.into()),
+            (_, None) => (0, 0),
+        };
+        let load = FileLoad::of_call([request.began_at, Instant::now()], read, written);
+        self.connection.usage.add_load(self.used_node, load);
     }
 }
 

@@ -237,6 +237,7 @@ impl MountState {
                         .open_files
                         .may_use_pages(self.file_nodes.current_node(attr));
                 let node = has_attrs.then(|| self.record_lookup(attr, node, name))?;
+                reply.record_name(node, name);
                 let mut ttl = reply_guard.attr_ttl(node, attr);
                 if !ttl.is_zero() {
                     ttl = ttl.min(reply_guard.dentry_ttl(dir, name, attr.inode));

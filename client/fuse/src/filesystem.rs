@@ -1,5 +1,6 @@
 //! Answers the kernel's requests. `write.rs` has the writes.
 
+use crate::activity::ACTIVITY_XATTR;
 use crate::answer::estale_if_unlinked;
 use crate::coherence::wait_at_read_barrier;
 use crate::connection::Reply;
@@ -297,6 +298,9 @@ impl MountState {
             }
             Operation::Setxattr { flags, name, value } => {
                 self.set_xattr(inode, name, value, flags, reply)
+            }
+            Operation::Getxattr { size, name } if name == ACTIVITY_XATTR.as_bytes() => {
+                self.reply_with_activity(size, reply)
             }
             Operation::Getxattr { size, name } => {
                 self.get_xattr(inode, name, (owner, caller_thread_id), size, reply)

@@ -9,7 +9,8 @@
 //! A look-up takes these steps:
 //!
 //! 1. A thread of `session.rs` reads the request, when `readers.rs` lets it. `kernel/` parses it.
-//! 2. `connection.rs` records the request, so that a signal can interrupt it.
+//! 2. `connection.rs` records the request, so that a signal can interrupt it. `activity.rs` shows
+//!    it while it waits, and `usage.rs` counts it for its file.
 //! 3. `filesystem.rs` picks the library's call. `shim.rs` starts the call, and counts it in
 //!    `stats.rs`.
 //! 4. `answer.rs` builds the reply. `nodes.rs` gives the inode its FUSE node id, `versions.rs`
@@ -27,6 +28,7 @@
 //! [`SupervisorLink`]) the mount outlives the process that serves it. The two processes exchange
 //! messages through `link.rs`, and `processes.rs` finds them. `drain.rs` ends a server on purpose.
 
+mod activity;
 mod answer;
 mod backing;
 mod coherence;
@@ -68,11 +70,13 @@ mod sticky;
 mod supervisor;
 mod threads;
 mod truncates;
+mod usage;
 mod versions;
 mod write;
 mod xattr;
 
 pub use commands::{Location, MountOrigin, subtree_in_mount};
+pub use activity::{BusyFile, MountActivity, WaitingCalls};
 pub use mount::{
     MountConfig, MountError, check_dev_fuse_access, is_mounted, mount, mounts, prepare_mount_point,
     remount, stop_signal, unmount,

@@ -5,6 +5,7 @@
 //! getattr request first. So reading the stats at the mount point changes no counter, and works
 //! while the cluster doesn't answer.
 
+use crate::activity::{ACTIVITY_XATTR, MountActivity};
 use ebb_client::{ClientStats, FileSystem, InodeId, LocalCacheStats};
 use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::prefetch::PrefetchTotals;
@@ -48,6 +49,13 @@ calls! {
     Lookup Getattr Setattr Readlink Mknod Mkdir Unlink Rmdir Symlink Rename Link Open Create Tmpfile
     Read Write Flush Getlk Setlk Release Fsync Opendir Releasedir Readdir Readdirplus Fsyncdir
     Statfs Fallocate Setxattr Getxattr Listxattr Removexattr Syncfs
+}
+
+impl RequestKind {
+    /// The name in the stats, such as `lookup`.
+    pub(crate) fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
 }
 
 /// The count and the latencies of the kernel's requests of one kind, such as `lookup`.
@@ -132,6 +140,9 @@ pub struct MountStats {
     /// What the cluster has prefetched for all its clients. Only [`Self::with_prefetch`] sets it.
     #[serde(default)]
     pub prefetch: Option<PrefetchTotals>,
+    /// The waiting calls and the busiest files. Only [`Self::with_activity`] sets it.
+    #[serde(default)]
+    pub activity: MountActivity,
     /// The resident memory of the mount's server process, in bytes.
     pub resident_bytes: u64,
     /// The peak resident memory of the mount's server process, in bytes.
@@ -152,6 +163,15 @@ impl MountStats {
         let mut text = vec![0; XATTR_BYTES_MAX];
         let bytes = rustix::fs::getxattr(mount_point, PREFETCH_XATTR, &mut text[..]).unwrap_or(0);
         Self { prefetch: serde_json::from_slice(&text[..bytes]).ok(), ..self }
+    }
+
+    /// Adds what the caller may see of the mount's activity. If calls wait, this may take half a
+    /// second. A mount of an earlier release shows none.
+    #[must_use]
+    pub fn with_activity(self, mount_point: &Path) -> Self {
+        let mut text = vec![0; XATTR_BYTES_MAX];
+        let bytes = rustix::fs::getxattr(mount_point, ACTIVITY_XATTR, &mut text[..]).unwrap_or(0);
+        Self { activity: serde_json::from_slice(&text[..bytes]).unwrap_or_default(), ..self }
     }
 
     /// Like [`Self::read`], through an open directory of the mount. This also works after the mount
@@ -187,6 +207,7 @@ impl MountStats {
                 ..now.clone()
             },
             prefetch: self.prefetch.zip(earlier.prefetch).map(|(now, before)| now.since(before)),
+            activity: self.activity.delta_since(&earlier.activity),
             ..*self
         }
     }
@@ -212,7 +233,7 @@ struct FuseRequestCounters {
 /// Counts and times the kernel's requests to one mount, by kind of request.
 #[derive(Debug)]
 pub struct FuseRequestMeter {
-    mounted_at: Instant,
+    pub(crate) mounted_at: Instant,
     counters_by_kind: [FuseRequestCounters; REQUEST_KINDS.len()],
     passthrough: Mutex<PassthroughStats>,
 }
@@ -265,7 +286,7 @@ impl FuseRequestMeter {
                 total_us: counter.total_latency_ns.load(Relaxed) / 1_000,
                 count: counter.started_count.load(Relaxed),
             };
-            (format!("{call:?}").to_lowercase(), calls)
+            (call.name(), calls)
         });
         let (resident_bytes, resident_bytes_max) = ebb_http::metrics::current_and_peak_rss_bytes();
         MountStats {
@@ -276,6 +297,7 @@ impl FuseRequestMeter {
             local_cache: fs.cluster().local_cache_stats(),
             passthrough: self.passthrough().clone(),
             prefetch: None,
+            activity: MountActivity::default(),
             resident_bytes,
             resident_bytes_max,
         }

@@ -3,6 +3,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::connection::cluster::{ClusterClientState, pause_before_retry};
+use crate::connection::waits::{WaitCause, WaitRecord};
 use crate::journal::call::{
     Syscall, check_interrupt_before_modifying_fs, classify_non_idempotent_op,
 };
@@ -183,6 +184,8 @@ impl ClusterClientState {
     /// plane keeps answering.
     pub(crate) async fn flush_to_s3_and_wait(&self, inode: InodeId) -> Result<()> {
         let request = Request::Admin(AdminCall::Store { inode });
+        let wait = WaitRecord::new(self, inode);
+        wait.set(WaitCause::S3, None);
         let liveness_poll = async {
             loop {
                 tokio::time::sleep(SYNC_S3_FLUSH_POLL_INTERVAL).await;

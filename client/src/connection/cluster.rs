@@ -14,6 +14,7 @@ use crate::connection::pool::DataNodeConnectionPool;
 use crate::connection::quota::QuotaCache;
 use crate::connection::session::Session;
 use crate::connection::synthetic_dirs::SyntheticDirTable;
+use crate::connection::waits::SlowTransfers;
 use crate::connection::watch::run_lease_renewal_loop;
 use crate::journal::call::run_cancel_safe_interruptible;
 use crate::journal::file::Journal;
@@ -71,6 +72,7 @@ pub(crate) struct ClusterClientState {
     pub(crate) metadata_cache: Arc<MetadataCache>,
     pub(crate) local_cache: Option<Arc<LocalCache>>,
     pub(crate) request_counters: ClientStatsCounters,
+    pub(crate) slow_transfers: SlowTransfers,
     lease_renewal_task: OnceLock<JoinHandle<()>>,
 }
 
@@ -194,6 +196,7 @@ impl Cluster {
             data_request_sequences: RequestSequenceAllocator::starting_after(id_floor.unwrap_or(0)),
             metadata_cache,
             request_counters: ClientStatsCounters::default(),
+            slow_transfers: SlowTransfers::default(),
             lease_renewal_task: OnceLock::new(),
         });
         shared

@@ -14,7 +14,7 @@
 //! - `watch.rs` renews the session and the leases, and receives recalls.
 //! - `map.rs` finds the data node for a read or write, and `pool.rs` has the connection to that
 //!   node. `transfer.rs` reads or writes a range under a grant (`grant.rs`). `request.rs` sends
-//!   each attempt, and `status.rs` decides about retries.
+//!   each attempt, and `status.rs` decides about retries. `waits.rs` says why one is slow.
 //! - `synthetic_dirs.rs` makes up the read-only ancestors of the directories that a user's token
 //!   may access. `quota.rs` finds the volume whose quota statfs(2) shows.
 //! - `job.rs` begins and ends jobs, which are directories of temporary files.
@@ -32,4 +32,5 @@ pub(crate) mod session;
 pub(crate) mod status;
 pub(crate) mod synthetic_dirs;
 pub(crate) mod transfer;
+pub(crate) mod waits;
 pub(crate) mod watch;

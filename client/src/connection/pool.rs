@@ -206,6 +206,13 @@ impl DataNodeConnectionPool {
         (same && !link.rpc_connection.is_closed()).then(|| Arc::clone(link))
     }
 
+    /// Returns one of the open connections to a core.
+    pub(crate) fn any_open_connection(&self, core: CoreRef) -> Option<Arc<DataNodeConnection>> {
+        let state = lock(&self.state);
+        let mut open = state.connections.iter().filter(|(_, l)| !l.rpc_connection.is_closed());
+        open.find(|((to, _), _)| *to == core).map(|(_, link)| Arc::clone(link))
+    }
+
     /// Returns the connection number `connection_index` to a data node's core (thread). Opens a new
     /// connection with `identity` if there is no open one, or if the existing one was opened in a
     /// different session or to a different address. `session_epoch` identifies the caller's

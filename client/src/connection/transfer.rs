@@ -23,6 +23,7 @@ use crate::connection::request::{
 use crate::connection::status::{
     FailedWrite, RetryAction, WriteFailureCause, retry_action_for_status,
 };
+use crate::connection::waits::{WaitCause, WaitRecord};
 use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
 use ebb_dataplane_protocol::checksum::per_block_checksums;
@@ -221,6 +222,7 @@ struct ChunkTransfer<'a, F> {
     has_waited_for_node: bool,
     /// Why the last attempt at a data node has failed.
     last_failure: Option<String>,
+    wait_record: WaitRecord<'a>,
 }
 
 /// The state of a write that waits for free space on the data nodes.
@@ -263,6 +265,7 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
             next_retry_delay: RETRY_DELAY_MIN,
             has_waited_for_node: false,
             last_failure: None,
+            wait_record: WaitRecord::new(cluster, file.inode_id()),
         }
     }
 
@@ -460,10 +463,13 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
             };
             self.last_attempt_pg_epoch = entry.epoch;
             let sent = std::time::Instant::now();
+            let may_need_bucket =
+                self.write_payload.is_none() && grant.decoded_grant.layout.backing_object.is_some();
             let answer = tokio::select! {
                 biased;
                 answer = self.send_once(&link, &grant, &map, pg, entry) => answer,
-                e = self.wait_for_timeout_or_new_primary(&link, &map, pg, primary) => Err(e),
+                e = self.wait_for_timeout_or_new_primary(&link, &map, pg, primary, may_need_bucket)
+                    => Err(e),
             };
             self.record_attempt_stats(
                 sent,
@@ -474,6 +480,7 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
                     self.grant_of_unanswered_write = None;
                     self.cause = WriteFailureCause::of_reply(status, primary.node);
                     self.record_progress(status, &frame.header);
+                    self.wait_record.set_from_reply(status, &frame.header, primary);
                     match retry_action_for_status(status, retry) {
                         None => return Ok((frame, grant)),
                         Some(a) => {
@@ -482,7 +489,6 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
                     }
                 }
                 Err(e) => {
-                    let may_need_bucket = grant.decoded_grant.layout.backing_object.is_some();
                     if self.write_payload.is_some() && e.may_have_taken_effect() {
                         self.grant_of_unanswered_write = Some(grant);
                         self.record_unanswered_attempt();
@@ -509,7 +515,7 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
     /// A node replies to a read only when it has the bytes, so its silence may be the bucket's.
     fn explain_lost_reply(&self, error: RpcError, may_need_bucket: bool) -> String {
         match error {
-            RpcError::Timeout { .. } if may_need_bucket && self.write_payload.is_none() => {
+            RpcError::Timeout { .. } if may_need_bucket => {
                 format!("the bucket or the data node is silent (see `ebb status`): {error}")
             }
             _ => error.to_string(),
@@ -560,8 +566,12 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
         map: &ClusterMap,
         pg: PgId,
         from: CoreRef,
+        may_need_bucket: bool,
     ) -> RpcError {
         tokio::time::sleep(PRIMARY_CHANGE_POLL_INTERVAL).await;
+        if may_need_bucket {
+            self.wait_record.set(WaitCause::S3, Some(from));
+        }
         let new_primary = self.wait_for_new_primary(map, pg, from);
         let limit = DATA_NODE_REQUEST_TIMEOUT - PRIMARY_CHANGE_POLL_INTERVAL;
         match self.cluster.transfer_progress.timeout(self.began_at, limit, new_primary).await {

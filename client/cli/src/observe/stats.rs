@@ -1,10 +1,12 @@
-//! `ebb stats`: the calls, requests and memory of a mount, live or for one command.
+//! `ebb stats`: what a mount waits for, and its calls, files, requests and memory, live or for one
+//! command.
 
 use ebb_cli::child::{CaughtSignals, exit_code};
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
 use ebb_cli::target::GlobalOptions;
-use ebb_fuse::{LATENCY_BUCKET_BOUNDS_US, MountStats, PassthroughStats};
+use ebb_client::WaitCause;
+use ebb_fuse::{LATENCY_BUCKET_BOUNDS_US, MountActivity, MountStats, PassthroughStats};
 use nix::sys::signal::{Signal, kill};
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -17,6 +19,8 @@ use std::time::{Duration, Instant};
 /// kernel closes a program's files after the program's exit.
 const STATS_SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const STATS_SETTLE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Number of the busiest files in the table. `--json` has all that the mount remembers.
+const BUSY_FILE_ROWS_MAX: usize = 5;
 
 /// The command-line arguments of `ebb stats`.
 #[derive(clap::Args, Debug)]
@@ -60,13 +64,16 @@ fn find_containing_mount_point(path: &Path) -> Result<PathBuf, CliError> {
     let mounts = ebb_fuse::mounts();
     // First compare `path` with the mount table, without a stat: a stat would be counted in the
     // mount's stats, and would hang if the cluster doesn't answer.
-    if let Some(point) = std::path::absolute(path).ok().filter(|path| mounts.contains(path)) {
+    let point_of =
+        |path: &Path| path.ancestors().find_map(|dir| mounts.iter().find(|m| *m == dir)).cloned();
+    let absolute =
+        std::path::absolute(path).ok().filter(|path| !path.iter().any(|name| name == ".."));
+    if let Some(point) = absolute.and_then(|path| point_of(&path)) {
         return Ok(point);
     }
     let name = path.display();
     let real = path.canonicalize().map_err(|e| CliError::usage(format!("{name}: {e}")))?;
-    let point = real.ancestors().find(|dir| mounts.iter().any(|mount| mount == dir));
-    point.map(Path::to_owned).ok_or_else(|| {
+    point_of(&real).ok_or_else(|| {
         let known: Vec<_> = mounts.iter().map(|mount| mount.display().to_string()).collect();
         CliError::usage(match known.is_empty() {
             true => format!("{name} is no Ebbtide mount: `ebb mount DIR` makes one"),
@@ -76,22 +83,26 @@ fn find_containing_mount_point(path: &Path) -> Result<PathBuf, CliError> {
 }
 
 fn read_mount_stats(mount: &Path) -> Result<MountStats, CliError> {
-    MountStats::read(mount).map(|stats| stats.with_prefetch(mount)).map_err(|e| {
-        let name = mount.display();
-        CliError::new(match e.raw_os_error() {
-            Some(nix::libc::ENOTCONN | nix::libc::ECONNABORTED) => {
-                format!("the process of the mount {name} has died: `ebb mount {name}` mounts anew")
-            }
-            Some(nix::libc::EKEYREJECTED) => {
-                format!("the cluster refuses the token of {name}: put a new one into its file")
-            }
-            Some(nix::libc::EACCES) => format!("{name} is the mount of another user"),
-            _ if !ebb_fuse::mounts().iter().any(|known| known == mount) => {
-                format!("{name} was unmounted")
-            }
-            _ => format!("{name} has no stats ({e}): if an older ebb serves it, mount it anew"),
-        })
-    })
+    MountStats::read(mount).map(|stats| stats.with_prefetch(mount).with_activity(mount)).map_err(
+        |e| {
+            let name = mount.display();
+            CliError::new(match e.raw_os_error() {
+                Some(nix::libc::ENOTCONN | nix::libc::ECONNABORTED) => {
+                    format!(
+                        "the process of the mount {name} has died: `ebb mount {name}` mounts anew"
+                    )
+                }
+                Some(nix::libc::EKEYREJECTED) => {
+                    format!("the cluster refuses the token of {name}: put a new one into its file")
+                }
+                Some(nix::libc::EACCES) => format!("{name} is the mount of another user"),
+                _ if !ebb_fuse::mounts().iter().any(|known| known == mount) => {
+                    format!("{name} was unmounted")
+                }
+                _ => format!("{name} has no stats ({e}): if an older ebb serves it, mount it anew"),
+            })
+        },
+    )
 }
 
 /// Reads a mount's stats. Fails if the mount is now served by another process than when `earlier`
@@ -225,6 +236,51 @@ fn format_cache_hit_rate(hits: u64, total: u64, unit_name: &str) -> String {
         .map_or(format!("no {unit_name}"), |n| format!("{n} % of {total} {unit_name}"))
 }
 
+/// Formats a line for each group of waiting calls, such as "1 read has waited 6 s for S3: …".
+fn format_waiting_calls(activity: &MountActivity) -> String {
+    let mut text = String::new();
+    for calls in &activity.waiting {
+        let subject = match calls.count {
+            1 => format!("1 {} has waited", calls.call),
+            count => format!("{count} {} calls have waited up to", calls.call),
+        };
+        let cause = match calls.waits_for {
+            WaitCause::S3 => "S3",
+            WaitCause::Space => "room on the data nodes, which uploads to S3 must make",
+            WaitCause::DataNode => "a data node",
+            WaitCause::Leader => "the metadata leader",
+            WaitCause::S3OrClient => "S3 or another client, at the metadata leader",
+            WaitCause::Lock => "another program's lock",
+        };
+        let file = calls.file.as_deref().unwrap_or("(a file of somebody else)");
+        let process = calls.process_name.as_ref().zip(calls.process_id);
+        let process = process.map(|(name, id)| format!(" ({name}, pid {id})")).unwrap_or_default();
+        let time = output::format_duration_ms(calls.waited_ms);
+        let line = format!("{subject} {time} for {cause}: {file}{process}");
+        let _ = write!(text, "\n{}", output::replace_control_chars(&line));
+    }
+    let shown = activity.waiting.iter().map(|calls| calls.count).sum();
+    if activity.waiting_count > shown {
+        let _ = write!(text, "\nand {} more", activity.waiting_count - shown);
+    }
+    if text.is_empty() { text } else { text + "\n" }
+}
+
+/// Formats the table of the files whose calls have taken the most time.
+fn format_busiest_files(activity: &MountActivity, title: &str) -> String {
+    let row = |[calls, time, read, written, file]: [&str; 5]| {
+        format!("\n{calls:>9}{time:>11}{read:>12}{written:>12}  {file}")
+    };
+    let mut text = String::new();
+    for busy in activity.busiest_files.iter().take(BUSY_FILE_ROWS_MAX) {
+        let [read, written] = [busy.read_bytes, busy.written_bytes].map(output::format_bytes);
+        let (calls, time) = (busy.calls.to_string(), format_duration_us(busy.total_us));
+        text += &row([&calls, &time, &read, &written, &output::replace_control_chars(&busy.file)]);
+    }
+    let head = row(["calls", "time", "read", "written", title]);
+    if text.is_empty() { text } else { format!("\n{head}{text}") }
+}
+
 /// Formats a mount's counters, `stats`, as a text table. The table has a column of rates per
 /// second. A live display passes the counters of its latest interval as `last_period`, to show
 /// current rates. Without `last_period`, the rates are averages over all of `stats`.
@@ -239,6 +295,7 @@ fn format_stats_table(
     let rate_head = if last_period.is_some() { "now/s" } else { "per s" };
     let mut text =
         format!("{}: {} {when}\n", mount.display(), format_duration_us(stats.elapsed_ms * 1_000));
+    text += &format_waiting_calls(&stats.activity);
     let mut row = |name: &str, cells: [&str; 5]| {
         let [count, rate, total, mean, last] = cells;
         let _ = write!(text, "\n{name:<16}{count:>10}{rate:>9}{total:>11}{mean:>11}{last:>12}");
@@ -279,6 +336,8 @@ fn format_stats_table(
             (format_duration_us(sent.total_us), format_mean_duration(sent.total_us, sent.count));
         row(&name, [&sent.count.to_string(), &rate(recent.count), &total, &mean, &data]);
     }
+    let title = if last_period.is_some() { "busiest files now" } else { "busiest files" };
+    text += &format_busiest_files(&rate_source.activity, title);
     let _ = write!(
         text,
         "\n\ncache hits      {} at the nodes; {} in the mount\n\
