@@ -218,7 +218,7 @@ fn render_busiest_clients(text: &mut StyledText, cluster: &OperatorOverview, ver
     let row = |[read, uncached, written, requests, client]: [&str; 5]| {
         format!("{read:>13}{uncached:>13}{written:>13}{requests:>10}  {client}")
     };
-    text.add_heading("Busiest clients", &format!("of {}", cluster.status.session_count));
+    text.add_heading("Busiest clients", &format!("{} connected", cluster.status.session_count));
     text.add_line([(Style::Dim, row(["read", "uncached", "written", "metadata", "client"]))]);
     let rows_max = if verbose { usize::MAX } else { CLIENT_ROWS_MAX };
     for BusyClient { label, user, load } in cluster.busiest_clients.iter().take(rows_max) {
