@@ -16,9 +16,12 @@ MIB = 1 << 20
 
 
 def sizes_mib(c: Cluster) -> list[int]:
-    """The size of each node's device files together."""
-    nodes = c.dir.glob("nodes/node-*")
-    return [sum(file.stat().st_size for file in node.glob("*.ebb")) // MIB for node in nodes]
+    """The size of each node's device file. The controller may just be removing an old one."""
+    sizes = []
+    for file in c.dir.glob("nodes/node-*/shard-0.ebb"):
+        with contextlib.suppress(FileNotFoundError):
+            sizes.append(file.stat().st_size // MIB)
+    return sizes
 
 
 def refuse_uploads(c: Cluster) -> None:
@@ -68,6 +71,17 @@ def test_the_size_changes_while_a_cluster_runs_and_while_it_is_down():
 
 
 @slow
+def test_ebb_up_returns_when_dirty_data_has_its_two_copies_again():
+    with cluster(nodes=2, replicas=2, size="512MiB") as c:
+        files = {"file": write_dirty(c, "file", 20)}
+        for mib in 256, 300, 256:
+            said = c.up(size=f"{mib}MiB").stdout
+            check("up: 2 data nodes" in said and "too few" not in said, said)
+            check(sizes_mib(c) == [mib, mib], sizes_mib(c))
+        check_files(c, files)
+
+
+@slow
 def test_a_node_leaves_first_if_the_disk_has_no_room_for_two():
     with cluster_on_a_disk("900m", s3="any") as c:
         files = {"first": write_dirty(c, "first", 20)}
@@ -105,7 +119,8 @@ def test_kills_during_a_change_of_the_size_lose_nothing():
             for n, mib in enumerate((256, 384, 300, 512, 256)):
                 files[f"file-{n}"] = write_dirty(c, f"file-{n}", 24)
                 up = [harness.EBB, "up", "--detach", "--size", f"{mib}MiB"]
-                with subprocess.Popen(up, env=c.env(), stderr=subprocess.PIPE) as command:
+                pipes = {"stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
+                with subprocess.Popen(up, env=c.env(), **pipes) as command:
                     check(b"replace the old ones" in command.stderr.readline(), "no change begins")
                     time.sleep(rng.uniform(0, 1.5 * nodes))
                     command.kill()
@@ -116,11 +131,6 @@ def test_kills_during_a_change_of_the_size_lose_nothing():
                             os.kill(pid, signal.SIGKILL)
                 # The controller finishes the change by itself.
                 c.ebb("up", "--detach")
-                wait_for(f"nodes of {mib} MiB", lambda mib=mib: has_only(c, [mib] * nodes), 120)
+                sizes = [mib] * nodes
+                wait_for(f"nodes of {mib} MiB", lambda sizes=sizes: sizes_mib(c) == sizes, 120)
                 check_files(c, files)
-
-
-def has_only(c: Cluster, sizes: list[int]) -> bool:
-    with contextlib.suppress(FileNotFoundError):
-        return sizes_mib(c) == sizes
-    return False

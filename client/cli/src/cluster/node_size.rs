@@ -2,6 +2,7 @@
 //! controller replaces the nodes ([`ebb_controller::node_size`]), also if this command is killed.
 
 use super::local::{check_capacity, dead_controller_warning_for_dir};
+use super::scale::count_active_nodes;
 use super::up::CLUSTER_START_POLL_INTERVAL;
 use ebb_cli::exit::CliError;
 use ebb_cli::output::{self, format_bytes, format_count};
@@ -9,6 +10,7 @@ use ebb_controller::capacity::MachineCapacity;
 use ebb_controller::layout::{ClusterConfig, ClusterDir};
 use ebb_controller::node_size::nodes_of_another_size;
 use ebb_controller::run::fetch_cluster_status;
+use ebb_metaplane_protocol::ClusterStatus;
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
@@ -42,6 +44,12 @@ pub(super) fn check_new_size(
     check_capacity(machine, cluster_dir, config, nodes.unwrap_or(config.nodes.max(running)))
 }
 
+fn has_all_nodes_and_copies(status: &ClusterStatus) -> bool {
+    count_active_nodes(status) >= status.desired_nodes as usize
+        && status.misplaced_pgs == 0
+        && status.groups.syncing == 0
+}
+
 /// Waits until no data node has another size than that in `config`. Returns whether there was one.
 pub(super) async fn wait_for_new_size(
     cluster_dir: &ClusterDir,
@@ -58,11 +66,15 @@ pub(super) async fn wait_for_new_size(
     let (mut left_before, mut progress_at) = ((usize::MAX, u64::MAX), Instant::now());
     let why = loop {
         let names = nodes_of_another_size(cluster_dir, config);
-        if names.is_empty() {
+        let status = fetch_cluster_status(meta).await;
+        let is_stalled = progress_at.elapsed() > REPLACEMENT_STALL_TIMEOUT;
+        // With two copies, the last old node may be gone before its substitute serves. If that
+        // never comes, the summary has the warnings.
+        if names.is_empty() && (is_stalled || status.as_ref().is_ok_and(has_all_nodes_and_copies)) {
             spinner.finish_and_clear();
             return Ok(true);
         }
-        if let Ok(status) = fetch_cluster_status(meta).await {
+        if let Ok(status) = status {
             let old = status.nodes.iter().filter(|node| names.contains(&node.name));
             let dirty = old.flat_map(|node| &node.cores).map(|core| core.dirty_bytes).sum();
             let count = format_count(names.len() as u64, "old node");
@@ -76,7 +88,7 @@ pub(super) async fn wait_for_new_size(
             break "another `ebb up` has set another size".to_owned();
         } else if let Some(warning) = dead_controller_warning_for_dir(cluster_dir) {
             break warning;
-        } else if progress_at.elapsed() > REPLACEMENT_STALL_TIMEOUT {
+        } else if is_stalled {
             break format!(
                 "{} can't hand over yet. The cluster runs with all its data, and goes on trying: \
                  see `ebb status`",

@@ -204,7 +204,7 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
     }
 }
 
-fn count_active_nodes(status: &ClusterStatus) -> usize {
+pub(super) fn count_active_nodes(status: &ClusterStatus) -> usize {
     let serves = |n: &&NodeInfo| n.state == NodeState::Active && !status.map.is_memory_node(n.id);
     status.map.nodes.iter().filter(serves).count()
 }
