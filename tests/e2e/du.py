@@ -4,6 +4,8 @@ import json
 import os
 import time
 
+import harness
+from front import refuse
 from harness import also_timed, check, check_time, cluster, paused_process, slow, wait_for
 from local_paths import as_user
 from users import team
@@ -77,6 +79,35 @@ def test_a_user_sees_whether_her_work_is_safe():
         check(bob.ebb("du", "/users/ada", ok=False).returncode == 1, "another user's volume")
         ada.ebb("flush", "--wait")
         check(du(ada)["dirty"] == du(ada)["pending_deletes"] == 0, du(ada))
+
+
+def test_a_link_stands_for_its_target_and_a_job_is_not_for_the_bucket():
+    with cluster(s3="any", nodes=1) as c:
+        m = c.mount()
+        (m / "run5").mkdir()
+        (m / "run5/checkpoint").write_bytes(bytes(MIB))
+        (m / "latest").symlink_to("run5")
+        check(du(c, "/latest")["dirty_bytes"] == MIB, du(c, "/latest"))
+        c.ebb("flush", "--wait", "/latest")
+        check({"latest", "run5/checkpoint"} <= {*c.s3.keys()}, c.s3.keys())
+        check("targets of 1 symbolic link" in c.ebb("du").stdout, "no word of the link")
+        script = 'echo x > "$EBB_JOB/f" && "$0" du "$EBB_JOB"'
+        said = c.ebb("job", "run", "--", "sh", "-c", script, harness.EBB).stdout
+        check("ebb job keep" in said and "flush" not in said, said)
+
+
+def test_a_user_learns_that_the_bucket_refuses_her_delete():
+    with cluster(s3="any", nodes=1) as c:
+        ada, bob = team(c)
+        m = ada.mount()
+        (m / "users/ada/old").write_text("old")
+        ada.ebb("flush", "--wait")
+        c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if "ada/old" in r.key else None
+        (m / "users/ada/old").unlink()
+        ada.ebb("flush", "--wait", ok=False)
+        wait_for("a warning", lambda: "users/ada/old' is overdue" in ada.ebb("volume", "list").stdout)
+        check("overdue" not in bob.ebb("volume", "list").stdout, "Bob reads of her file")
+        c.s3.front.rule = None
 
 
 @slow

@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import subprocess
+import threading
 
 import harness
 from bad_input import refused
@@ -61,6 +62,27 @@ def test_local_paths_work_and_their_mount_tells_the_cluster():
         check(c.ebb("cat", "other", inside=in_dir(c.dir)).stdout == "other", "a cluster's path")
 
 
+def test_links_and_slashes_mean_the_same_as_to_rm_and_mv():
+    with cluster(nodes=1) as c:
+        m = c.mount()
+        for name in "run/real/x", "run/f", "run/g", "run/gone/x", "data/x":
+            (m / name).parent.mkdir(parents=True, exist_ok=True)
+            (m / name).write_text(name)
+        links = {"relative": "real", "absolute": m / "run/real", "dangling": "/data"}
+        for name, target in links.items():
+            (m / "run" / name).symlink_to(target)
+        here = in_dir(m / "run")
+        c.ebb("rm", "-r", "relative/", inside=here)
+        c.ebb("mv", "f", "absolute", inside=here)
+        for command in ["rm", "dangling/x"], ["mv", "g", "dangling"], ["cat", "dangling/x"]:
+            refused(c.ebb(*command, ok=False, inside=here), 1, "leads nowhere")
+        refused(c.ebb("mv", "g", "none/", ok=False, inside=here), 2, "not a directory")
+        in_removed_dir = [*in_dir(m / "run/gone"), "sh", "-c", 'rm -r ../gone && "$0" "$@"']
+        refused(c.ebb("rm", "-r", "data", ok=False, inside=in_removed_dir), 1, "is gone")
+        left = sorted(str(path.relative_to(m)) for path in m.rglob("*") if not path.is_dir())
+        check(left == ["data/x", "run/dangling", "run/g", "run/real/f", "run/real/x"], left)
+
+
 def test_a_path_of_the_cluster_keeps_its_meaning_and_a_removal_refuses_two():
     with cluster(nodes=1) as c, cluster(nodes=1) as other:
         m = c.mount()
@@ -96,7 +118,10 @@ def test_a_mounted_subdirectory_has_its_own_root():
         (whole / "models/v1/out").symlink_to("../../secret")
         m = c.mount("models", "ebb:/models")
         check(c.ebb("cat", m / "v1/weights").stdout == "models/v1/weights", "another file")
-        refused(c.ebb("rm", "v1/weights", ok=False, inside=in_dir(m)), 2, "two meanings")
+        check(c.ebb("cat", "v1/weights", inside=in_dir(m)).stdout == "models/v1/weights", "relative")
+        c.ebb("rm", "-f", "secret", inside=in_dir(m))
+        check((whole / "secret").exists(), "a relative path has reached the cluster's root")
+        refused(c.ebb("rm", "-r", m, ok=False), 2, "is a mount point")
         said = c.ebb("warm", "--wait", ".", inside=as_user(c, m))
         check(said.stdout.startswith("1 file") and "out of the mount" in said.stderr, said)
         (whole / "models").rename(whole / "old")
@@ -119,10 +144,10 @@ def test_the_user_of_a_mount_flushes_warms_and_counts_with_her_own_rights():
         her = as_user(c, m / "d")
         c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if "closed/name" in r.key else None
         said = c.ebb("flush", "--wait", ".", ok=False, inside=her)
-        check(said.returncode == 4 and "may not see" in said.stdout, said)
+        refused(said, 4, "may not see")
         check("closed/name" not in said.stdout + said.stderr, said)
         c.s3.front.rule = None
-        c.ebb("flush", "--wait", ".", inside=her)
+        check(c.ebb("flush", "--wait", ".", inside=her).stdout == "in the bucket\n", "it has sizes")
         check("d/open/a" in c.s3.keys(), c.s3.keys())
         c.ebb("evict", "/")
         c.s3.front.forget()
@@ -140,16 +165,38 @@ def test_the_user_of_a_mount_flushes_warms_and_counts_with_her_own_rights():
         refused(c.ebb("flush", "--deletes-first", ".", ok=False, inside=her), 6, "key or a token")
 
 
-def test_a_flush_through_a_mount_ends_at_ctrl_c():
+def test_a_warm_names_a_file_as_its_user_sees_it():
+    with cluster(nodes=1) as c:
+        m = c.mount()
+        (m / "closed").mkdir(0o700)
+        (m / "open").mkdir()
+        (m / "closed/secret-file").touch(0o600)
+        (m / "closed/secret-link").symlink_to("nothing")
+        for kind in "file", "link":
+            os.link(m / f"closed/secret-{kind}", m / "open" / kind, follow_symlinks=False)
+        said = c.ebb("warm", "--wait", "open", ok=False, inside=as_user(c, m))
+        refused(said, 1, "/open/file: permission denied")
+        check("/open/link" in said.stderr and "secret" not in said.stderr, said)
+
+
+def test_a_flush_through_a_mount_holds_up_no_du_and_ends_at_ctrl_c():
     with cluster(s3="any", nodes=1) as c:
         m = c.mount()
         (m / "f").write_bytes(bytes(MIB))
+        is_back = threading.Event()
         c.s3.front.rule = lambda r: refuse(503, "SlowDown") if r.key == "f" else None
         command = [*as_user(c, m), c.program, "flush", "--wait", "."]
         with subprocess.Popen(command, env=c.env()) as p:
             wait_for("the upload", lambda: c.s3.front.seen("PUT", under="f"))
             p.send_signal(signal.SIGINT)
             check(p.wait(HANG_SECONDS) in (130, -signal.SIGINT), p.returncode)
+        c.s3.front.rule = lambda r: is_back.wait(120) and None if r.key == "f" else None
+        try:
+            for _ in range(3):
+                c.ebb("flush", ".", inside=as_user(c, m))
+            c.ebb("du", ".", inside=as_user(c, m), timeout=HANG_SECONDS)
+        finally:
+            is_back.set()
         c.s3.front.rule = None
 
 

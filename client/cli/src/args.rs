@@ -178,7 +178,7 @@ impl Command {
             }
             Self::Mv(args) => {
                 let mut paths = each(&mut args.sources, Needs::Name);
-                paths.push((&mut args.target, Needs::Parent));
+                paths.push((&mut args.target, Needs::Destination));
                 (Destructive, paths)
             }
             Self::Restore(args) => {

@@ -20,12 +20,7 @@ impl Client {
             return Err(Error::new(ErrorKind::Invalid, format!("{path}: {why}")));
         }
         self.sync().await?;
-        let mut subtrees = fs.subtrees_at(path.as_bytes()).await.map_err(&with_path)?;
-        let own = fs.resolve(path.as_bytes()).await.map_err(&with_path)?;
-        let target = fs.resolve_following_symlinks(path.as_bytes()).await.map_err(&with_path)?;
-        if target.inode != own.inode {
-            subtrees.push(fs.subtree(path.to_owned(), target.inode, None));
-        }
+        let subtrees = fs.subtrees_at(path.as_bytes()).await.map_err(&with_path)?;
         let (report, _) = flush_subtrees(&subtrees, true).await.map_err(&with_path)?;
         let failures = report.failed_paths_and_reasons;
         if failures.is_empty() {

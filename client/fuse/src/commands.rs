@@ -4,9 +4,10 @@
 //! **R298 The user of a mount may flush, warm and count there, with her own rights.** The kernel
 //! checks that she may read the path. Below it, the leader's walk enters only the directories that
 //! she may read, and a warm fetches only such files. No link is followed out of the mount. A flush
-//! uploads the whole subtree, as the cluster would soon do by itself, but names only files that she
-//! can see. Each user has a few such calls at a time. *Prevents*: A user learns the names or sizes
-//! in a closed directory, or keeps the leader busy with the mount's key.
+//! uploads the whole subtree, as the cluster would soon do by itself, but counts nothing, and names
+//! only files that she can see. Each user has a few calls of each kind at a time. *Prevents*: A
+//! user learns the names or sizes in a closed directory, or keeps the leader busy with the mount's
+//! key.
 //! *Checked by*: `tests/e2e/local_paths.py`.
 
 use crate::connection::Reply;
@@ -26,6 +27,7 @@ use ebb_metaplane_protocol::{AdminReply, FsError, Response};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::io;
+use std::mem::{Discriminant, discriminant};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -40,7 +42,8 @@ const CALL_XATTR_PREFIX: &[u8] = b"user.ebb.call.";
 const AFTER_BYTES_MAX: usize = 230;
 /// Number of entries in a page of totals, if they fit into an attribute.
 const TOTALS_PER_XATTR: u32 = 500;
-/// Maximum number of flushes, warms and counts of one user at a time. Further ones wait.
+/// Maximum number of one user's flushes at a time, and likewise of her warms and of her counts.
+/// Further ones wait.
 const CALLS_PER_USER_MAX: usize = 4;
 /// The first and the longest pause between two looks at whether a warm has ended.
 const WARM_POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(5), Duration::from_secs(1)];
@@ -86,6 +89,16 @@ fn read_xattr(path: &Path, name: &[u8]) -> io::Result<Vec<u8>> {
     Ok(value)
 }
 
+/// Runs `work`, which blocks while a mount hangs, so that the program can still end at a signal.
+/// The runtime would wait for a blocking thread of its own.
+pub async fn on_own_thread<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let (sender, result) = tokio::sync::oneshot::channel();
+    std::thread::Builder::new().spawn(move || drop(sender.send(work())))?;
+    result.await.map_err(io::Error::other)?
+}
+
 /// Returns the subtree at the local `path`, whose calls go through its mount. A page of totals may
 /// begin before the name that it should follow.
 pub fn subtree_in_mount(path: PathBuf) -> Subtree {
@@ -95,13 +108,9 @@ pub fn subtree_in_mount(path: PathBuf) -> Subtree {
             let name = xattr_of_call(&call).ok_or_else(|| {
                 FsError::Denied("this needs the cluster's key or a token, not only a mount".into())
             })?;
-            let (sender, value) = tokio::sync::oneshot::channel();
-            // The runtime would wait for a thread of its own at the program's end.
-            std::thread::spawn(move || {
-                let at_path = |e| FsError::Io(format!("{}: {e}", path.display()));
-                sender.send(read_xattr(&path, &name).map_err(at_path))
-            });
-            let value = value.await.map_err(|e| FsError::Io(e.to_string()))??;
+            let shown = path.display().to_string();
+            let value = on_own_thread(move || read_xattr(&path, &name)).await;
+            let value = value.map_err(|e| FsError::Io(format!("{shown}: {e}")))?;
             let response = codec::decode::<Response>(&value);
             Ok(response.map_err(|e| FsError::Io(e.to_string()))?.into_admin()??)
         }
@@ -141,7 +150,7 @@ pub(crate) fn call_of_xattr(name: &[u8]) -> Option<SubtreeCall> {
 /// The state of the mount's end.
 pub(crate) struct Commands {
     origin: MountOrigin,
-    permits_by_uid: Mutex<HashMap<u32, Arc<Semaphore>>>,
+    permits_by_uid: Mutex<HashMap<(u32, Discriminant<SubtreeCall>), Arc<Semaphore>>>,
 }
 
 impl Commands {
@@ -149,10 +158,11 @@ impl Commands {
         Self { origin, permits_by_uid: Mutex::default() }
     }
 
-    fn permits_of(&self, uid: u32) -> Arc<Semaphore> {
+    fn permits_of(&self, uid: u32, call: &SubtreeCall) -> Arc<Semaphore> {
         let mut all = self.permits_by_uid.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, permits| Arc::strong_count(permits) > 1);
-        Arc::clone(all.entry(uid).or_insert_with(|| Arc::new(Semaphore::new(CALLS_PER_USER_MAX))))
+        let permits = all.entry((uid, discriminant(call)));
+        Arc::clone(permits.or_insert_with(|| Arc::new(Semaphore::new(CALLS_PER_USER_MAX))))
     }
 }
 
@@ -210,7 +220,7 @@ impl MountState {
         if call == SubtreeCall::WarmProgress {
             return subtree.send(call).await;
         }
-        let permit = self.commands.permits_of(ids.uid).acquire_owned().await;
+        let permit = self.commands.permits_of(ids.uid, &call).acquire_owned().await;
         // The work goes on at the leader if its caller is gone, so a task holds the permit.
         if call == SubtreeCall::Warm {
             let warming = Warming::begin(&[subtree]).await?;
@@ -233,9 +243,13 @@ impl MountState {
         }
     }
 
-    /// Takes out of a report each name that the user may not see.
-    async fn hide_names(&self, mut report: FlushReport, user: &MountUser) -> FlushReport {
-        report.dirs_with_suspended_versioning.clear();
+    /// Takes out of a report its counts, and each name that the user may not see.
+    async fn hide_names(&self, whole: FlushReport, user: &MountUser) -> FlushReport {
+        let mut report = FlushReport {
+            dirty_inode_count: whole.dirty_inode_count.min(1),
+            failed_paths_and_reasons: whole.failed_paths_and_reasons,
+            ..FlushReport::default()
+        };
         if user.ignores_modes && self.subdirectory.is_none() {
             return report;
         }
@@ -249,6 +263,8 @@ impl MountState {
                 *path = "a file that you may not see".into();
             }
         }
+        report.failed_paths_and_reasons.sort();
+        report.failed_paths_and_reasons.dedup();
         report
     }
 

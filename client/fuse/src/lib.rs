@@ -75,8 +75,8 @@ mod versions;
 mod write;
 mod xattr;
 
-pub use commands::{Location, MountOrigin, subtree_in_mount};
 pub use activity::{BusyFile, MountActivity, WaitingCalls};
+pub use commands::{Location, MountOrigin, on_own_thread, subtree_in_mount};
 pub use mount::{
     MountConfig, MountError, check_dev_fuse_access, is_mounted, mount, mounts, prepare_mount_point,
     remount, stop_signal, unmount,

@@ -14,7 +14,8 @@ pub struct MountTableEntry {
     /// bind mount.
     pub root: String,
     pub(crate) fs_type: String,
-    pub(crate) source: String,
+    /// What was mounted, as the user has written it.
+    pub source: String,
     /// The id of the user who has mounted the file system. Only FUSE mounts have it.
     pub owner_uid: Option<u32>,
 }

@@ -89,6 +89,21 @@ impl Subtree {
         }
     }
 
+    /// Has each flush also store the symbolic link that has led to this subtree.
+    fn with_link(self, link: Self) -> Self {
+        Self::new(self.path.clone(), move |call| {
+            let both = [self.clone(), link.clone()];
+            async move {
+                match call {
+                    SubtreeCall::Flush { wait } => {
+                        Ok(AdminReply::Flushed(flush_subtrees(&both, wait).await?.0))
+                    }
+                    call => both[0].send(call).await,
+                }
+            }
+        })
+    }
+
     /// Returns one page of totals.
     pub async fn totals(&self, query: TotalsQuery) -> Result<TotalsPage> {
         Ok(self.send(SubtreeCall::Totals(query)).await?.into_totals()?)
@@ -181,11 +196,16 @@ impl FileSystem {
         Subtree::at_leader(path, &self.state.cluster.meta_client, inode, user)
     }
 
-    /// Returns the subtree at `path`. For a directory above a token's volumes, which the servers
-    /// don't show, returns the volumes below it.
+    /// Returns the subtree at `path`. A symbolic link stands for its target, if it has one. For a
+    /// directory above a token's volumes, which the servers don't show, returns the volumes below
+    /// it.
     pub async fn subtrees_at(&self, path: &[u8]) -> Result<Vec<Subtree>> {
-        let mut pending =
-            vec![(components(path)?, self.resolve_in_target_of_parent(path).await?.inode)];
+        let own = self.resolve_in_target_of_parent(path).await?.inode;
+        let target = match self.resolve_following_symlinks(path).await {
+            Err(e) if e.is_outage() => return Err(e),
+            target => target.map_or(own, |target| target.inode),
+        };
+        let mut pending = vec![(components(path)?, target)];
         let mut found = Vec::new();
         while let Some((names, inode)) = pending.pop() {
             if self.cluster().is_synthetic_ancestor(inode) {
@@ -194,7 +214,11 @@ impl FileSystem {
                 }
             } else {
                 let path = format!("/{}", String::from_utf8_lossy(&names.join(&b'/')));
-                found.push(self.subtree(path, inode, None));
+                let subtree = self.subtree(path.clone(), inode, None);
+                found.push(match own == target {
+                    true => subtree,
+                    false => subtree.with_link(self.subtree(path, own, None)),
+                });
             }
         }
         let is_implied = found.len() > 1;

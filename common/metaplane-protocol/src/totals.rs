@@ -27,6 +27,12 @@ pub struct Totals {
     /// Number of such files, directories and links.
     #[serde(rename = "dirty")]
     pub dirty_count: u64,
+    /// Number of those that are a job's, and so never go to the bucket.
+    #[serde(rename = "dirty_in_jobs")]
+    pub dirty_in_job_count: u64,
+    /// Number of symbolic links. Their targets don't count.
+    #[serde(rename = "links")]
+    pub link_count: u64,
     /// Number of directories of which the bucket may have further entries.
     #[serde(rename = "unlisted_directories")]
     pub unlisted_dir_count: u64,
@@ -47,6 +53,8 @@ impl Totals {
         self.kept_bytes += other.kept_bytes;
         self.dirty_bytes = self.dirty_bytes.saturating_add(other.dirty_bytes);
         self.dirty_count += other.dirty_count;
+        self.dirty_in_job_count += other.dirty_in_job_count;
+        self.link_count += other.link_count;
         self.unlisted_dir_count += other.unlisted_dir_count;
         self.denied_dir_count += other.denied_dir_count;
         self.silent_file_count += other.silent_file_count;

@@ -170,7 +170,10 @@ impl Controller {
         }
         self.run_autoscaler(&status).await?;
         if is_fresh {
-            self.create_warning_events(status.warnings.clone()).await?;
+            let parsed = status.warnings.iter().zip(status.parsed_warnings());
+            let warnings = parsed.filter(|(_, warning)| !warning.is_note());
+            self.create_warning_events(Vec::from_iter(warnings.map(|(text, _)| text.clone())))
+                .await?;
         }
         if let Some(snapshot) = self.stateful_set_snapshot.as_ref().filter(|_| is_fresh) {
             let pods = &snapshot.machines_by_server_pod;

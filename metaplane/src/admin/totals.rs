@@ -96,7 +96,10 @@ impl Count<'_> {
     fn add(&mut self, row: usize, entry: CountedEntry) {
         let CountedEntry { attr, has_true_mode, is_unlisted_dir, inline_bytes } = entry;
         let totals = &mut self.rows[row];
-        totals.dirty_count += u64::from(attr.is_dirty);
+        let is_dirty = attr.is_dirty || attr.is_in_job_dir;
+        totals.dirty_count += u64::from(is_dirty);
+        totals.dirty_in_job_count += u64::from(attr.is_in_job_dir);
+        totals.link_count += u64::from(attr.kind == FileKind::Symlink);
         if attr.kind == FileKind::Directory {
             match self.user.filter(|user| !user.ignores_modes) {
                 // Only a HEAD would tell whether the user may read it.
@@ -111,7 +114,7 @@ impl Count<'_> {
         }
         totals.file_count += 1;
         if attr.kind == FileKind::File && attr.size > 0 {
-            let dirty_bytes = if attr.is_dirty { attr.size } else { 0 };
+            let dirty_bytes = if is_dirty { attr.size } else { 0 };
             totals.add(&Totals { bytes: attr.size, dirty_bytes, ..Totals::default() });
             let (cached_bytes, kept_bytes, is_node_silent) = (inline_bytes, 0, false);
             self.files.push(UnaskedFile { row, attr, cached_bytes, kept_bytes, is_node_silent });

@@ -14,7 +14,7 @@
 //! `tests/e2e/transfers.py` and `tests/scripted/tests/it/operations` test this rule.
 
 use super::warm_check::{Sample, has_left_cache};
-use super::warm_links::{Link, dirs_above, follow_link};
+use super::warm_links::{Found, dirs_above, follow_link};
 use super::warm_runs::{RunKey, WarmRun, WarmRuns};
 use crate::base::{ShardContext, fs_error};
 use crate::bucket::BucketManager;
@@ -80,13 +80,6 @@ impl FirstFailures {
     }
 }
 
-/// A file as the walk has found it.
-struct FoundFile {
-    inode: InodeId,
-    /// The file's directory and name. `None` if the run is for this one file.
-    place: Option<(InodeId, Vec<u8>)>,
-}
-
 /// The state of one run.
 struct Walk {
     run: WarmRun,
@@ -97,14 +90,14 @@ struct Walk {
     term: Option<u64>,
     failures: Arc<Mutex<FirstFailures>>,
     /// Each call returns its file, if that has turned out to be a symbolic link.
-    calls: JoinSet<Option<Link>>,
+    calls: JoinSet<Option<Found>>,
     file_count: u64,
     /// The links that are still to be followed, and how many were found in all.
-    links: Vec<Link>,
+    links: Vec<Found>,
     link_count: usize,
     /// The run's root, and the targets of links. Nothing is walked twice.
     tops: HashSet<InodeId>,
-    sample: Sample<Arc<FoundFile>>,
+    sample: Sample<Arc<Found>>,
 }
 
 /// Starts the runs of `ebb warm`, and keeps their progress.
@@ -206,23 +199,23 @@ impl Warmer {
 
     async fn warm_and_check(self: &Arc<Self>, root: InodeId, walk: &mut Walk) -> FsResult<()> {
         let first_map = self.context.cluster_map()?;
-        self.walk_tree(root, walk).await?;
+        self.walk_tree(Found { inode: root, place: None }, walk).await?;
         self.wait_for_calls(walk, 0).await;
         while !walk.links.is_empty() {
             let links = walk.links.split_off(walk.links.len().saturating_sub(LINKS_AT_ONCE_MAX));
             let follow = |link| follow_link(&self.context, &self.lookups, link, walk.user.as_ref());
             for (link, target) in links.iter().zip(join_all(links.iter().map(follow)).await) {
                 match target {
-                    Ok(target) => self.walk_target(target.inode, walk).await?,
+                    Ok(target) => self.walk_target(target, walk).await?,
                     // Each shard has a run for the root.
                     Err(FsError::Elsewhere { .. }) if root == InodeId::ROOT => {}
                     Err(FsError::Elsewhere { .. }) => {
                         let why = "it leads to another metadata shard: warm its target, too";
-                        self.skip_link(link.inode, why, walk);
+                        self.skip_link(link, why, walk);
                     }
-                    Err(FsError::Invalid(why)) => self.skip_link(link.inode, &why, walk),
+                    Err(FsError::Invalid(why)) => self.skip_link(link, &why, walk),
                     Err(e @ (FsError::S3Unavailable(_) | FsError::Io(_))) => return Err(e),
-                    Err(e) => self.skip_link(link.inode, &e.to_string(), walk),
+                    Err(e) => self.skip_link(link, &e.to_string(), walk),
                 }
             }
             if walk.links.is_empty() {
@@ -242,7 +235,7 @@ impl Warmer {
                     true => "warm less, or add nodes with `ebb scale`",
                     false => "warm fewer files, or raise `inodes_max`",
                 };
-                let path = self.context.path_text(grant.inode);
+                let path = file.path_text(&self.context, walk.user.is_some());
                 walk.run.progress().first_error =
                     Some(format!("it doesn't fit, and {path} has left the cache again: {cure}"));
                 break;
@@ -260,40 +253,41 @@ impl Warmer {
         }
     }
 
-    fn add_link(&self, link: Link, walk: &mut Walk) {
+    fn add_link(&self, link: Found, walk: &mut Walk) {
         walk.link_count += 1;
         if walk.keep.is_some() {
-            self.skip_link(link.inode, "a kept path follows no links", walk);
+            self.skip_link(&link, "a kept path follows no links", walk);
         } else if walk.link_count > LINKS_PER_RUN_MAX {
-            self.skip_link(link.inode, "one warm follows only 100,000 links", walk);
+            self.skip_link(&link, "one warm follows only 100,000 links", walk);
         } else {
             walk.links.push(link);
         }
     }
 
-    fn skip_link(&self, link: InodeId, why: &str, walk: &Walk) {
-        let path = self.context.path_text(link);
+    fn skip_link(&self, link: &Found, why: &str, walk: &Walk) {
+        let path = link.path_text(&self.context, walk.user.is_some());
         walk.run.progress().add_skipped_link(format!("{path}: {why}"));
     }
 
-    fn record_denied(&self, inode: InodeId, walk: &Walk) {
+    fn record_denied(&self, file: &Found, walk: &Walk) {
         if walk.run.progress().first_error.is_none() {
-            let why = format!("{}: permission denied", self.context.path_text(inode));
+            let why = format!("{}: permission denied", file.path_text(&self.context, true));
             walk.run.progress().first_error.get_or_insert(why);
         }
     }
 
     /// Walks the target of a link, unless the run has it already.
-    async fn walk_target(self: &Arc<Self>, target: InodeId, walk: &mut Walk) -> FsResult<()> {
-        let above = dirs_above(&self.context, target)?;
-        match above.iter().chain([&target]).any(|inode| walk.tops.contains(inode)) {
+    async fn walk_target(self: &Arc<Self>, target: Found, walk: &mut Walk) -> FsResult<()> {
+        let above = dirs_above(&self.context, target.inode)?;
+        match above.iter().any(|dir| walk.tops.contains(dir)) || walk.tops.contains(&target.inode) {
             true => Ok(()),
             false => self.walk_tree(target, walk).await,
         }
     }
 
     /// Adds each file below `top` to the run's totals, and begins its calls.
-    async fn walk_tree(self: &Arc<Self>, top: InodeId, walk: &mut Walk) -> FsResult<()> {
+    async fn walk_tree(self: &Arc<Self>, top: Found, walk: &mut Walk) -> FsResult<()> {
+        let Found { inode: top, place } = top;
         let kept_files_max = self.bucket_manager.kept_files_max();
         walk.tops.insert(top);
         let user = walk.user.clone().filter(|user| !user.ignores_modes);
@@ -304,21 +298,21 @@ impl Warmer {
                 self.context.read_state(|r| r.attr_and_is_incomplete(top))?.0
             }
         };
-        let mut entries: Vec<(Attr, _)> = vec![(found, None)];
+        let mut entries: Vec<(Attr, _)> = vec![(found, place)];
         // The directories that are still to be read, each with the name after which it goes on.
         let mut dirs = Vec::new();
         loop {
             entries.retain(|(attr, _)| attr.inode == top || !walk.tops.contains(&attr.inode));
             let is_denied = |attr: &Attr| user.as_ref().is_some_and(|user| !user.may_read(attr));
-            for (attr, _) in entries.extract_if(.., |(attr, _)| is_denied(attr)) {
-                self.record_denied(attr.inode, walk);
+            for (attr, place) in entries.extract_if(.., |(attr, _)| is_denied(attr)) {
+                self.record_denied(&Found { inode: attr.inode, place }, walk);
             }
             let of_kind = |kind| entries.iter().filter(move |(attr, _)| attr.kind == kind);
             dirs.extend(of_kind(FileKind::Directory).rev().map(|(dir, _)| (dir.inode, Vec::new())));
             // A job's files have nothing to fetch.
             for (link, place) in of_kind(FileKind::Symlink).filter(|(link, _)| !link.is_in_job_dir)
             {
-                self.add_link(Link::new(link.inode, place.as_ref()), walk);
+                self.add_link(Found { inode: link.inode, place: place.clone() }, walk);
             }
             entries.retain(|(attr, _)| attr.kind == FileKind::File);
             for (file, _) in &entries {
@@ -340,7 +334,7 @@ impl Warmer {
                 } else if walk.keep.is_some() {
                     self.bucket_manager.record_file_kept(inode);
                 }
-                self.begin_calls(Arc::new(FoundFile { inode, place }), size, walk).await?;
+                self.begin_calls(Arc::new(Found { inode, place }), size, walk).await?;
             }
             let Some((dir, after)) = dirs.pop() else { return Ok(()) };
             let page = match self.read_page_to_warm(dir, &after, user.is_some()).await {
@@ -354,9 +348,10 @@ impl Warmer {
             dirs.extend(last.map(|entry| (dir, entry.name.clone())));
             entries = Vec::new();
             for entry in page.entries {
+                let (inode, place) = (entry.attr.inode, Some((dir, entry.name)));
                 match user.is_some() && entry.attr_completeness != AttrCompleteness::Attrs {
-                    true => self.record_denied(entry.attr.inode, walk),
-                    false => entries.push((entry.attr, Some((dir, entry.name)))),
+                    true => self.record_denied(&Found { inode, place }, walk),
+                    false => entries.push((entry.attr, place)),
                 }
             }
         }
@@ -365,11 +360,11 @@ impl Warmer {
     /// Begins a call for each stripe of a file, as soon as its primary's window has a place.
     async fn begin_calls(
         self: &Arc<Self>,
-        file: Arc<FoundFile>,
+        file: Arc<Found>,
         size: u64,
         walk: &mut Walk,
     ) -> FsResult<()> {
-        let (inode, keep) = (file.inode, walk.keep);
+        let (inode, keep, has_user) = (file.inode, walk.keep, walk.user.is_some());
         if size > 0 {
             walk.sample.offer(&file);
         }
@@ -387,9 +382,10 @@ impl Warmer {
                 drop(place_in_window);
                 if size <= LINK_BYTES_MAX && warmer.prefetcher.is_fetched_link(inode).await {
                     run.remove_file(size);
-                    return Some(Link::new(inode, file.place.as_ref()));
+                    return Some(Found::clone(&file));
                 }
-                let describe = |why| format!("{}: {why}", warmer.context.path_text(inode));
+                let describe =
+                    |why| format!("{}: {why}", file.path_text(&warmer.context, has_user));
                 run.record_fetch(range.end - range.start, result.map_err(describe));
                 None
             });
@@ -428,7 +424,7 @@ impl Warmer {
 
     /// Returns a grant to read a file, or `None` if the file was deleted. Imports the file
     /// again if its inode was evicted meanwhile (R199).
-    async fn grant_for_file(&self, file: &FoundFile) -> FsResult<Option<FileAccessGrant>> {
+    async fn grant_for_file(&self, file: &Found) -> FsResult<Option<FileAccessGrant>> {
         let mut inode = file.inode;
         for _ in 0..=EVICTED_FILE_LOOKUPS_MAX {
             let grant =
@@ -451,7 +447,7 @@ impl Warmer {
     async fn warm_stripe(
         &self,
         failures: &Mutex<FirstFailures>,
-        file: &FoundFile,
+        file: &Found,
         stripe: StripeIndex,
         range: ByteRange,
         keep: Option<u64>,

@@ -58,7 +58,8 @@ pub(super) async fn has_left_cache(
             return false;
         }
         let stored = nodes.core_connections.stored_bytes_of_file(&map, &attr).await;
-        if stored.is_none_or(|bytes| bytes >= attr.size.min(layout.object_or_inline_valid_bytes())) {
+        if stored.is_none_or(|bytes| bytes >= attr.size.min(layout.object_or_inline_valid_bytes()))
+        {
             return false;
         }
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;

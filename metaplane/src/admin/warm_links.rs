@@ -7,21 +7,31 @@ use crate::clients::NO_SESSION;
 use crate::clients::lookups::Lookups;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::mount_user::{MAY_SEARCH, MountUser};
-use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
 /// Maximum number of links that are followed for one link, as in Linux.
 const LINKS_PER_TARGET_MAX: usize = 40;
 
-/// A symbolic link that a walk has found.
-pub(super) struct Link {
+/// A file or a link as a walk has found it.
+#[derive(Clone)]
+pub(super) struct Found {
     pub(super) inode: InodeId,
-    /// The directory in which it was found. A link with several names has another target in each.
-    dir: Option<InodeId>,
+    /// Its directory and name. A link with several names has another target in each directory.
+    /// `None` for the top of the run.
+    pub(super) place: Option<(InodeId, Vec<u8>)>,
 }
 
-impl Link {
-    pub(super) fn new(inode: InodeId, place: Option<&(InodeId, Vec<u8>)>) -> Self {
-        Self { inode, dir: place.map(|(dir, _)| *dir) }
+impl Found {
+    /// Returns the path for a message. Another name of the same file may be one that the run's
+    /// user may not see.
+    pub(super) fn path_text(&self, context: &ShardContext, has_user: bool) -> String {
+        match &self.place {
+            Some((dir, name)) => {
+                format!("{}/{}", context.path_text(*dir), String::from_utf8_lossy(name))
+            }
+            None if has_user => "the given path".into(),
+            None => context.path_text(self.inode),
+        }
     }
 }
 
@@ -35,18 +45,18 @@ pub(super) fn dirs_above(context: &ShardContext, inode: InodeId) -> FsResult<Vec
     Ok(places.into_iter().map(|(dir, _)| dir).collect())
 }
 
-/// Returns the attributes of the file or directory to which `link` leads.
+/// Returns the file or directory to which `link` leads.
 pub(super) async fn follow_link(
     context: &ShardContext,
     lookups: &Lookups,
-    link: &Link,
+    link: &Found,
     user: Option<&MountUser>,
-) -> FsResult<Attr> {
+) -> FsResult<Found> {
     let outside = || skipped("it leads out of its volume");
     let parent_of = async |inode| {
         lookups.getattr(*dirs_above(context, inode)?.first().ok_or_else(outside)?).await
     };
-    let (mut at, mut dir) = (lookups.getattr(link.inode).await?, link.dir);
+    let (mut at, mut place) = (lookups.getattr(link.inode).await?, link.place.clone());
     // The names that are still to be looked up, the next one last.
     let (volume, mut names, mut link_count) = (at.volume, Vec::new(), 0);
     loop {
@@ -59,14 +69,13 @@ pub(super) async fn follow_link(
                 return Err(skipped("it leads through too many links"));
             }
             names.extend(target.rsplit(|byte| *byte == b'/').map(<[u8]>::to_vec));
-            at = match dir {
-                Some(dir) => lookups.getattr(dir).await?,
+            at = match place.take() {
+                Some((dir, _)) => lookups.getattr(dir).await?,
                 None => parent_of(at.inode).await?,
             };
         }
-        dir = Some(at.inode);
         at = match names.pop().as_deref() {
-            None => return Ok(at),
+            None => return Ok(Found { inode: at.inode, place }),
             Some(_) if at.kind != FileKind::Directory => return Err(FsError::NotDirectory),
             Some(_) if user.is_some_and(|user| !user.may(MAY_SEARCH, &at)) => {
                 return Err(skipped("permission denied"));
@@ -75,8 +84,12 @@ pub(super) async fn follow_link(
             Some(b"..") if user.is_some_and(|user| user.mount_root == at.inode) => {
                 return Err(skipped("it leads out of the mount"));
             }
-            Some(b"..") => parent_of(at.inode).await?,
+            Some(b"..") => {
+                place = None;
+                parent_of(at.inode).await?
+            }
             Some(name) => {
+                place = Some((at.inode, name.to_vec()));
                 Box::pin(lookups.resolve_path(NO_SESSION, at.inode, &[name.to_vec()])).await?
             }
         };

@@ -320,7 +320,20 @@ impl Flusher {
                 self.overdue_warning(inode, (now - since).as_secs(), why)
             });
         }
+        let (_, keys) =
+            tracker.failures_by_s3_key.list_failures_to_warn_about(FLUSH_BATCH_INODES_MAX, now);
+        for (key, failure) in keys {
+            let volume = self.read_state(|r| r.volume_of_key(&key))?;
+            if let Some(used) = uses.iter_mut().find(|used| used.id == volume) {
+                used.overdue.get_or_insert_with(|| self.overdue_key_warning(&key, &failure, now));
+            }
+        }
         Ok(uses)
+    }
+
+    fn overdue_key_warning(&self, key: &str, failure: &S3WriteFailure, now: Instant) -> String {
+        let (key, seconds) = (self.key_text(key), (now - failure.first_failed_at).as_secs());
+        format!("the key '{key}' is overdue since {seconds} s: {}", failure.message_with_advice())
     }
 
     fn overdue_warning(&self, inode: InodeId, seconds: u64, why: &str) -> String {
@@ -358,10 +371,8 @@ impl Flusher {
             named.insert(self.path_text(inode));
         }
         for (key, failure) in named_keys {
-            let key = self.key_text(&key);
-            if !named.contains(&format!("/{}", key.trim_end_matches('/'))) {
-                let (seconds, why) = (waited(&failure), failure.message_with_advice());
-                warnings.push(format!("the key '{key}' is overdue since {seconds} s: {why}"));
+            if !named.contains(&format!("/{}", self.key_text(&key).trim_end_matches('/'))) {
+                warnings.push(self.overdue_key_warning(&key, &failure, now));
             }
         }
         warnings.extend((more > 0).then(|| format!("{more} more files or keys are overdue")));

@@ -387,6 +387,13 @@ pub(crate) async fn mv_command(cli: &GlobalOptions, args: &MvArgs) -> Result<(),
                 .resolve_parent(strip_ebb_prefix(source))
                 .await
                 .map_err(error_with_path(source))?;
+            if dir.is_none() && target.ends_with(b"/") {
+                let moved =
+                    fs.lookup(parent.inode, &name).await.map_err(error_with_path(source))?;
+                if moved.kind != FileKind::Directory {
+                    return Err(CliError::usage(format!("{} is not a directory", args.target)));
+                }
+            }
             let (new_parent, new_name) = match &dir {
                 Some(dir) => (dir.clone(), name.clone()),
                 None => fs.resolve_parent(target).await.map_err(error_with_path(&args.target))?,

@@ -51,7 +51,10 @@ pub(crate) async fn du_command(
         let spinner = output::spinner(&format!("counting {}", subtree.path), cli.json);
         let report = count(&subtree, if args.summarize { 0 } else { TOTALS_PER_PAGE_MAX }).await;
         spinner.finish_and_clear();
-        reports.push(report.map_err(|e| e.context(&subtree.path))?);
+        // A mount's errors have the path already.
+        let with_path =
+            |e: CliError| if route == Route::Mounts { e } else { e.context(&subtree.path) };
+        reports.push(report.map_err(with_path)?);
     }
     let mut sum = Totals::default();
     reports.iter().for_each(|report| sum.add(&report.totals));
@@ -137,11 +140,15 @@ fn remark(totals: &Totals) -> &'static str {
 
 /// The sentences below the table.
 fn conclusions(sum: &Totals, pending_deletes: u64) -> impl Iterator<Item = String> {
-    let lacking = [(sum.dirty_count, "change"), (pending_deletes, "delete")];
+    let changes = sum.dirty_count.saturating_sub(sum.dirty_in_job_count);
+    let lacking = [(changes, "change"), (pending_deletes, "delete")];
     let lacking = lacking.iter().filter(|(count, _)| *count > 0);
     let lacking = Vec::from_iter(lacking.map(|(count, noun)| format_count(*count, noun)));
     let safety = match lacking.join(" and ") {
         all if !all.is_empty() => format!("The bucket lacks {all}: `ebb flush --wait` sends them."),
+        _ if sum.dirty_in_job_count > 0 => {
+            "A job's files never go to the bucket: `ebb job keep` copies them out.".to_owned()
+        }
         _ if sum.denied_dir_count + sum.unlisted_dir_count > 0 => {
             "All that is counted here is in the bucket.".to_owned()
         }
@@ -158,5 +165,8 @@ fn conclusions(sum: &Totals, pending_deletes: u64) -> impl Iterator<Item = Strin
         let files = format_count(sum.silent_file_count, "file");
         format!("A node doesn't answer, so more of {files} may be cached.")
     });
-    [Some(safety), unlisted, silent].into_iter().flatten()
+    let links = (sum.link_count > 0).then(|| {
+        format!("The targets of {} aren't counted.", format_count(sum.link_count, "symbolic link"))
+    });
+    [Some(safety), links, unlisted, silent].into_iter().flatten()
 }

@@ -38,7 +38,8 @@ pub(crate) struct FlushArgs {
     /// for `ebb restore --at`
     #[arg(long)]
     pub wait: bool,
-    /// With --wait: give up after this many seconds without progress
+    /// With --wait and the cluster's key: give up after this many seconds without progress. The
+    /// cluster itself gives up on a file after 60
     #[arg(long, default_value_t = 75, value_name = "SECONDS")]
     #[arg(value_parser = ebb_values::parse_seconds)]
     pub timeout: u64,
@@ -102,7 +103,10 @@ pub(crate) async fn flush_command(
     };
     let mut new_conflicts = s3_key_conflicts(status);
     new_conflicts.retain(|conflict| !old_conflicts.contains(conflict));
-    print_flush_report(cli, args, &report, &new_conflicts, cut.as_deref())
+    match route {
+        Route::Cluster => print_flush_report(cli, args, &report, &new_conflicts, cut.as_deref()),
+        Route::Mounts => print_report_of_mounts(cli, args, &report),
+    }
 }
 
 /// Waits until the bucket has all that was written so far. Fails after `timeout` without progress.
@@ -256,6 +260,25 @@ async fn poll_flush_and_fail_on_stall(
             ))
             .with_list(reasons);
         }
+    }
+}
+
+/// A mount tells no counts (R298).
+fn print_report_of_mounts(
+    cli: &GlobalOptions,
+    args: &FlushArgs,
+    report: &FlushReport,
+) -> Result<(), CliError> {
+    let failures = &report.failed_paths_and_reasons;
+    if cli.json {
+        output::print_json(&serde_json::json!({ "failed": failures }))?;
+    } else if failures.is_empty() {
+        output::print_line(if args.wait { "in the bucket" } else { "on its way to the bucket" })?;
+    }
+    let lines = failures.iter().map(|(path, why)| format!("{path}: {why}"));
+    match failures.is_empty() {
+        true => Ok(()),
+        false => Err(CliError::s3("the bucket has not taken all changes:").with_list(lines)),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Decides what the paths on a command line mean: paths in the cluster, or local paths in a mount.
 //!
 //! - `ebb:/x` is in the cluster. `.`, `./x` and `../x` are local, and so is each relative path
-//!   while the working directory is below a mount point.
+//!   while the working directory is in a mount, and isn't the cluster's root.
 //! - Any other path is in the cluster if it works there. Otherwise it is local, if it leads into a
 //!   mount. That mount then tells the cluster, unless `--dir` or `--cluster` names one.
 //! - A command that can destroy something refuses a path that has both meanings.
@@ -10,12 +10,15 @@
 //! path in the cluster.
 
 use super::session::with_session;
+use crate::mount::source::MountSource;
 use ebb_cli::exit::CliError;
 use ebb_cli::find;
 use ebb_cli::target::GlobalOptions;
 use ebb_client::FileSystem;
-use ebb_fuse::Location;
 use ebb_fuse::driver::{MountTableEntry, mount_table};
+use ebb_fuse::{Location, on_own_thread};
+use std::ffi::OsString;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -31,9 +34,17 @@ pub(crate) enum Needs {
     Name,
     /// The directory in which the name is or will be.
     Parent,
+    /// Likewise, but a symbolic link to a directory stands for that directory.
+    Destination,
     /// Nothing, as for `mkdir -p`. A path then counts as the cluster's if the cluster has the
     /// directory above its mount point.
     Nothing,
+}
+
+impl Needs {
+    fn is_only_parent(self) -> bool {
+        matches!(self, Self::Parent | Self::Destination)
+    }
 }
 
 /// How a command treats its paths.
@@ -45,6 +56,12 @@ pub(crate) enum PathUse {
     Destructive,
     /// A mount can carry it out (R298).
     AlsoThroughMount,
+}
+
+impl PathUse {
+    fn removes_name(self, needs: Needs) -> bool {
+        self == Self::Destructive && matches!(needs, Needs::Name | Needs::Nothing)
+    }
 }
 
 /// Who carries a command out.
@@ -60,7 +77,7 @@ pub(crate) enum Route {
 struct Candidate<'a> {
     text: &'a mut String,
     needs: Needs,
-    /// The absolute local path.
+    /// The absolute local path, without a final slash, which would follow a link.
     local: PathBuf,
     mount_point: PathBuf,
 }
@@ -89,14 +106,17 @@ pub(crate) async fn resolve_local_paths(
     let (count, mounts) = (paths.len(), mount_table());
     let mut candidates = Vec::new();
     for (text, needs) in paths.into_iter().filter(|(text, _)| !text.starts_with("ebb:")) {
-        if path_use == PathUse::Destructive && [Needs::Name, Needs::Nothing].contains(&needs) {
+        if path_use.removes_name(needs) {
             refuse_dot_as_name(text)?;
         }
-        if path_use == PathUse::Destructive && needs == Needs::Parent {
+        if path_use == PathUse::Destructive && needs.is_only_parent() {
             refuse_unexpanded_home(text)?;
         }
-        let local = std::path::absolute(&*text).unwrap_or_default();
+        let local = PathBuf::from_iter(std::path::absolute(&*text).unwrap_or_default().iter());
         match first_mount_on(&local, &mounts) {
+            None if is_only_local(text, &mounts) && std::env::current_dir().is_err() => {
+                return Err(CliError::new(format!("{text}: the working directory is gone")));
+            }
             Some(mount_point) => candidates.push(Candidate { text, needs, local, mount_point }),
             None if is_only_local(text, &mounts) => {
                 return Err(CliError::usage(format!(
@@ -125,10 +145,14 @@ pub(crate) async fn resolve_local_paths(
     let mut locals = Vec::new();
     for (candidate, works) in candidates.into_iter().zip(works) {
         if !works {
-            let place = candidate.ask_mount(&mounts)?;
+            let place = candidate.ask_mount(&mounts).await?;
+            if path_use.removes_name(candidate.needs) && mounts.iter().any(|m| m.0 == place.local) {
+                return Err(CliError::usage(format!("{} is a mount point", candidate.text)));
+            }
             locals.push((candidate.text, place));
         } else if path_use == PathUse::Destructive {
-            candidate.refuse_second_meaning(&mounts, default_id.as_ref().ok(), is_cluster_named)?;
+            let cluster_id = default_id.as_ref().ok();
+            candidate.refuse_second_meaning(&mounts, cluster_id, is_cluster_named).await?;
         }
     }
     let Some((first, Place { location, .. })) = locals.first() else { return Ok(Route::Cluster) };
@@ -163,8 +187,9 @@ pub(crate) async fn resolve_local_paths(
     };
     for (text, place) in locals {
         let not_utf8 = || CliError::usage(format!("{text}: the mount point's path is not UTF-8"));
+        let slash = if text.ends_with('/') && !place.is_found_dir() { "/" } else { "" };
         *text = match route {
-            Route::Cluster => format!("ebb:{}", place.path_in_cluster.display()),
+            Route::Cluster => format!("ebb:{}{slash}", place.path_in_cluster.display()),
             Route::Mounts => place.local.to_str().ok_or_else(not_utf8)?.to_owned(),
         };
     }
@@ -191,10 +216,20 @@ fn refuse_unexpanded_home(text: &str) -> Result<(), CliError> {
 
 /// Whether `text` can't mean a path in the cluster.
 fn is_only_local(text: &str, mounts: &[(PathBuf, MountTableEntry)]) -> bool {
-    let is_below_mount_point =
-        |here: PathBuf| mounts.iter().any(|(point, _)| here.starts_with(point) && here != *point);
+    // Unlike getcwd(3), this link also names a directory that was removed.
+    let is_in_subdirectory = Path::new("/proc/self/cwd").read_link().is_ok_and(|here| {
+        mounts.iter().any(|(point, mount)| {
+            here.starts_with(point) && (here != *point || !shows_root_of_cluster(mount))
+        })
+    });
     matches!(text.split('/').next(), Some("." | ".."))
-        || !text.starts_with('/') && std::env::current_dir().is_ok_and(is_below_mount_point)
+        || !text.starts_with('/') && is_in_subdirectory
+}
+
+fn shows_root_of_cluster(mount: &MountTableEntry) -> bool {
+    let has_subdirectory =
+        MountSource::parse(&mount.source).is_ok_and(|s| s.subdirectory.is_some());
+    mount.root == "/" && !has_subdirectory
 }
 
 /// Returns the first mount point that the absolute `path` reaches. Sends no request to a mount.
@@ -247,7 +282,7 @@ impl Candidate<'_> {
         let found = match self.needs {
             Needs::Target => fs.resolve_following_symlinks(path).await.map(drop),
             Needs::Name => fs.resolve_in_target_of_parent(path).await.map(drop),
-            Needs::Parent => fs.resolve_parent(path).await.map(drop),
+            Needs::Parent | Needs::Destination => fs.resolve_parent(path).await.map(drop),
             Needs::Nothing => match above_mount.filter(|_| path.starts_with(b"/")) {
                 Some(dir) => fs.resolve(dir.as_os_str().as_bytes()).await.map(drop),
                 None => Ok(()),
@@ -261,15 +296,18 @@ impl Candidate<'_> {
     }
 
     /// Fails if the path, which works in the cluster `cluster_id`, also means another, local file.
-    fn refuse_second_meaning(
+    async fn refuse_second_meaning(
         &self,
         mounts: &[(PathBuf, MountTableEntry)],
         cluster_id: Option<&String>,
         is_cluster_named: bool,
     ) -> Result<(), CliError> {
-        let needed = self.local.parent().filter(|_| self.needs == Needs::Parent);
-        let exists = needed.unwrap_or(&self.local).symlink_metadata().is_ok();
-        let Some(Ok(place)) = exists.then(|| self.ask_mount(mounts)) else { return Ok(()) };
+        let needed = self.local.parent().filter(|_| self.needs.is_only_parent());
+        let needed = needed.unwrap_or(&self.local).to_owned();
+        if on_own_thread(move || needed.symlink_metadata()).await.is_err() {
+            return Ok(());
+        }
+        let Ok(place) = self.ask_mount(mounts).await else { return Ok(()) };
         let (text, local) = (&self.text, place.path_in_cluster.display());
         let in_cluster = Path::new("/").join(text);
         let advice = match Some(&place.location.cluster_id) == cluster_id {
@@ -285,34 +323,59 @@ impl Candidate<'_> {
         )))
     }
 
-    /// Asks the mount about the path's last directory that exists.
-    fn ask_mount(&self, mounts: &[(PathBuf, MountTableEntry)]) -> Result<Place, CliError> {
-        let wrong = |why: &dyn std::fmt::Display| CliError::new(format!("{}: {why}", self.text));
-        let (mut dir, mut names) = (self.local.clone(), Vec::new());
-        let dir = loop {
-            let is_followed = self.needs == Needs::Target || !names.is_empty() || !dir.is_symlink();
-            match dir.canonicalize() {
-                Ok(found) if is_followed && found.is_dir() => break found,
-                Ok(found) if is_followed => dir = found,
-                Err(e) if is_followed && e.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(wrong(&e));
-                }
-                _ => {}
-            }
-            names.push(dir.file_name().ok_or_else(|| wrong(&"no such directory"))?.to_owned());
-            dir.pop();
+    async fn ask_mount(&self, mounts: &[(PathBuf, MountTableEntry)]) -> Result<Place, CliError> {
+        let (local, needs, mounts) = (self.local.clone(), self.needs, mounts.to_vec());
+        let place = on_own_thread(move || Place::find(local, needs, &mounts)).await;
+        place.map_err(|why| CliError::new(format!("{}: {why}", self.text)))
+    }
+}
+
+/// Splits a local path into its last directory that exists, without links, and the names below
+/// that, the last one first.
+fn split_at_last_dir(mut path: PathBuf, needs: Needs) -> io::Result<(PathBuf, Vec<OsString>)> {
+    let mut names = Vec::new();
+    loop {
+        let is_link = path.is_symlink();
+        let is_followed = match needs {
+            _ if !is_link || !names.is_empty() => true,
+            Needs::Destination => !path.is_file(),
+            needs => needs == Needs::Target,
         };
+        match path.canonicalize() {
+            _ if !is_followed => {}
+            Ok(found) if found.is_dir() => return Ok((found, names)),
+            Ok(found) => path = found,
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            // In the cluster, the link could lead to another file.
+            Err(_) if is_link => {
+                return Err(io::Error::other(format!("the link {} leads nowhere", path.display())));
+            }
+            Err(_) => {}
+        }
+        names.push(path.file_name().ok_or_else(|| io::Error::other("no such directory"))?.into());
+        path.pop();
+    }
+}
+
+impl Place {
+    /// Asks the mount about the last directory of `local` that exists. Blocks if the mount hangs.
+    fn find(
+        local: PathBuf,
+        needs: Needs,
+        mounts: &[(PathBuf, MountTableEntry)],
+    ) -> io::Result<Self> {
+        let (dir, names) = split_at_last_dir(local, needs)?;
         let within = mounts.iter().filter(|(point, _)| dir.starts_with(point));
         let (point, mount) = within
             .max_by_key(|(point, _)| point.as_os_str().len())
-            .ok_or_else(|| wrong(&"it is in no mount of Ebbtide"))?;
+            .ok_or_else(|| io::Error::other("it is in no mount of Ebbtide"))?;
         let mut location = Location::read(&dir).map_err(|e| match e.raw_os_error() {
-            Some(nix::libc::ENODATA) => wrong(&format!(
+            Some(nix::libc::ENODATA) => io::Error::other(format!(
                 "its mount is of an older release: run `ebb mount --upgrade {}`, or write the \
                  path from the cluster's root",
                 point.display()
             )),
-            _ => wrong(&e),
+            _ => e,
         })?;
         // Another user's mount could name this user's files, and have them used for its own ends.
         if ![Some(0), Some(nix::unistd::geteuid().as_raw())].contains(&mount.owner_uid) {
@@ -325,11 +388,13 @@ impl Candidate<'_> {
             path.extend(names.iter().rev());
             path
         });
-        Ok(Place { local, path_in_cluster, located_path, location })
+        Ok(Self { local, path_in_cluster, located_path, location })
     }
-}
 
-impl Place {
+    fn is_found_dir(&self) -> bool {
+        self.path_in_cluster == self.located_path
+    }
+
     /// Fails unless the path leads to the mount's file in the cluster of `fs`, too.
     async fn check_in(&self, fs: &FileSystem) -> Result<(), CliError> {
         let found = fs.resolve(self.located_path.as_os_str().as_bytes()).await;

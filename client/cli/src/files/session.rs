@@ -72,4 +72,10 @@ pub(crate) async fn subtrees_at(
         Ok(found)
     })
     .await
+    .map_err(|e| match e.is_no_access() && !ebb_fuse::mounts().is_empty() {
+        true => e.with_line(
+            "`ebb du`, `flush` and `warm` need no key for a path in a mount, such as `.`",
+        ),
+        false => e,
+    })
 }

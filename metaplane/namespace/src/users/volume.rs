@@ -83,6 +83,12 @@ impl StateReader<'_> {
         Ok(volume.or_else(|| dirs().next()).unwrap_or_default().to_owned())
     }
 
+    /// Returns the volume that has `s3_key`.
+    pub fn volume_of_key(&self, s3_key: &str) -> FsResult<VolumeId> {
+        let id = self.0.get(&volume_path_table_key(self.scope_of_key(s3_key)?.as_bytes()));
+        id.map_or(Ok(VolumeId::NONE), |id| u64_at(&id, 0).map(VolumeId))
+    }
+
     /// Whether `path`, which ends with a slash, is that of a volume.
     pub fn is_volume_path(&self, path: &str) -> bool {
         self.0.get(&volume_path_table_key(path.as_bytes())).is_some()
