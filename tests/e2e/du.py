@@ -90,7 +90,7 @@ def test_a_link_stands_for_its_target_and_a_job_is_not_for_the_bucket():
         check(du(c, "/latest")["dirty_bytes"] == MIB, du(c, "/latest"))
         c.ebb("flush", "--wait", "/latest")
         check({"latest", "run5/checkpoint"} <= {*c.s3.keys()}, c.s3.keys())
-        check("targets of 1 symbolic link" in c.ebb("du").stdout, "no word of the link")
+        check("behind 1 symbolic link" in c.ebb("du").stdout, "no word of the link")
         script = 'echo x > "$EBB_JOB/f" && "$0" du "$EBB_JOB"'
         said = c.ebb("job", "run", "--", "sh", "-c", script, harness.EBB).stdout
         check("ebb job keep" in said and "flush" not in said, said)

@@ -76,7 +76,8 @@ def test_links_and_slashes_mean_the_same_as_to_rm_and_mv():
         c.ebb("mv", "f", "absolute", inside=here)
         for command in ["rm", "dangling/x"], ["mv", "g", "dangling"], ["cat", "dangling/x"]:
             refused(c.ebb(*command, ok=False, inside=here), 1, "leads nowhere")
-        refused(c.ebb("mv", "g", "none/", ok=False, inside=here), 2, "not a directory")
+        for command in ["mv", "g", "none/"], ["rm", "g/"]:
+            refused(c.ebb(*command, ok=False, inside=here), 2, "not a directory")
         in_removed_dir = [*in_dir(m / "run/gone"), "sh", "-c", 'rm -r ../gone && "$0" "$@"']
         refused(c.ebb("rm", "-r", "data", ok=False, inside=in_removed_dir), 1, "is gone")
         left = sorted(str(path.relative_to(m)) for path in m.rglob("*") if not path.is_dir())
@@ -100,6 +101,10 @@ def test_a_path_of_the_cluster_keeps_its_meaning_and_a_removal_refuses_two():
             ["restore", m / "f", "--at", "1s ago"],
         ):
             refused(c.ebb(*command, ok=False), 2, "two meanings", f"ebb:{m}/")
+        both = [report["path"] for report in json.loads(c.ebb("du", "--json", m / "f").stdout)]
+        check(both == [f"{m}/f", "/f"], both)
+        c.ebb("flush", "--wait", m / "f")
+        check("Everything here is in" in c.ebb("du", "ebb:/f").stdout, "the mount's isn't flushed")
         c.ebb("rm", f"ebb:{m}/f")
         check((m / "f").exists() and not (twin / "f").exists(), "the wrong file is gone")
         other.ebb("mkdir", "/f")

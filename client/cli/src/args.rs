@@ -157,7 +157,7 @@ impl Command {
     /// Returns the command's arguments that are paths in the cluster or in a mount, so that the
     /// caller can rewrite them, and how the command treats them.
     pub(crate) fn path_args_mut(&mut self) -> (PathUse, Vec<(&mut String, Needs)>) {
-        use PathUse::{AlsoThroughMount, Destructive, Ordinary};
+        use PathUse::{AlsoThroughMount, Assuring, Destructive, Ordinary};
         fn each<'a>(
             paths: impl IntoIterator<Item = &'a mut String>,
             needs: Needs,
@@ -193,8 +193,8 @@ impl Command {
                 (Destructive, vec![(path, Needs::Name)])
             }
             Self::Volume(command) => (Ordinary, each(command.path_mut(), Needs::Name)),
-            Self::Du(args) => (AlsoThroughMount, each(&mut args.paths, Needs::Target)),
-            Self::Flush(args) => (AlsoThroughMount, each(&mut args.paths, Needs::Target)),
+            Self::Du(args) => (Assuring, each(&mut args.paths, Needs::Target)),
+            Self::Flush(args) => (Assuring, each(&mut args.paths, Needs::Target)),
             Self::Evict(args) => (Ordinary, each(&mut args.paths, Needs::Target)),
             Self::Warm(WarmArgs { local: true, .. }) => (Ordinary, Vec::new()),
             Self::Warm(WarmArgs { keep: true, paths, .. }) => (Ordinary, each(paths, Needs::Name)),

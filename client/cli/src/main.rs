@@ -99,7 +99,13 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
         };
         jobs::paths::translate_local_job_paths(&cli.target, job_paths).await?;
         let (path_use, paths) = cli.command.path_args_mut();
-        let route = resolve_local_paths(&mut cli.target, is_cluster_named, path_use, paths).await?;
+        let (route, second_meanings) =
+            resolve_local_paths(&mut cli.target, is_cluster_named, path_use, paths).await?;
+        match &mut cli.command {
+            Command::Du(du) => du.paths.extend(second_meanings),
+            Command::Flush(flush) => flush.paths.extend(second_meanings),
+            _ => {}
+        }
         dispatch(&cli, route).await
     });
     match handles_signals {

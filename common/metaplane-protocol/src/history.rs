@@ -6,12 +6,16 @@
 
 use crate::admin::RequestTotals;
 use ebb_dataplane_protocol::codec::Since;
+use ebb_dataplane_protocol::stats::S3Requests;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Time between two samples of the cluster's load, in ms.
 pub const SAMPLE_INTERVAL_MS: u64 = 2_000;
 /// Maximum age of the load samples and autoscaling decisions that are kept, in ms.
 pub const HISTORY_RETENTION_MS: u64 = 3_600_000;
+/// For how long the requests to S3 are counted, in hours.
+const S3_REQUEST_HOURS_MAX: u64 = 24;
+const HOUR_MS: u64 = 3_600_000;
 /// Age in ms from which samples are merged, to one per [`DOWNSAMPLED_INTERVAL_MS`].
 const DOWNSAMPLE_AFTER_MS: u64 = 300_000;
 const DOWNSAMPLED_INTERVAL_MS: u64 = 10_000;
@@ -94,6 +98,9 @@ pub struct ClusterLoadHistory {
     /// The clients with the highest load now, in that order.
     #[rkyv(with = Since<3>)]
     pub busiest_clients: Vec<BusyClient>,
+    /// The requests to S3 in each of the last 24 hours, with the hour's start in ms since 1970.
+    #[rkyv(with = Since<3>)]
+    pub s3_requests_by_hour: Vec<(u64, S3Requests)>,
 }
 
 impl ClusterLoadHistory {
@@ -101,6 +108,16 @@ impl ClusterLoadHistory {
     /// five minutes.
     pub fn record_sample(&mut self, sample: ClusterLoadSample) {
         let age = |at_ms: u64| sample.sampled_at_unix_ms.saturating_sub(at_ms);
+        self.s3_requests_by_hour.retain(|(start, _)| age(*start) <= S3_REQUEST_HOURS_MAX * HOUR_MS);
+        if let Some(last) = self.samples.last() {
+            let new = sample.request_totals.s3.zip(last.request_totals.s3, u64::saturating_sub);
+            match self.s3_requests_by_hour.last_mut() {
+                Some((start, sum)) if age(*start) <= HOUR_MS => {
+                    *sum = sum.zip(new, u64::saturating_add)
+                }
+                _ => self.s3_requests_by_hour.push((last.sampled_at_unix_ms, new)),
+            }
+        }
         self.autoscale_decisions.retain(|decision| age(decision.at_ms) <= HISTORY_RETENTION_MS);
         self.samples.retain(|old| {
             old.sampled_at_unix_ms < sample.sampled_at_unix_ms
@@ -149,6 +166,20 @@ mod tests {
 
     fn decision(at_ms: u64, to: u32, dry_run: bool) -> AutoscaleDecision {
         AutoscaleDecision { at_ms, from: 1, to, reason: "x".repeat(999), dry_run }
+    }
+
+    #[test]
+    fn the_requests_to_s3_are_counted_for_a_day() {
+        let mut history = ClusterLoadHistory::default();
+        for minute in 0..=30 * 60 {
+            let mut sample =
+                ClusterLoadSample { sampled_at_unix_ms: minute * 60_000, ..Default::default() };
+            sample.request_totals.s3.errors = minute;
+            history.record_sample(sample);
+        }
+        let hours =
+            Vec::from_iter(history.s3_requests_by_hour.iter().map(|(at, s3)| (*at, s3.errors)));
+        assert_eq!(hours, Vec::from_iter((6..30).map(|hour| (hour * HOUR_MS, 60))));
     }
 
     #[test]

@@ -443,7 +443,9 @@ async fn remove_path(fs: &FileSystem, path: &str, recursive: bool) -> Result<(),
     };
     let attr = fs.resolve(strip_ebb_prefix(path)).await.map_err(with_path)?;
     let (parent, name) = fs.resolve_parent(strip_ebb_prefix(path)).await.map_err(with_path)?;
-    if attr.kind == FileKind::Directory && !recursive {
+    if attr.kind == FileKind::File && path.ends_with('/') {
+        return Err(RemoveError::Other(CliError::usage(format!("{path} is not a directory"))));
+    } else if attr.kind == FileKind::Directory && !recursive {
         return Err(RemoveError::Other(CliError::usage(format!(
             "{path} is a directory: use --recursive"
         ))));

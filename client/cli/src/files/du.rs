@@ -166,7 +166,10 @@ fn conclusions(sum: &Totals, pending_deletes: u64) -> impl Iterator<Item = Strin
         format!("A node doesn't answer, so more of {files} may be cached.")
     });
     let links = (sum.link_count > 0).then(|| {
-        format!("The targets of {} aren't counted.", format_count(sum.link_count, "symbolic link"))
+        format!(
+            "There may be more behind {}, which `du` doesn't follow.",
+            format_count(sum.link_count, "symbolic link")
+        )
     });
     [Some(safety), links, unlisted, silent].into_iter().flatten()
 }

@@ -4,7 +4,8 @@
 //!   while the working directory is in a mount, and isn't the cluster's root.
 //! - Any other path is in the cluster if it works there. Otherwise it is local, if it leads into a
 //!   mount. That mount then tells the cluster, unless `--dir` or `--cluster` names one.
-//! - A command that can destroy something refuses a path that has both meanings.
+//! - A command that can destroy something refuses a path that has both meanings. One that says
+//!   whether data is in the bucket takes both.
 //!
 //! Only the mount table is read until a path needs its mount, so a mount that hangs holds up no
 //! path in the cluster.
@@ -56,6 +57,8 @@ pub(crate) enum PathUse {
     Destructive,
     /// A mount can carry it out (R298).
     AlsoThroughMount,
+    /// Likewise, and people switch machines off on its answer.
+    Assuring,
 }
 
 impl PathUse {
@@ -93,15 +96,16 @@ struct Place {
 }
 
 /// Rewrites the local paths among `paths` to the form `ebb:/path`, and points `cli` to the cluster
-/// of their mount. `is_cluster_named`: the user has chosen the cluster in `cli`.
+/// of their mount. `is_cluster_named`: the user has chosen the cluster in `cli`. Also returns the
+/// second meanings that the command must take as further paths.
 pub(crate) async fn resolve_local_paths(
     cli: &mut GlobalOptions,
     is_cluster_named: bool,
     path_use: PathUse,
     paths: Vec<(&mut String, Needs)>,
-) -> Result<Route, CliError> {
+) -> Result<(Route, Vec<String>), CliError> {
     if paths.is_empty() {
-        return Ok(Route::Cluster);
+        return Ok((Route::Cluster, Vec::new()));
     }
     let (count, mounts) = (paths.len(), mount_table());
     let mut candidates = Vec::new();
@@ -128,7 +132,7 @@ pub(crate) async fn resolve_local_paths(
         }
     }
     if candidates.is_empty() {
-        return Ok(Route::Cluster);
+        return Ok((Route::Cluster, Vec::new()));
     }
     let in_default_cluster = with_session(cli, async |fs| {
         let mut works = Vec::new();
@@ -142,7 +146,7 @@ pub(crate) async fn resolve_local_paths(
         Err(e) if e.is_no_access() => (Err(e), vec![false; candidates.len()]),
         Err(e) => return Err(e),
     };
-    let mut locals = Vec::new();
+    let (mut locals, mut second_meanings) = (Vec::new(), Vec::new());
     for (candidate, works) in candidates.into_iter().zip(works) {
         if !works {
             let place = candidate.ask_mount(&mounts).await?;
@@ -150,12 +154,33 @@ pub(crate) async fn resolve_local_paths(
                 return Err(CliError::usage(format!("{} is a mount point", candidate.text)));
             }
             locals.push((candidate.text, place));
-        } else if path_use == PathUse::Destructive {
-            let cluster_id = default_id.as_ref().ok();
-            candidate.refuse_second_meaning(&mounts, cluster_id, is_cluster_named).await?;
+        } else if let PathUse::Destructive | PathUse::Assuring = path_use
+            && let Some(place) = candidate.second_meaning(&mounts).await
+        {
+            let is_same_cluster =
+                default_id.as_ref().is_ok_and(|id| *id == place.location.cluster_id);
+            let (own, local) = (Path::new("/").join(&*candidate.text), &place.path_in_cluster);
+            let advice = match is_same_cluster {
+                true if own == *local => continue,
+                true if path_use == PathUse::Assuring => {
+                    second_meanings.push(format!("ebb:{}", local.display()));
+                    continue;
+                }
+                true => format!("ebb:{}", local.display()),
+                false if is_cluster_named => continue,
+                false => "a path that begins with ./".to_owned(),
+            };
+            return Err(CliError::usage(format!(
+                "{} has two meanings, so nothing was done. Write ebb:{} for the path in the \
+                 cluster, or {advice} for the one in the mount",
+                candidate.text,
+                own.display()
+            )));
         }
     }
-    let Some((first, Place { location, .. })) = locals.first() else { return Ok(Route::Cluster) };
+    let Some((first, Place { location, .. })) = locals.first() else {
+        return Ok((Route::Cluster, second_meanings));
+    };
     let is_all_local = locals.len() == count;
     if locals.iter().any(|(_, place)| place.location.cluster_id != location.cluster_id) {
         return Err(CliError::usage("the paths are in mounts of different clusters"));
@@ -182,7 +207,12 @@ pub(crate) async fn resolve_local_paths(
     });
     let route = match checked.await {
         Ok(()) => Route::Cluster,
-        Err(_) if path_use == PathUse::AlsoThroughMount && is_all_local => Route::Mounts,
+        Err(_)
+            if matches!(path_use, PathUse::AlsoThroughMount | PathUse::Assuring)
+                && is_all_local =>
+        {
+            Route::Mounts
+        }
         Err(e) => return Err(e),
     };
     for (text, place) in locals {
@@ -193,7 +223,7 @@ pub(crate) async fn resolve_local_paths(
             Route::Mounts => place.local.to_str().ok_or_else(not_utf8)?.to_owned(),
         };
     }
-    Ok(route)
+    Ok((route, second_meanings))
 }
 
 /// As rm(1) and mv(1) do.
@@ -295,32 +325,12 @@ impl Candidate<'_> {
         }
     }
 
-    /// Fails if the path, which works in the cluster `cluster_id`, also means another, local file.
-    async fn refuse_second_meaning(
-        &self,
-        mounts: &[(PathBuf, MountTableEntry)],
-        cluster_id: Option<&String>,
-        is_cluster_named: bool,
-    ) -> Result<(), CliError> {
+    /// The path's meaning in its mount, if the command would work on that.
+    async fn second_meaning(&self, mounts: &[(PathBuf, MountTableEntry)]) -> Option<Place> {
         let needed = self.local.parent().filter(|_| self.needs.is_only_parent());
         let needed = needed.unwrap_or(&self.local).to_owned();
-        if on_own_thread(move || needed.symlink_metadata()).await.is_err() {
-            return Ok(());
-        }
-        let Ok(place) = self.ask_mount(mounts).await else { return Ok(()) };
-        let (text, local) = (&self.text, place.path_in_cluster.display());
-        let in_cluster = Path::new("/").join(text);
-        let advice = match Some(&place.location.cluster_id) == cluster_id {
-            true if in_cluster == place.path_in_cluster => return Ok(()),
-            true => format!("ebb:{local} for the one in the mount"),
-            false if is_cluster_named => return Ok(()),
-            false => "a path that begins with ./ for the one in the mount".to_owned(),
-        };
-        let in_cluster = in_cluster.display();
-        Err(CliError::usage(format!(
-            "{text} has two meanings, so nothing was done. Write ebb:{in_cluster} for the path in \
-             the cluster, or {advice}"
-        )))
+        on_own_thread(move || needed.symlink_metadata()).await.ok()?;
+        self.ask_mount(mounts).await.ok()
     }
 
     async fn ask_mount(&self, mounts: &[(PathBuf, MountTableEntry)]) -> Result<Place, CliError> {

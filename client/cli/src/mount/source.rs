@@ -42,6 +42,12 @@ impl MountSource {
         if let Some((address, path)) = split_after_port(cluster).filter(|_| !is_local()) {
             return refuse(format!("to mount a subdirectory, write {address}:/{path}"));
         }
+        if let Some(path) = cluster
+            .strip_prefix("ebb:")
+            .filter(|rest| !rest.starts_with(|c: char| c.is_ascii_digit()))
+        {
+            return refuse(format!("to mount a subdirectory, write ebb:/{path}"));
+        }
         let names = Vec::from_iter(path.split('/').filter(|name| !["", "."].contains(name)));
         if names.contains(&"..") {
             return refuse("write the subdirectory's path without `..`".to_owned());
@@ -97,6 +103,7 @@ mod tests {
             ("s3://bucket/prefix/", "`ebb up --bucket s3://bucket/prefix/ --detach`"),
             ("gs://bucket", "not to a bucket"),
             ("a:1,b:2/x/y", "write a:1,b:2:/x/y"),
+            ("ebb:x/y", "write ebb:/x/y"),
             ("a:1/2024", "write a:1:/2024"),
             ("[::1]:2:x", "write [::1]:2:/x"),
             ("a:1:/x/../y", "without `..`"),

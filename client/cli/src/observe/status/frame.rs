@@ -12,7 +12,7 @@ use crate::observe::watch::{
 use ebb_cli::output::{format_bytes, format_count, format_duration_ms};
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::buckets::BucketState;
-use ebb_metaplane_protocol::history::BusyClient;
+use ebb_metaplane_protocol::history::{BusyClient, HISTORY_RETENTION_MS};
 
 /// Number of terminal columns that the text in a data node's line takes. The usage bar gets the
 /// rest.
@@ -204,6 +204,10 @@ fn render_hit_rate_and_s3_cost(text: &mut StyledText, traffic: &TrafficSummary) 
     let requests = format_count(traffic.s3.iter().map(|kind| kind.requests).sum(), "request");
     let mut cost =
         format!("{} for {requests} {period}, at the prices of AWS", format_usd(traffic.usd));
+    if traffic.day_span_ms > HISTORY_RETENTION_MS {
+        let hours = traffic.day_span_ms.div_ceil(3_600_000);
+        cost += &format!("; {} in the last {hours} hours", format_usd(traffic.day_usd));
+    }
     if let Some(month) = traffic.usd_per_month {
         cost += &format!("; {} a month at this pace", format_usd(month));
     }

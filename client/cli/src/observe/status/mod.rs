@@ -62,6 +62,9 @@ pub(crate) async fn status_command(cli: &GlobalOptions, args: &StatusArgs) -> Re
     let meta = find::admin_meta_client(cli)?;
     let with_cause = |error: CliError| match dead_controller_warning(cli) {
         Some(warning) => error.context(warning),
+        None if error.code() == ebb_cli::exit::EXIT_CODE_DENIED => {
+            error.with_line("`ebb du` shows whether your own files are in the bucket.")
+        }
         None => error,
     };
     if cli.json {

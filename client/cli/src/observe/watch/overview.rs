@@ -128,6 +128,9 @@ pub(crate) struct TrafficSummary {
     pub(crate) usd: f64,
     /// The cost of a month at the same rate of requests. `None`: the history is too short.
     pub(crate) usd_per_month: Option<f64>,
+    /// The time for which the leader has counted requests, up to a day, and their cost.
+    pub(crate) day_span_ms: u64,
+    pub(crate) day_usd: f64,
 }
 
 impl TrafficSummary {
@@ -148,7 +151,13 @@ impl TrafficSummary {
             last.sampled_at_unix_ms.saturating_sub(first.sampled_at_unix_ms)
         });
         let usd = s3.iter().map(|kind| kind.usd).sum();
+        let hours = &history.s3_requests_by_hour;
+        let of_day = hours.iter().flat_map(|(_, requests)| requests.by_kind());
         Self {
+            day_span_ms: hours.first().map_or(0, |(at, _)| history.now_unix_ms.saturating_sub(*at)),
+            day_usd: of_day
+                .map(|(kind, n)| n as f64 * usd_per_million_s3_requests(kind) / 1e6)
+                .sum(),
             span_ms,
             hits: history.counter_increase_over_history(|totals| totals.hits),
             misses: history.counter_increase_over_history(|totals| totals.misses),
