@@ -396,7 +396,7 @@ def test_a_slow_reader_gets_no_error_after_the_truncate_of_another_mount():
 @alone
 def test_reads_beside_the_truncates_of_another_mount_have_no_zeros():
     """The appender is on the mount of the readers, or on that of the truncates. Three processes
-    never sleep, and R262 holds only if each request and reply is taken within 100 ms."""
+    never sleep, and R256 waits only so long for a thread that gets no processor."""
     with cluster(nodes=1) as c:
         m, other = c.mount(), c.mount("other")
         for name, mount in ("here", m), ("there", other):

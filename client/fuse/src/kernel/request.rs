@@ -55,9 +55,16 @@ pub(crate) struct ReadWriteArgs {
     pub(crate) open_flags: i32,
     /// The file was opened with [`super::open::DIRECT_IO`].
     pub(crate) bypasses_page_cache: bool,
+    /// Whether a read's bytes go straight to a program. Only then does the kernel send a lock owner
+    /// (`fuse_send_read` in fs/fuse/file.c). A page fault fills the page cache with any open.
+    pub(crate) is_for_program: bool,
 }
 
 impl ReadWriteArgs {
+    pub(crate) fn range(&self) -> std::ops::Range<u64> {
+        self.offset..self.offset.saturating_add(self.size_bytes.into())
+    }
+
     /// Whether a write must be durable before its reply. After a write through its page cache, the
     /// kernel sends an FSYNC for O_SYNC and O_DSYNC. It sends none for a file that bypasses the
     /// cache. If release 0.1.0 has mounted, it sends none after an asynchronous write with
@@ -221,6 +228,7 @@ impl<'a> FieldReader<'a> {
             clears_setid_bits: how & 4 != 0,
             open_flags,
             bypasses_page_cache: handle & DIRECT_IO_HANDLE_BIT != 0,
+            is_for_program: how & 2 != 0,
         })
     }
 

@@ -10,11 +10,12 @@
 //! The end of a container kills it, too, so a container's first process must not exit too early.
 
 use super::{GUARD_ROLE_NAME, HUGE_PAGES_ENV_VAR, JOB_SIGNALS, ROLE_ENV_VAR};
+use crate::kernel::processes::has_process_died;
+use crate::kernel::socket::SeqpacketSocket;
 use crate::kernel::{Device, Request};
-use crate::link::SeqpacketSocket;
-use crate::mount::abort_fuse_connection;
-use crate::mountinfo::MountIdentity;
-use crate::processes::{find_supervisor_of_device, has_process_died};
+use crate::supervisor::find::find_supervisor_of_device;
+use crate::supervisor::mount::abort_fuse_connection;
+use crate::supervisor::mountinfo::MountIdentity;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::unistd::{Pid, getpid};
 use serde::{Deserialize, Serialize};

@@ -21,7 +21,12 @@
 //! 4. After answering the resent requests, or waiting a second for that, the new server sends
 //!    [`SupervisorMessage::Serving`].
 
+pub(crate) mod find;
 mod guard;
+pub(crate) mod link;
+pub(crate) mod mount;
+pub(crate) mod mountinfo;
+pub(crate) mod options;
 mod programs;
 mod server;
 mod stop;
@@ -32,14 +37,15 @@ pub use stop::{
     BACKGROUND_MOUNT_ENV_VAR, StopSignals, is_in_foreground_of_terminal, is_signal_ignored,
 };
 
-use crate::drain::drain_servers;
+use crate::kernel::drain::drain_servers;
+use crate::kernel::processes::has_process_died;
+use crate::kernel::socket::{SeqpacketSocket, take_inherited_fd};
 use crate::kernel::{Device, FUSE_DEVICE_NUMBER};
-use crate::link::{
-    MountFdOrigin, NOTIFY_SOCKET_ENV_VAR, SeqpacketSocket, SupervisorMessage, notify_systemd,
-    take_inherited_fd,
+use crate::supervisor::find::{bind_supervisor_socket, find_supervisor};
+use crate::supervisor::link::{
+    MountFdOrigin, NOTIFY_SOCKET_ENV_VAR, SupervisorMessage, notify_systemd,
 };
-use crate::mountinfo::MountIdentity;
-use crate::processes::{bind_supervisor_socket, find_supervisor, has_process_died};
+use crate::supervisor::mountinfo::MountIdentity;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{major, minor};
@@ -254,7 +260,7 @@ pub fn run_mount_supervisor() -> io::Result<u8> {
         // Abort the FUSE connection, because another process still has /dev/fuse open. That process
         // is either a dead server that is stuck in its exit, or the program that passed `--fd`.
         // Without the abort, system calls on the mount would hang after the supervisor's exit.
-        supervisor.mount_identity.iter().for_each(crate::mount::abort_fuse_connection);
+        supervisor.mount_identity.iter().for_each(crate::supervisor::mount::abort_fuse_connection);
     }
     if std::process::id() == 1 && fd_origin == MountFdOrigin::Server {
         supervisor.let_dead_servers_exit();

@@ -10,7 +10,7 @@
 //! In doubt a process counts. The mount then ends with the job's SIGKILL, and uncovers nothing.
 
 use super::ROLE_ENV_VAR;
-use crate::processes::read_text;
+use crate::kernel::processes::read_text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;

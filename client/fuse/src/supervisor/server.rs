@@ -6,17 +6,19 @@
 use super::guard::Guard;
 use super::stop::StopSignals;
 use super::{RESTARTED_SUPERVISOR_ROLE_NAME, spawn_with_control_socket};
-use crate::kernel_cache::KERNEL_CACHE_AGE_MAX;
-use crate::link::{MountFdOrigin, SeqpacketSocket, SupervisorMessage};
-use crate::mount::{
-    MountConfig, MountError, mount_dev_fuse, prepare_mount_point, serve_until_unmounted,
-    sync_all_and_log_error, unmount_if_still_mounted,
+use crate::config::{MountConfig, MountError};
+use crate::kernel::processes::has_process_died;
+use crate::kernel::socket::SeqpacketSocket;
+use crate::requests::root::find_root;
+use crate::requests::session::{FuseSession, PreviousServerState, wait_until_answered};
+use crate::supervisor::link::{MountFdOrigin, SupervisorMessage};
+use crate::supervisor::mount::{
+    mount_dev_fuse, prepare_mount_point, serve_until_unmounted, sync_all_and_log_error,
+    unmount_if_still_mounted,
 };
-use crate::mountinfo::MountIdentity;
-use crate::notes::MountJournalWriter;
-use crate::processes::has_process_died;
-use crate::root::find_root;
-use crate::session::{FuseSession, PreviousServerState, wait_until_answered};
+use crate::supervisor::mountinfo::MountIdentity;
+use crate::view::notes::MountJournalWriter;
+use crate::view::timeouts::KERNEL_CACHE_AGE_MAX;
 use ebb_client::{ClientError, FileSystem, Journal, SessionTakeoverInput};
 use ebb_dataplane_protocol::codec;
 use nix::fcntl::{FcntlArg, fcntl};

@@ -6,7 +6,7 @@
 //! programs in a [`Scope`] have ended. `programs.rs` finds those.
 
 use super::programs::{ProgramWatch, Scope};
-use crate::mountinfo::MountIdentity;
+use crate::supervisor::mountinfo::MountIdentity;
 use rustix::process::getpgrp;
 use rustix::termios::tcgetpgrp;
 use std::fs::File;

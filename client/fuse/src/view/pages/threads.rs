@@ -1,0 +1,184 @@
+//! The threads that may be in the middle of a step which the kernel doesn't report.
+//!
+//! A thread takes a reply's size only when it runs again. A reader takes a page first, and the size
+//! next. Either may wait for a processor meanwhile, for any length of time. Three things show that
+//! a thread is past such a step: its next request, the end of its open, and a look into /proc.
+
+use super::events::{Action, CallId, Caller};
+use ebb_client::FileHandle;
+use std::mem::discriminant;
+use std::time::{Duration, Instant};
+
+/// How long the mount waits for a thread that it can't see, or doesn't know.
+pub(super) const UNSEEN_THREAD_DELAY: Duration = Duration::from_millis(30);
+/// The same if the thread's open has sent a further request. Only several threads that share the
+/// open need this wait.
+const SHARED_OPEN_DELAY: Duration = Duration::from_millis(1);
+/// For this long, a reader that sleeps may still be in its read.
+const READ_TIME_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of threads that are remembered for one node. Further ones count as unseen.
+const THREADS_PER_NODE_MAX: usize = 256;
+
+/// The step that a thread may be at.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// It has the file's last page, and is about to take the size. The value is the number of reads
+    /// that it has finished before, if that is known.
+    Reading(Option<u64>),
+    /// It is about to finish a write, which changes the attributes and may raise the size.
+    Writing,
+    /// It is about to take the attributes from a chmod or the like, whose size may be lower.
+    Setting,
+    /// It is about to take the size from its truncate. The kernel's size is then at most this.
+    Truncating(u64),
+    /// The same, for a short read. A change of the attributes before that would prevent it.
+    TakingShortRead(u64),
+}
+
+impl Step {
+    pub(super) fn is_change(self) -> bool {
+        !matches!(self, Self::Reading(_))
+    }
+
+    pub(super) fn may_lower_size(self) -> bool {
+        self == Self::Setting || self.size_max().is_some()
+    }
+
+    pub(super) fn is_truncate(self) -> bool {
+        matches!(self, Self::Truncating(_))
+    }
+
+    pub(super) fn is_short_read(self) -> bool {
+        matches!(self, Self::TakingShortRead(_))
+    }
+
+    pub(super) fn size_max(self) -> Option<u64> {
+        match self {
+            Self::Truncating(size) | Self::TakingShortRead(size) => Some(size),
+            Self::Reading(_) | Self::Writing | Self::Setting => None,
+        }
+    }
+
+    /// Takes into account a later reply, which may raise the size again.
+    pub(super) fn raise_size_max(&mut self, to: u64) {
+        if let Self::Truncating(size) | Self::TakingShortRead(size) = self {
+            *size = to.max(*size);
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Thread {
+    /// The call that has led to the step.
+    id: CallId,
+    caller: Caller,
+    step: Step,
+    since: Instant,
+    /// When the wait for it began.
+    awaited_since: Option<Instant>,
+    has_open_gone_on: bool,
+}
+
+impl Thread {
+    /// When the wait for an unseen thread ends. A reader may have taken its page just before the
+    /// wait began.
+    fn deadline(&self) -> Option<Instant> {
+        let awaited_since = self.awaited_since.filter(|_| self.caller.thread.is_none())?;
+        Some(match self.step {
+            Step::Reading(_) if self.has_open_gone_on => awaited_since + SHARED_OPEN_DELAY,
+            Step::Reading(_) => awaited_since + UNSEEN_THREAD_DELAY,
+            _ => self.since + UNSEEN_THREAD_DELAY,
+        })
+    }
+}
+
+/// The threads of one node. Each method that forgets some returns the largest size that the kernel
+/// may have after their steps, or `u64::MAX`.
+#[derive(Debug, Default)]
+pub(super) struct Threads(Vec<Thread>);
+
+impl Threads {
+    pub(super) fn add(&mut self, id: CallId, mut caller: Caller, step: Step, now: Instant) {
+        if self.0.len() >= THREADS_PER_NODE_MAX {
+            caller = Caller::default();
+        }
+        self.0.retain(|t| {
+            let is_same = t.caller == caller && discriminant(&t.step) == discriminant(&step);
+            !is_same || t.id > id || t.awaited_since.is_some()
+        });
+        let (awaited_since, has_open_gone_on) = (None, false);
+        self.0.push(Thread { id, caller, step, since: now, awaited_since, has_open_gone_on });
+    }
+
+    pub(super) fn steps(&self) -> impl Iterator<Item = (Caller, Step)> {
+        self.0.iter().map(|thread| (thread.caller, thread.step))
+    }
+
+    pub(super) fn raise_size_max(&mut self, to: u64) {
+        self.0.iter_mut().for_each(|thread| thread.step.raise_size_max(to));
+    }
+
+    /// Begins to wait for the threads whose step `is_awaited` chooses.
+    pub(super) fn watch(
+        &mut self,
+        is_awaited: impl Fn(Step) -> bool,
+        now: Instant,
+        actions: &mut Vec<Action>,
+    ) {
+        for t in self.0.iter_mut().filter(|t| is_awaited(t.step) && t.awaited_since.is_none()) {
+            t.awaited_since = Some(now);
+            let earlier_read_count = if let Step::Reading(count) = t.step { count } else { None };
+            let watch = |thread| Action::WatchThread { id: t.id, thread, earlier_read_count };
+            actions.extend(t.caller.thread.map(watch));
+        }
+    }
+
+    pub(super) fn is_reader_awaited(&self) -> bool {
+        self.0.iter().any(|thread| !thread.step.is_change() && thread.awaited_since.is_some())
+    }
+
+    /// When the next wait for an unseen thread ends.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.0.iter().filter_map(Thread::deadline).min()
+    }
+
+    fn forget(&mut self, is_past: impl Fn(&Thread) -> bool) -> u64 {
+        let past = self.0.extract_if(.., |thread| is_past(thread));
+        past.filter_map(|thread| thread.step.size_max()).min().unwrap_or(u64::MAX)
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) -> u64 {
+        self.forget(|thread| thread.deadline().is_some_and(|end| end <= now))
+    }
+
+    /// Records that `caller` has begun a further system call.
+    pub(super) fn record_next_call(&mut self, caller: Caller) -> u64 {
+        for thread in self.0.iter_mut().filter(|t| t.caller == caller && caller.handle.is_some()) {
+            thread.has_open_gone_on = true;
+        }
+        self.forget(|thread| caller.thread.is_some() && thread.caller.thread == caller.thread)
+    }
+
+    pub(super) fn record_close(&mut self, handle: FileHandle) -> u64 {
+        self.forget(|thread| thread.caller.handle == Some(handle))
+    }
+
+    /// Ends the wait for the thread of the call `id`. A reader that sleeps may wait for the new
+    /// last page, so the next growth must look at it again.
+    pub(super) fn record_run(
+        &mut self,
+        id: CallId,
+        is_asleep: bool,
+        are_reads_running: bool,
+        now: Instant,
+    ) -> u64 {
+        let is_awaited = |thread: &Thread| thread.id == id && thread.awaited_since.is_some();
+        for thread in self.0.iter_mut().filter(|thread| is_awaited(thread)) {
+            let may_read_on = are_reads_running || now < thread.since + READ_TIME_MAX;
+            if is_asleep && may_read_on && !thread.step.is_change() {
+                thread.awaited_since = None;
+            }
+        }
+        self.forget(is_awaited)
+    }
+}
