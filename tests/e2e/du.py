@@ -105,7 +105,9 @@ def test_a_user_learns_that_the_bucket_refuses_her_delete():
         c.s3.front.rule = lambda r: refuse(403, "AccessDenied") if "ada/old" in r.key else None
         (m / "users/ada/old").unlink()
         ada.ebb("flush", "--wait", ok=False)
-        wait_for("a warning", lambda: "users/ada/old' is overdue" in ada.ebb("volume", "list").stdout)
+        wait_for(
+            "a warning", lambda: "users/ada/old' is overdue" in ada.ebb("volume", "list").stdout
+        )
         check("overdue" not in bob.ebb("volume", "list").stdout, "Bob reads of her file")
         c.s3.front.rule = None
 

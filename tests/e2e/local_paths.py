@@ -123,7 +123,9 @@ def test_a_mounted_subdirectory_has_its_own_root():
         (whole / "models/v1/out").symlink_to("../../secret")
         m = c.mount("models", "ebb:/models")
         check(c.ebb("cat", m / "v1/weights").stdout == "models/v1/weights", "another file")
-        check(c.ebb("cat", "v1/weights", inside=in_dir(m)).stdout == "models/v1/weights", "relative")
+        check(
+            c.ebb("cat", "v1/weights", inside=in_dir(m)).stdout == "models/v1/weights", "relative"
+        )
         c.ebb("rm", "-f", "secret", inside=in_dir(m))
         check((whole / "secret").exists(), "a relative path has reached the cluster's root")
         refused(c.ebb("rm", "-r", m, ok=False), 2, "is a mount point")

@@ -188,7 +188,7 @@ impl FileSystem {
         if append && let Some(file) = self.try_open_beside_kept_open(inode) {
             return Ok(file);
         }
-        let needs_append_lock = |open: &Arc<OpenInode>| open.state().needs_append_lock;
+        let needs_append_lock = |open: &Arc<OpenInode>| open.state().place.needs_append_lock();
         if let Some(open) = self.state.find_open_inode(inode).filter(needs_append_lock) {
             // A takeover relies on it that an unsent file's first handle has that lock (R271).
             Box::pin(open.acquire_leader_handles(self.state.cluster.new_call_deadline())).await?;

@@ -13,6 +13,7 @@ use crate::journal::call::{check_interrupt_before_modifying_fs, run_cancel_safe_
 use crate::open::file::{FileHandle, FileOwner, OpenFile, OpenFlags, OpenResult};
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::OpenFileStateAtLeader;
+use crate::open::place::BytesPlace;
 use crate::open::queued_content::ContentQueuedAt;
 use crate::open::unsent::Resize;
 use crate::queue::delegations::{MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome};
@@ -150,7 +151,9 @@ impl FileSystem {
         let mut state = inode.state();
         state.delegated_dir_of_local_create = Some(dir);
         // If the file is open already, its bytes may be on their way to a node.
-        state.is_unsent |= awaits_content && state.open_file_count == 1;
+        if awaits_content && state.open_file_count == 1 {
+            state.place = BytesPlace::Unsent { has_moved_end: state.place.needs_append_lock() };
+        }
         state.buffer.disable_early_send_of_first_write();
         drop(state);
         inode
@@ -223,7 +226,7 @@ impl FileSystem {
         let is_unsent = {
             let delegations = &mut queue.lock().delegations;
             let state = inode.state();
-            let is_unsent = state.is_unsent;
+            let is_unsent = state.place.is_unsent();
             let is_local = state.is_open_only_locally()
                 && state.write_failure_count == 0
                 && (state.is_all_queued() || is_done && has_other_writer(&state))

@@ -16,6 +16,7 @@ use crate::calls::fs::FileSystem;
 use crate::journal::saved::{KEPT_OPEN_SYSCALL_ID, OpenFileRecord};
 use crate::open::file::{FileHandle, OpenFile, OpenResult};
 use crate::open::phase::OpenFileStateAtLeader;
+use crate::open::place::BytesPlace;
 use crate::queue::delegations::QueuedAppends;
 use ebb_dataplane_protocol::InodeId;
 use std::sync::Arc;
@@ -50,12 +51,12 @@ impl FileSystem {
         }
         let queued = cluster.queue().with_possible_log(inode.id, |delegations, dir| {
             if delegations.queued_appends.is_some() {
-                inode.state().session_epoch_of_queued_appends?;
+                inode.state().place.is_kept().then_some(())?;
                 return delegations.appends_to_join(inode.id).map(drop);
             }
             let kept = self.share_handle_of(file, epoch)?;
             self.record_open_in_journal(&kept, Some(KEPT_OPEN_SYSCALL_ID));
-            inode.state().session_epoch_of_queued_appends = Some(epoch);
+            inode.state().place = BytesPlace::KeptForAppends { session_epoch: epoch };
             delegations.record_use_of_log_in(dir, Instant::now());
             delegations.queued_appends = Some(QueuedAppends {
                 dir,
@@ -87,7 +88,7 @@ impl FileSystem {
     /// Ends the open `file` without a request, if the kept open is going to send all its changes.
     pub(crate) fn try_release_beside_kept_open(&self, file: &OpenFile) -> bool {
         let inode = &file.inode;
-        let has_kept_open = inode.state().session_epoch_of_queued_appends.is_some();
+        let has_kept_open = inode.state().place.is_kept();
         if !has_kept_open || self.state.locks.handle_may_hold_locks(inode.id, file.id) {
             return false;
         }
@@ -158,12 +159,12 @@ impl FileSystem {
         // Another client may have written over bytes that a node had got, but the leader hadn't
         // counted, when the session ended. Nothing shows that afterwards, so they count as lost.
         let (_, epoch) = cluster.session.id_and_epoch();
-        let is_late = file.inode.state().has_late_appends(epoch);
+        let is_late = file.inode.state().place.has_late_appends(epoch);
         let mut sent = self.release(kept).await;
         if has_changes && is_late {
             sent = Err(ClientError::UnsyncedLost);
         }
-        file.inode.state().session_epoch_of_queued_appends = None;
+        file.inode.state().place = BytesPlace::Sent;
         // The leader delays the file's flush while it has the handle (R107).
         self.state.send_handle_releases();
         cluster.queue().end_queued_appends(&sent);

@@ -27,6 +27,7 @@ use crate::open::file::FileHandle;
 use crate::open::inode::{InodeState, OpenInode, ServerSideFileHandle};
 use crate::open::owners::LockHolder;
 use crate::open::phase::OpenFileStateAtLeader;
+use crate::open::place::BytesPlace;
 use crate::queue::journal::{JournaledBatch, JournaledStagedFile};
 use crate::queue::{BatchSender, check_leader_applied_all_changes};
 use async_recursion::async_recursion as boxed;
@@ -444,7 +445,7 @@ impl FileSystem {
             state.open_file_count = files.len();
             // In a new session the file has no handle yet, so its first one must be checked (R271).
             if saved.needs_append_lock && leader.replies_to_pre_crash_requests.is_none() {
-                (state.is_unsent, state.needs_append_lock) = (true, true);
+                state.place = BytesPlace::Unsent { has_moved_end: true };
             }
             if is_lost {
                 state.record_write_failure(ClientError::UnsyncedLost);
@@ -479,7 +480,7 @@ impl FileSystem {
         if files.iter().any(|(saved, _)| saved.is_kept_open()) {
             // Without a writer, the handle of the queued appends has ended with their session.
             let epoch = if has_writer { session_epoch } else { session_epoch - 1 };
-            inode.state().session_epoch_of_queued_appends = Some(epoch);
+            inode.state().place = BytesPlace::KeptForAppends { session_epoch: epoch };
         }
         let (mut files, mut writers_handle) = (files, None);
         files.sort_by_key(|(saved, _)| !FileHandle(saved.file_handle).is_for_writing());

@@ -10,6 +10,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::open::inode::{InodeState, OpenInode};
+use crate::open::place::BytesPlace;
 use crate::open::shared::FileSystemState;
 use crate::open::writer::{UnsentWriteSegments, check_end_offset};
 use ebb_metaplane_protocol::lock::{APPEND_LOCK_OPEN_FILE_ID, LockMode, new_append_lock_request};
@@ -96,11 +97,6 @@ impl InodeState {
             && !(self.is_stale || self.is_write_through || known.is_in_job_dir)
     }
 
-    /// Whether the file has queued appends that were placed in an earlier session than this one.
-    pub(crate) fn has_late_appends(&self, session_epoch: u64) -> bool {
-        self.session_epoch_of_queued_appends.is_some_and(|epoch| epoch < session_epoch)
-    }
-
     /// Returns whether the append lock should be released: the lock has been held for `age_max`, or
     /// has been unused for `idle_max`.
     pub(crate) fn is_append_lock_due_for_release(
@@ -139,7 +135,9 @@ impl OpenInode {
         {
             return Ok(None);
         }
-        state.needs_append_lock |= is_unsent && !data.is_empty();
+        if is_unsent && !data.is_empty() {
+            state.place = BytesPlace::Unsent { has_moved_end: true };
+        }
         let ready = self.buffer_write(&mut state, offset, data)?;
         let mut is_shared = false;
         if let Some(append_lock) = &mut state.append_lock {
@@ -186,7 +184,7 @@ impl OpenInode {
     pub(crate) async fn check_late_appends(&self, deadline: awake::Instant) -> Result<()> {
         let cluster = &self.fs_state.cluster;
         let _guard = cluster.lock_in_call(&self.access_grant_renewal_lock, deadline).await?;
-        if !self.state().has_late_appends(cluster.session.id_and_epoch().1) {
+        if !self.state().place.has_late_appends(cluster.session.id_and_epoch().1) {
             return Ok(());
         }
         let take_lock = |handle| Op::Append { inode: self.id, handle: Some(handle) };
@@ -199,7 +197,9 @@ impl OpenInode {
         if state.is_stale {
             return Err(ClientError::Stale);
         }
-        state.session_epoch_of_queued_appends.iter_mut().for_each(|placed| *placed = epoch);
+        if let BytesPlace::KeptForAppends { session_epoch } = &mut state.place {
+            *session_epoch = epoch;
+        }
         Ok(())
     }
 

@@ -67,7 +67,7 @@ impl OpenInode {
             Some(grant) => grant,
             None => self.renew_grant(write_end, refused, deadline).await?,
         };
-        if write_end.is_some() && self.state().has_late_appends(grant.session_epoch) {
+        if write_end.is_some() && self.state().place.has_late_appends(grant.session_epoch) {
             Box::pin(self.check_late_appends(deadline)).await?;
         }
         Ok(grant)
@@ -248,7 +248,8 @@ impl OpenInode {
     ) -> Result<Option<ServerSideFileHandle>> {
         let (was_unsent, takes_append_lock) = {
             let mut state = self.state();
-            (state.is_unsent, state.end_unsent())
+            let has_buffered_bytes = !state.buffer.is_empty();
+            (state.place.is_unsent(), state.place.begin_open_at_leader(has_buffered_bytes))
         };
         let is_open_for_write = is_open_for_write || takes_append_lock;
         let open = OpenMode { write: is_open_for_write, is_reclaim: true, ..OpenMode::default() };
@@ -274,7 +275,7 @@ impl OpenInode {
                     // the lock covers only the buffered bytes, and the next append asks again.
                     let mut state = self.state();
                     state.append_lock = Some(AppendLock::from_open_reply(epoch, true));
-                    state.needs_append_lock = false;
+                    state.place.end_wait_for_append_lock();
                     // Another client has written since the delegation ended with its session. The
                     // buffer is no longer the whole file, and would overwrite those bytes (R271).
                     state.is_stale |= was_unsent && opened.attr.size > 0;

@@ -18,6 +18,7 @@ use crate::open::cached_read::VersionCheck;
 use crate::open::gaps::FailedWrites;
 use crate::open::owners::VersionSinceLock;
 use crate::open::phase::OpenFileStateAtLeader;
+use crate::open::place::BytesPlace;
 use crate::open::readahead::ReadaheadBlockCache;
 use crate::open::refresh::OpenFileRefreshState;
 use crate::open::shared::FileSystemState;
@@ -116,11 +117,7 @@ pub(crate) struct InodeState {
     /// field to remove the file from that list. So the field stays set even after the file was
     /// opened at the leader.
     pub(crate) delegated_dir_of_local_create: Option<InodeId>,
-    /// Whether the write buffer has all bytes of this new file ([`crate::open::unsent`]).
-    pub(crate) is_unsent: bool,
-    /// Whether the buffer has an append or a resize of an unsent file, which only the delegation
-    /// protects from other writers.
-    pub(crate) needs_append_lock: bool,
+    pub(crate) place: BytesPlace,
     /// Set if this small new file's bytes were queued for the metadata plane: the number of the
     /// batch of queued changes that has them. An fsync uses the number to check whether that batch
     /// was lost. Every fsync must check that, so the field stays set even after the file was opened
@@ -165,9 +162,6 @@ pub(crate) struct InodeState {
     pub(crate) committed_change_count: u64,
     /// This client's exclusive right to append to the file, if it has it ([`crate::open::append`]).
     pub(crate) append_lock: Option<AppendLock>,
-    /// Set while the file has queued appends (R272): the epoch of the session in which their
-    /// offsets are known to be the file's end.
-    pub(crate) session_epoch_of_queued_appends: Option<u64>,
     /// Whether this client has created the file, and has not yet reported its size and times to the
     /// metadata plane. Until that first report, attribute changes are held back, and are then sent
     /// with it.
@@ -299,8 +293,7 @@ impl InodeState {
             access_grant: None,
             is_stale: false,
             delegated_dir_of_local_create: None,
-            is_unsent: false,
-            needs_append_lock: false,
+            place: BytesPlace::Sent,
             batch_number_carrying_content: None,
             last_queued_batch: None,
             stuck: None,
@@ -319,7 +312,6 @@ impl InodeState {
             change_count_at_last_setattr: 0,
             committed_change_count: 0,
             append_lock: None,
-            session_epoch_of_queued_appends: None,
             is_create_uncommitted: false,
             last_write_error: None,
             last_no_space_at: None,
@@ -362,7 +354,7 @@ impl InodeState {
             write_failure_count: self.write_failure_count,
             is_stale: self.is_stale,
             is_write_through: self.is_write_through,
-            needs_append_lock: self.needs_append_lock,
+            needs_append_lock: self.place.needs_append_lock(),
             data_end: (!self.buffer.is_empty() || self.local_change_count > 0)
                 .then(|| self.failed_writes.data_end()),
         };

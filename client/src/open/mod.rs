@@ -2,7 +2,7 @@
 //!
 //! A write comes through an open file (`file.rs`) to its inode (`inode.rs`). `shared.rs` has the
 //! tables of all open files and open inodes. `phase.rs` says what keeps a file open at the metadata
-//! plane. Then:
+//! plane, and `place.rs` where its bytes are. Then:
 //!
 //! 1. `writer.rs` copies the bytes into the inode's write buffer (`buffer.rs`). For O_APPEND,
 //!    `append.rs` first takes the file's append lock.
@@ -33,6 +33,7 @@ pub(crate) mod inode;
 pub(crate) mod open_lease;
 pub(crate) mod owners;
 pub(crate) mod phase;
+pub(crate) mod place;
 pub(crate) mod prefetch;
 pub(crate) mod queued_content;
 pub(crate) mod readahead;

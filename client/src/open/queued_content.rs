@@ -10,6 +10,7 @@ use crate::base::error::ClientError;
 use crate::journal::call::run_cancel_safe_interruptible;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::OpenFileStateAtLeader;
+use crate::open::place::BytesPlace;
 use crate::queue::ChangeTarget;
 use crate::queue::delegations::{QueueChangeOutcome, QueuedContentKind};
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
@@ -58,7 +59,7 @@ impl InodeState {
     pub(crate) fn is_new_and_has_no_grant(&self) -> bool {
         self.delegated_dir_of_local_create.is_some()
             && self.access_grant.is_none()
-            && !self.is_unsent
+            && !self.place.is_unsent()
     }
 
     /// Returns whether the file's bytes can join the queue. The file must be small, and none of its
@@ -66,7 +67,7 @@ impl InodeState {
     /// directory, without asking the leader.
     pub(crate) fn can_queue_content(&self) -> bool {
         // If the session has expired, another client may have written the file.
-        self.is_unsent
+        self.place.is_unsent()
             && self.last_known_attr().size == 0
             && self.is_open_only_locally()
             && self.write_failure_count == 0
@@ -139,7 +140,11 @@ impl OpenInode {
                 // buffer can drop its own copies, in memory and in the journal.
                 self.release_buffer(state.buffer.discard_dirty_segments());
                 // If only the attributes were queued, a later close may queue the content.
-                (state.is_unsent, state.needs_append_lock) = (!has_data, false);
+                state.place = if has_data {
+                    BytesPlace::Sent
+                } else {
+                    BytesPlace::Unsent { has_moved_end: false }
+                };
                 state.batch_number_carrying_content = Some(core.newest_batch().number);
                 state.last_queued_batch = Some(core.newest_batch());
                 state.set_attr_and_clear_pending_changes(attr);

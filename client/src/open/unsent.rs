@@ -14,7 +14,8 @@
 //! end. So the file's first handle comes with the append lock (`grant.rs`, `calls/takeover.rs`).
 
 use crate::journal::call::check_interrupt_before_modifying_fs;
-use crate::open::inode::{InodeState, OpenInode};
+use crate::open::inode::OpenInode;
+use crate::open::place::BytesPlace;
 use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,20 +35,11 @@ pub(crate) enum Resize {
     AtLeast(u64),
 }
 
-impl InodeState {
-    /// Ends the time in which the buffer is the whole file, before the file is opened at the
-    /// leader. Returns whether that open must take the append lock.
-    pub(crate) fn end_unsent(&mut self) -> bool {
-        self.is_unsent = false;
-        self.needs_append_lock && !self.buffer.is_empty()
-    }
-}
-
 impl OpenInode {
     /// Whether the file is unsent, and the client may still use the delegation that covers it. The
-    /// caller must check [`InodeState::can_queue_content`] under the lock with which it acts.
+    /// caller must check `InodeState::can_queue_content` under the lock with which it acts.
     pub(crate) fn is_unsent_and_delegated(&self) -> bool {
-        let is_unsent = self.state().is_unsent;
+        let is_unsent = self.state().place.is_unsent();
         let queue = self.fs_state.cluster.queue();
         is_unsent
             && queue.with_delegation_of(self.id, |all| Some(all.awaits_content(self.id)))
@@ -82,7 +74,7 @@ impl OpenInode {
         self.release_buffer(freed);
         state.record_write_time(crate::base::now());
         state.deferred_setattr.mtime = None;
-        state.needs_append_lock = size > 0;
+        state.place = BytesPlace::Unsent { has_moved_end: size > 0 };
         true
     }
 
