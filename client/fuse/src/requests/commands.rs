@@ -137,10 +137,12 @@ pub(crate) fn call_of_xattr(name: &[u8]) -> Option<SubtreeCall> {
     })
 }
 
+type UidAndKindOfCall = (u32, Discriminant<SubtreeCall>);
+
 /// The state of the mount's end.
 pub(crate) struct Commands {
     origin: MountOrigin,
-    permits_by_uid: Mutex<HashMap<(u32, Discriminant<SubtreeCall>), Arc<Semaphore>>>,
+    permits_by_uid: Mutex<HashMap<UidAndKindOfCall, Arc<Semaphore>>>,
 }
 
 impl Commands {

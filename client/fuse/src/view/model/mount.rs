@@ -23,13 +23,15 @@ const NODE: u64 = 7;
 /// As in `view/timeouts.rs`.
 const ATTR_TTL: Duration = Duration::from_millis(30);
 
+type ReplyHandler = Box<dyn FnOnce(Reply)>;
+
 /// A request without a reply. The kernel resends it to the next server.
 struct Pending {
     thread: Rc<Thread>,
     request: Request,
     /// The result of a change. The journal keeps a change from running twice.
     result: Cell<Option<u64>>,
-    on_reply: Cell<Option<Box<dyn FnOnce(Reply)>>>,
+    on_reply: Cell<Option<ReplyHandler>>,
 }
 
 impl Pending {
@@ -311,7 +313,7 @@ impl Mount {
                 }
             },
             (Request::Write { offset, bytes, is_append, .. }, Some(id)) => {
-                let (place, length) = (Some(offset).filter(|_| !is_append), bytes.len() as u64);
+                let (place, length) = ((!is_append).then_some(offset), bytes.len() as u64);
                 let at = p.change_once(|| self.file.write(self.name, place, &bytes));
                 self.pause().await;
                 let (kernel_end, landed) = (offset + length, at..at + length);
