@@ -34,7 +34,7 @@ pub(crate) struct SpaceReclaimState {
 }
 
 impl SpaceReclaimState {
-    /// Starts evicting clean data to free `needed` bytes, unless an eviction is running already.
+    /// Starts evicting clean data to free `needed` bytes, unless that space is coming already.
     /// Returns `false` if nothing can be evicted.
     pub(crate) fn start_eviction<B: Buffer>(
         &mut self,
@@ -42,10 +42,13 @@ impl SpaceReclaimState {
         store: &mut Store,
         io: &mut IoTracker<B>,
     ) -> bool {
-        if self.is_evicting {
+        // Evicted blocks are reused only after all earlier reads. Further evictions wouldn't help,
+        // and one slow read would make them empty the cache.
+        let bytes = needed.max(BYTES_PER_EVICTION_MIN);
+        if self.is_evicting || store.stats().deferred_free_bytes >= bytes {
             return true;
         }
-        match store.evict_clean_bytes(needed.max(BYTES_PER_EVICTION_MIN)) {
+        match store.evict_clean_bytes(bytes) {
             Ok(Some((bytes, ticket))) => {
                 self.is_evicting = true;
                 self.evicted_bytes += bytes;
