@@ -13,7 +13,7 @@ import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from ctypes import CDLL, c_int64, create_string_buffer, get_errno
+from ctypes import CDLL, c_char, c_int64, create_string_buffer, get_errno
 from pathlib import Path
 
 from harness import (
@@ -316,6 +316,21 @@ def test_a_read_beside_a_truncate_has_no_zeros():
         path = c.mount() / "log"
         read_beside_truncates(path, lambda: os.truncate(path, 0), 40)
         read_beside_truncates(path, lambda: os.close(os.open(path, os.O_WRONLY | os.O_TRUNC)), 40)
+
+
+def test_a_mount_knows_the_size_from_its_own_truncate_after_the_close():
+    """With a larger size in mind, it would refuse the read of the page that the write leaves."""
+    with cluster(nodes=1) as c, ThreadPoolExecutor(1) as other_thread:
+        path = c.mount() / "f"
+        path.write_bytes(b"x" * 100_000)
+        os.truncate(path, 100)
+        time.sleep(1.3)
+        with open(path, "r+b", 0) as f:
+            f.write(b"y")
+            # Python would repeat the call after EINTR.
+            buffer, at = (c_char * PAGE)(), c_int64(0)
+            length = other_thread.submit(LIBC.pread, f.fileno(), buffer, PAGE, at).result()
+            check(length == 100, f"the read returns {length}")
 
 
 def test_a_short_read_that_a_write_overtakes_has_no_zeros():

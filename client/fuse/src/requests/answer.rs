@@ -274,11 +274,11 @@ impl MountState {
             reply_flags |= open::DIRECT_IO;
         }
         let open = KernelOpen::new(flags, reply_flags & open::DIRECT_IO != 0);
-        let (validity, is_first_use) = self.files.with_file(a.inode, |file, _| {
+        let (validity, is_first_use) = self.files.with_file(a.inode, |file, now| {
             if self.files.may_change_nodes() {
                 file.versions.record_node(node);
             }
-            let validity = file.open(node, (handle, open), a, is_create);
+            let validity = file.open(node, (handle, open), a, is_create, now);
             (validity, (open.may_read || !open.is_direct) && file.versions.record_page_cache_use())
         });
         self.preloader.record_open(a, handle, write, validity.keep_cache).await;

@@ -151,8 +151,9 @@ impl MountState {
         let changed_at = UNIX_EPOCH + Duration::from_nanos(attr.ctime.0.max(0) as u64);
         let may_have_grown =
             attr.is_dirty || !changed_at.elapsed().is_ok_and(|age| age > RECENT_CHANGE_AGE_MAX);
-        self.files
-            .with_file(attr.inode, |file, _| file.inherit(node, handle, attr, may_have_grown));
+        self.files.with_file(attr.inode, |file, now| {
+            file.inherit(node, handle, attr, may_have_grown, now)
+        });
     }
 
     pub(crate) fn lock_dir_streams(&self) -> std::sync::MutexGuard<'_, DirStreamsByHandle> {

@@ -14,9 +14,11 @@ const REPLY_AGE_MAX: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy)]
 struct SentSize {
     last: u64,
-    /// The largest one that it may have, and when that was sent. If a thread takes it late, the
+    /// The largest one that it may have.
+    max: u64,
+    /// The largest one in a recent reply, and when that was sent. If a thread takes it late, the
     /// kernel ignores the replies that are under way by then.
-    max: (u64, Instant),
+    recent_max: (u64, Instant),
 }
 
 /// One file, as the kernel has it.
@@ -29,6 +31,8 @@ pub(crate) struct KernelFile {
     pages: Vec<(u64, Box<Pages>)>,
     /// What counts while no node is open.
     sent_size: Option<SentSize>,
+    /// When the kernel was last allowed to cache the attributes.
+    attrs_cached_at: Option<Instant>,
     /// Which node serves which open, with the option `passthrough`. `None`: the file has its home
     /// node.
     pub(crate) nodes: Option<Box<FileNodes>>,
@@ -49,11 +53,14 @@ impl KernelFile {
     }
 
     /// Like [`Self::pages`], but begins to track the node. The file has `real_size` bytes.
-    fn tracked_pages(&mut self, node: u64, real_size: Option<u64>) -> &mut Pages {
+    fn tracked_pages(&mut self, node: u64, real_size: Option<u64>, now: Instant) -> &mut Pages {
         let at = self.pages.iter().position(|(own, _)| *own == node).unwrap_or_else(|| {
             let unknown = real_size.unwrap_or(0);
-            let (last, max) = self.sent_size.map_or((unknown, unknown), |s| (s.last, s.max.0));
-            let pages = Pages::new(self.page_bytes, last.min(real_size.unwrap_or(last)), max);
+            let (last, max) = self.sent_size.map_or((unknown, unknown), |s| (s.last, s.max));
+            let mut pages = Pages::new(self.page_bytes, last.min(real_size.unwrap_or(last)), max);
+            if self.attrs_cached_at.is_some_and(|at| now < at + REPLY_AGE_MAX) {
+                pages.record_cached_attrs();
+            }
             self.pages.push((node, Box::new(pages)));
             self.pages.len() - 1
         });
@@ -63,12 +70,25 @@ impl KernelFile {
     /// Records that the attributes `a` are being sent for `node`.
     pub(crate) fn record_sent_attrs(&mut self, node: u64, a: &Attr, now: Instant) {
         self.versions.record_sent_attrs(a);
-        let larger = self.sent_size.map(|sent| sent.max);
-        let larger = larger.filter(|(size, at)| *size > a.size && now < *at + REPLY_AGE_MAX);
-        self.sent_size = Some(SentSize { last: a.size, max: larger.unwrap_or((a.size, now)) });
+        let is_larger = |(size, at): &(u64, Instant)| *size > a.size && now < *at + REPLY_AGE_MAX;
+        let recent_max =
+            self.sent_size.map(|sent| sent.recent_max).filter(is_larger).unwrap_or((a.size, now));
+        let max = self.sent_size.map_or(0, |sent| sent.max.min(recent_max.0)).max(a.size);
+        self.sent_size = Some(SentSize { last: a.size, max, recent_max });
         if let Some(pages) = self.pages(node) {
             pages.record_sent_size(a.size);
         }
+    }
+
+    /// Returns whether the kernel may cache the attributes of `node`, and if so records that.
+    pub(crate) fn try_cache_attrs(&mut self, node: u64, now: Instant) -> bool {
+        match self.pages(node) {
+            Some(pages) if pages.is_changing() => return false,
+            Some(pages) => pages.record_cached_attrs(),
+            None => {}
+        }
+        self.attrs_cached_at = Some(now);
+        true
     }
 
     /// Records an open before its reply, and says which caches the kernel may keep. With
@@ -79,12 +99,13 @@ impl KernelFile {
         (handle, open): (FileHandle, KernelOpen),
         a: &Attr,
         is_create: bool,
+        now: Instant,
     ) -> KernelCacheValidity {
         if is_create {
             self.sent_size = None;
         }
         let validity = self.versions.record_open(a, Some(handle), open.may_write);
-        let pages = self.tracked_pages(node, Some(a.size));
+        let pages = self.tracked_pages(node, Some(a.size), now);
         pages.record_open(handle, open);
         pages.compare_size(a.size);
         if !validity.keep_cache {
@@ -100,9 +121,10 @@ impl KernelFile {
         handle: FileHandle,
         a: &Attr,
         may_have_grown: bool,
+        now: Instant,
     ) {
         self.has_inherited_open = true;
-        let pages = self.tracked_pages(node, Some(a.size));
+        let pages = self.tracked_pages(node, Some(a.size), now);
         pages.record_open(handle, KernelOpen::inherited(handle.is_for_writing(), a.mode));
         pages.mark_size_as_inherited(may_have_grown);
     }
@@ -120,7 +142,7 @@ impl KernelFile {
             // An open may come before the truncate's thread has run.
             (CallKind::Truncate, _) => {
                 self.versions.record_write();
-                self.tracked_pages(node, None);
+                self.tracked_pages(node, None, now);
             }
             (CallKind::Read(_), Some(handle)) => self.versions.confirm_page_drop_by_read(handle),
             _ => {}
@@ -155,8 +177,9 @@ impl KernelFile {
         let is_idle =
             |pages: &Pages| !pages.is_busy() && !pages.was_truncated_within(REPLY_AGE_MAX, now);
         for (_, pages) in self.pages.extract_if(.., |(_, pages)| is_idle(pages)) {
-            let (last, max) = pages.sizes();
-            self.sent_size = Some(SentSize { last, max: (max, now) });
+            let (last, max) = pages.final_sizes();
+            let recent_max = self.sent_size.map_or((0, now), |sent| sent.recent_max);
+            self.sent_size = Some(SentSize { last, max, recent_max });
         }
         if self.pages.is_empty() {
             (self.pages, self.has_inherited_open) = (Vec::new(), false);

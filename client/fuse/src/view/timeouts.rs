@@ -354,9 +354,17 @@ impl InvalidationsBlockedGuard<'_> {
             FileKind::Directory => !self.kernel_cache.fuse_node_table.has_several_node_ids(a.inode),
             _ => node == a.inode.to_st_ino() && node == self.kernel_cache.files.current_node(a),
         };
-        let may_cache = has_one_node && !self.kernel_cache.files.is(node, Pages::is_changing);
-        let left = self.kernel_cache.fs.attr_cache_ttl(a).filter(|_| may_cache);
+        let left = self.kernel_cache.fs.attr_cache_ttl(a).filter(|_| has_one_node);
         let ttl = left.unwrap_or_default().saturating_sub(TTL_ROUNDING_MARGIN).min(ATTR_TTL);
+        if !ttl.is_zero()
+            && a.kind == FileKind::File
+            && !self
+                .kernel_cache
+                .files
+                .with_file(a.inode, |file, now| file.try_cache_attrs(node, now))
+        {
+            return Duration::ZERO;
+        }
         if !ttl.is_zero() {
             debug_assert!(
                 Some(ttl + TTL_ROUNDING_MARGIN) <= left,

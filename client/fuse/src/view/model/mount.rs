@@ -333,7 +333,8 @@ impl Mount {
                 self.opens.borrow_mut().insert(handle);
                 self.pause().await;
                 let open = (handle, KernelOpen::new(flags, is_direct));
-                let validity = self.view.borrow_mut().open(NODE, open, &attr, false);
+                let validity =
+                    self.view.borrow_mut().open(NODE, open, &attr, false, self.scheduler.now());
                 if validity.are_attrs_outdated {
                     self.invalidate_attrs().await;
                 }
@@ -382,7 +383,9 @@ impl Mount {
         self.view.borrow_mut().record_sent_attrs(NODE, attr, self.scheduler.now());
         let is_leased =
             !self.file.is_changed_elsewhere(self.name) && attr.ctime == self.file.attr().ctime;
-        let ttl = if is_leased && !self.is_changing() { ATTR_TTL } else { Duration::ZERO };
+        let is_cached =
+            is_leased && self.view.borrow_mut().try_cache_attrs(NODE, self.scheduler.now());
+        let ttl = if is_cached { ATTR_TTL } else { Duration::ZERO };
         Reply::Attr { size: attr.size, ttl }
     }
 
@@ -411,7 +414,7 @@ impl Mount {
         self.scheduler.sleep(2 * ATTR_TTL).await;
         let mut view = KernelFile::new(PAGE);
         for handle in self.opens.borrow().iter() {
-            view.inherit(NODE, *handle, &self.file.attr(), true);
+            view.inherit(NODE, *handle, &self.file.attr(), true, self.scheduler.now());
         }
         self.view.replace(view);
         self.job_thread.take();

@@ -215,8 +215,9 @@ impl Pages {
         let outdated = if self.calls.iter().any(is_write) { size - 1..u64::MAX } else { ALL_PAGES };
         let Some(bytes) = growth.tail.take() else { return };
         self.trust.record_store(size);
-        if may_be_larger {
-            // The store then leaves a page without bytes, whose read can't be refused.
+        // The store then leaves a page without bytes, whose read can't be refused. If no read comes
+        // the first time, later appends mustn't wait for one.
+        if may_be_larger && !std::mem::replace(&mut self.has_awaited_short_read, true) {
             self.trust.expect_short_read(now);
         }
         self.start_job(Job::Store { offset: size - bytes.len() as u64, bytes });
@@ -224,5 +225,39 @@ impl Pages {
         // The store may wait for its page until after a truncate.
         self.has_old_page = true;
         self.queue_drop(outdated, now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::events::{Caller, KernelOpen, Outcome};
+    use super::*;
+    use ebb_client::FileHandle;
+    use std::time::Duration;
+
+    #[test]
+    fn only_the_first_append_after_another_mounts_truncate_waits_for_a_read() {
+        let (mut pages, mut now) = (Pages::new(4_096, 0, 100_000), Instant::now());
+        pages.record_open(FileHandle(1), KernelOpen::new(libc::O_RDWR, true));
+        let waits = [1, 2, 3].map(|id| {
+            let (began, ask) = (now, Ask::Write { kernel_end: id, landed: id - 1..id });
+            pages.begin(id, CallKind::DirectWrite, Caller::default(), now);
+            pages.ask(id, ask, now);
+            while pages.verdict(id).is_none() {
+                let outcomes = pages.take_actions().into_iter().filter_map(|action| match action {
+                    Action::FetchTail { .. } => Some(Outcome::Tail(Tail::Bytes("x".into()))),
+                    Action::Start(_) => Some(Outcome::JobDone),
+                    _ => None,
+                });
+                let outcome = outcomes.last().unwrap_or_else(|| {
+                    now += Duration::from_millis(1);
+                    Outcome::Timer
+                });
+                pages.handle(outcome, now);
+            }
+            pages.end(id, now);
+            (now - began).as_millis()
+        });
+        assert_eq!(waits, [100, 0, 0]);
     }
 }

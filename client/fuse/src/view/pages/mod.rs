@@ -87,6 +87,8 @@ pub(crate) struct Pages {
     is_last_page_dropped: bool,
     /// Whether a page may have old bytes, as after a store, until `due_drop` is done.
     has_old_page: bool,
+    /// Whether a growth has waited for a short read, since the file last became shorter.
+    has_awaited_short_read: bool,
     raised_at: Option<Instant>,
     truncated_at: Option<Instant>,
     calls: Vec<Call>,
@@ -106,7 +108,14 @@ impl Pages {
     pub(crate) fn new(page_bytes: u64, size: u64, size_max: u64) -> Self {
         debug_assert!(size <= size_max);
         let has_zeros = !size.is_multiple_of(page_bytes);
-        Self { page_bytes, size, size_max, has_zeros, has_unknown_readers: true, ..Self::default() }
+        Self {
+            page_bytes,
+            size,
+            size_max,
+            has_zeros,
+            has_unknown_readers: size < size_max,
+            ..Self::default()
+        }
     }
 
     /// Corrects what is assumed of an inherited open.
@@ -122,10 +131,15 @@ impl Pages {
     /// Records that an earlier server process has given the kernel its size. If the file
     /// `may_have_grown` since, the kernel's last page may be any.
     pub(crate) fn mark_size_as_inherited(&mut self, may_have_grown: bool) {
-        self.is_size_inherited = true;
+        (self.is_size_inherited, self.has_unknown_readers) = (true, true);
         if may_have_grown {
             (self.size, self.has_zeros) = (0, true);
         }
+    }
+
+    /// Records that a reader may take the size from the kernel's cache, and so stay unknown.
+    pub(crate) fn record_cached_attrs(&mut self) {
+        self.has_unknown_readers = true;
     }
 
     /// Records the size in a reply that hasn't asked, because the file wasn't open yet.
@@ -170,9 +184,11 @@ impl Pages {
         offset < self.size_max && self.has_readers()
     }
 
-    /// The smallest and the largest size in bytes that the kernel may have.
-    pub(crate) fn sizes(&self) -> (u64, u64) {
-        (self.size, self.size_max)
+    /// The smallest and the largest size in bytes that the kernel may have, when all threads are
+    /// past their steps.
+    pub(crate) fn final_sizes(&self) -> (u64, u64) {
+        let lower = self.steps().filter_map(|(_, step)| step.size_max());
+        (self.size, lower.fold(self.size_max, u64::min).max(self.size))
     }
 
     /// Whether an open, a call or an action still needs this value.
@@ -205,7 +221,8 @@ impl Pages {
             CallKind::Read(_) => {}
             CallKind::Invalidation => self.trust.end(),
             _ => {
-                let size_max = self.threads.record_next_call(caller);
+                let is_write = matches!(kind, CallKind::CachedWrite(_) | CallKind::DirectWrite);
+                let size_max = self.threads.record_next_call(caller, is_write);
                 self.lower_size_max(size_max);
             }
         }
@@ -350,7 +367,8 @@ impl Pages {
     /// Records that the kernel may get zeros from the offset `size` on.
     fn lower_size(&mut self, size: u64) {
         if size < self.size {
-            (self.size, self.has_unknown_readers) = (size, true);
+            (self.size, self.has_unknown_readers, self.has_awaited_short_read) =
+                (size, true, false);
             self.has_zeros |= !size.is_multiple_of(self.page_bytes);
             self.overtake_growth();
         }

@@ -112,6 +112,10 @@ impl Pages {
         if is_outdated {
             self.calls[at].is_overtaken = false;
             return Some(Verdict::FetchAgain);
+        } else if self.is_size_about_to_rise() {
+            // The growth's drop has made the kernel ignore this reply, so only the store counts.
+            self.watch_job();
+            return None;
         } else if size > self.size && self.is_truncating()
             || self.size_to_grow_to(call).is_some()
             || self.has_old_page && !self.is_short_read_expected()

@@ -161,6 +161,13 @@ impl Pages {
         end < range.end.min(self.size_max)
     }
 
+    /// Whether a running write will raise the size over this read's zeros. The write has put its
+    /// bytes into a page that was dropped since.
+    fn is_behind_write(&self, range: &Range<u64>, end: u64) -> bool {
+        let is_beyond = |call: &Call| matches!(call.kind, CallKind::CachedWrite(to) if to > end);
+        end < range.end && self.calls.iter().any(|call| is_beyond(call) && call.step.is_none())
+    }
+
     /// Asks to answer the read `id` of `range`, if nothing can speak against that. Returns whether
     /// it has asked.
     pub(crate) fn try_answer_read(
@@ -171,7 +178,9 @@ impl Pages {
         now: Instant,
     ) -> bool {
         self.learn_inherited_size(range.clone(), end);
-        let is_plain = self.growth.is_none() && !self.is_short(&range, end);
+        let is_plain = self.growth.is_none()
+            && !self.is_short(&range, end)
+            && !self.is_behind_write(&range, end);
         let verdict = is_plain.then(|| self.ask(id, Ask::Read { end, may_fail: false }, now));
         debug_assert!(!is_plain || verdict == Some(Some(Verdict::Go)), "R256: {self:?}");
         is_plain
@@ -256,7 +265,7 @@ impl Pages {
             self.watch_job();
             return None;
         } else if !self.is_short(&read.range, read.end) {
-            return Some(Verdict::Go);
+            return (!self.is_behind_write(&read.range, read.end)).then_some(Verdict::Go);
         } else if self.calls[at].size_max <= read.end {
             // The file may have been extended after the fetch.
             self.calls[at].size_max = self.size_max;

@@ -151,12 +151,16 @@ impl Threads {
         self.forget(|thread| thread.deadline().is_some_and(|end| end <= now))
     }
 
-    /// Records that `caller` has begun a further system call.
-    pub(super) fn record_next_call(&mut self, caller: Caller) -> u64 {
+    /// Records that `caller` has begun a further system call. A write has locked the file, so
+    /// earlier writes have ended.
+    pub(super) fn record_next_call(&mut self, caller: Caller, is_write: bool) -> u64 {
         for thread in self.0.iter_mut().filter(|t| t.caller == caller && caller.handle.is_some()) {
             thread.has_open_gone_on = true;
         }
-        self.forget(|thread| caller.thread.is_some() && thread.caller.thread == caller.thread)
+        self.forget(|thread| {
+            caller.thread.is_some() && thread.caller.thread == caller.thread
+                || is_write && thread.step == Step::Writing
+        })
     }
 
     pub(super) fn record_close(&mut self, handle: FileHandle) -> u64 {
