@@ -13,7 +13,7 @@ import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from ctypes import CDLL, c_char, c_int64, create_string_buffer, get_errno
+from ctypes import CDLL, c_int64, create_string_buffer, get_errno
 from pathlib import Path
 
 from harness import (
@@ -328,7 +328,7 @@ def test_a_mount_knows_the_size_from_its_own_truncate_after_the_close():
         with open(path, "r+b", 0) as f:
             f.write(b"y")
             # Python would repeat the call after EINTR.
-            buffer, at = (c_char * PAGE)(), c_int64(0)
+            buffer, at = create_string_buffer(PAGE), c_int64(0)
             length = other_thread.submit(LIBC.pread, f.fileno(), buffer, PAGE, at).result()
             check(length == 100, f"the read returns {length}")
 

@@ -53,6 +53,8 @@ struct Call {
     is_overtaken: bool,
     /// Whether a job may wait for this read's pages. No growth holds it back then.
     may_block_job: bool,
+    /// Whether a job was started to drop the page that this write has locked.
+    has_started_drop: bool,
     /// The largest size in bytes that the kernel may have had when a read's bytes were fetched.
     size_max: u64,
     /// The offset and the bytes of a direct write that replaces bytes, until it asks to be
@@ -237,6 +239,7 @@ impl Pages {
             step: None,
             is_overtaken: false,
             may_block_job: false,
+            has_started_drop: false,
             size_max: self.size_max,
             overwrite: None,
         });

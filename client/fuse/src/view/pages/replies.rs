@@ -80,13 +80,15 @@ impl Pages {
                 || self.calls.iter().any(is_truncate)
                 || is_direct && (self.has_old_page || self.size_to_grow_to(call).is_some())
         };
-        if must_wait {
+        if must_wait || !is_direct && self.must_await_drop_of_written_page(at, kernel_end, now) {
             return false;
-        } else if !is_direct {
-            self.drop_partly_written_page_later(kernel_end, now);
         }
         self.raise_size(kernel_end, now);
         self.record_change(at, Step::Writing);
+        if self.calls[at].has_started_drop && self.job.as_ref().is_some_and(|job| job.has_waited) {
+            // The writer's next read begins after that drop's change.
+            self.trust.record_end_of_drop();
+        }
         true
     }
 

@@ -224,13 +224,31 @@ impl Pages {
         }
     }
 
-    /// A write leaves a page without bytes. The drop waits, because the writer's own read of that
-    /// page is trusted until then.
-    pub(super) fn drop_partly_written_page_later(&mut self, write_end: u64, now: Instant) {
-        let last_page = self.trust.real_size.map(|size| size / self.page_bytes * self.page_bytes);
-        if let Some(start) = last_page.filter(|start| write_end > *start) {
-            self.queue_drop(start..u64::MAX, now + EXPECTED_READ_WAIT);
+    /// A write of a part of a page leaves that page without bytes, and its read may be short. So a
+    /// drop must wait for the page, and remove it right after the reply to the write at `at`.
+    pub(super) fn must_await_drop_of_written_page(
+        &mut self,
+        at: usize,
+        write_end: u64,
+        now: Instant,
+    ) -> bool {
+        if self.calls[at].has_started_drop {
+            self.watch_job();
+            return self.job.as_ref().is_some_and(|job| !job.has_waited);
         }
+        let last_page = self.trust.real_size.map(|size| size / self.page_bytes * self.page_bytes);
+        let Some(start) = last_page.filter(|start| write_end > *start && self.has_readers()) else {
+            return false;
+        };
+        if self.job.is_some() || self.growth.is_some() || self.are_changes_held() {
+            // These may wait for the write. The writer's own read is trusted until the drop.
+            self.queue_drop(start..u64::MAX, now + EXPECTED_READ_WAIT);
+            return false;
+        }
+        self.start_job(Job::DropPages(start..u64::MAX));
+        self.watch_job();
+        self.calls[at].has_started_drop = true;
+        true
     }
 
     fn must_wait_for_growth(&self, read: &ReadyRead) -> bool {
