@@ -178,7 +178,9 @@ impl KernelFile {
             |pages: &Pages| !pages.is_busy() && !pages.was_truncated_within(REPLY_AGE_MAX, now);
         for (_, pages) in self.pages.extract_if(.., |(_, pages)| is_idle(pages)) {
             let (last, max) = pages.final_sizes();
-            let recent_max = self.sent_size.map_or((0, now), |sent| sent.recent_max);
+            // The kernel also ignores a stat that has begun before the last write.
+            let recent_max = self.sent_size.map(|sent| sent.recent_max);
+            let recent_max = recent_max.filter(|(size, _)| *size > max).unwrap_or((max, now));
             self.sent_size = Some(SentSize { last, max, recent_max });
         }
         if self.pages.is_empty() {

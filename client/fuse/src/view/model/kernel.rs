@@ -142,6 +142,8 @@ pub(super) struct Kernel {
     pub(super) name: char,
     pub(super) scheduler: Rc<Scheduler>,
     pub(super) inode: Inode,
+    /// As `fuse_direct_io` in fs/fuse/file.c does since Linux 6.19.
+    pub(super) drops_after_direct_write: bool,
 }
 
 impl Kernel {
@@ -351,6 +353,10 @@ impl Syscalls {
         k.inode.appends_since.set(Some(k.scheduler.now()));
         let (offset, length) = (k.inode.size.get(), bytes.len() as u64);
         self.request(Request::Write { handle, offset, bytes, is_append: true }).await;
+        if k.drops_after_direct_write {
+            k.drop_pages(&self.thread, offset..offset + length).await;
+            self.thread.step().await;
+        }
         k.finish_write(offset + length, "an append");
         k.inode.appends_since.set(None);
         k.inode.lock.set(false);

@@ -245,7 +245,8 @@ fn run_seed(seed: u64, is_traced: bool) -> (Rc<Run>, Vec<String>) {
     for name in ['A', 'B'] {
         let inode = Inode::default();
         inode.size.set(file.attr().size);
-        let kernel = Rc::new(Kernel { name, scheduler: Rc::clone(&s), inode });
+        let (scheduler, drops_after_direct_write) = (Rc::clone(&s), s.one_in(2));
+        let kernel = Rc::new(Kernel { name, scheduler, inode, drops_after_direct_write });
         let (mount, is_in_pod) = (Rc::new(Mount::new(&kernel, &file, stall_max)), s.one_in(4));
         file.mounts.borrow_mut().push((name, Rc::clone(&mount)));
         let wanted = [

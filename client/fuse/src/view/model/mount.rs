@@ -8,7 +8,7 @@ use crate::view::file::KernelFile;
 use crate::view::pages::Pages;
 use crate::view::pages::events::{
     ALL_PAGES, Action, Ask, CallId, CallKind, Caller, Job, KernelOpen, Outcome, SizeReply, Tail,
-    Verdict,
+    ThreadState, Verdict,
 };
 use ebb_client::{Attr, FileHandle};
 use futures::FutureExt;
@@ -180,9 +180,13 @@ impl Mount {
                 let thread = Rc::clone(&self.threads.borrow()[&thread]);
                 let has_read = || earlier_read_count.is_some_and(|n| n != thread.read_count.get());
                 self.poll_until(|| has_read() || thread.state.get() != State::Runnable).await;
-                let is_asleep = !has_read();
+                let state = match thread.state.get() {
+                    _ if has_read() => ThreadState::WentOn,
+                    State::WaitsForLock => ThreadState::Blocked,
+                    _ => ThreadState::Asleep,
+                };
                 self.pause().await;
-                Outcome::ThreadHasRun { id, is_asleep }
+                Outcome::ThreadHasRun(id, state)
             }
         })
     }

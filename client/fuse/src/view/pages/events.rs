@@ -161,6 +161,16 @@ pub(crate) enum Tail {
     Missing,
 }
 
+/// The result of [`Action::WatchThread`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ThreadState {
+    WentOn,
+    /// The thread may still be in its system call.
+    Asleep,
+    /// Likewise, and it may wait for a page's lock.
+    Blocked,
+}
+
 /// The end of an [`Action`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
@@ -169,9 +179,5 @@ pub(crate) enum Outcome {
     JobWaits,
     JobDone,
     AttrsDropped,
-    /// A thread that sleeps may still be in its system call.
-    ThreadHasRun {
-        id: CallId,
-        is_asleep: bool,
-    },
+    ThreadHasRun(CallId, ThreadState),
 }

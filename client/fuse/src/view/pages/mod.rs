@@ -218,9 +218,9 @@ impl Pages {
     pub(crate) fn begin(&mut self, id: CallId, kind: CallKind, caller: Caller, now: Instant) {
         debug_assert!(id > self.last_call);
         self.last_call = id;
-        match kind {
+        match &kind {
             // A readahead says nothing of its thread, which doesn't wait for it.
-            CallKind::Read(_) => {}
+            CallKind::Read(range) => self.threads.record_locked_pages(id, range, now),
             CallKind::Invalidation => self.trust.end(),
             _ => {
                 let is_write = matches!(kind, CallKind::CachedWrite(_) | CallKind::DirectWrite);
@@ -293,7 +293,14 @@ impl Pages {
             (Some(step), Some(handle)) if !self.opens.contains_key(&handle) => {
                 self.lower_size_max(step.size_max().unwrap_or(u64::MAX));
             }
-            (Some(step), _) => self.threads.add(id, caller, step, now),
+            (Some(step), _) => {
+                self.threads.add(id, caller, step, now);
+                for call in self.calls.iter().filter(|_| step.is_direct_write()) {
+                    if let CallKind::Read(range) = &call.kind {
+                        self.threads.record_locked_pages(call.id, range, now);
+                    }
+                }
+            }
             (None, _) => {}
         }
         self.advance(now);
@@ -306,9 +313,9 @@ impl Pages {
             Outcome::JobWaits => self.record_wait_of_job(),
             Outcome::JobDone => self.finish_job(now),
             Outcome::AttrsDropped => self.trust.is_being_renewed = false,
-            Outcome::ThreadHasRun { id, is_asleep } => {
+            Outcome::ThreadHasRun(id, state) => {
                 let reads = self.calls.iter().any(|call| matches!(call.kind, CallKind::Read(_)));
-                let size_max = self.threads.record_run(id, is_asleep, reads, now);
+                let size_max = self.threads.record_run(id, state, reads, now);
                 self.lower_size_max(size_max);
             }
         }
@@ -340,7 +347,8 @@ impl Pages {
     fn expire_threads(&mut self, now: Instant) -> bool {
         let is_due = self.threads.deadline().is_some_and(|end| end <= now);
         if is_due {
-            let size_max = self.threads.expire(now);
+            let size_max =
+                self.threads.expire(|id| self.calls.iter().any(|call| call.id == id), now);
             self.lower_size_max(size_max);
         }
         is_due
@@ -363,8 +371,8 @@ impl Pages {
 
     /// Whether a thread may be at such a step. If so, begins to wait for it.
     fn must_await(&mut self, is_awaited: fn(Step) -> bool, now: Instant) -> bool {
-        self.threads.watch(is_awaited, now, &mut self.actions);
-        self.has_step(is_awaited)
+        self.threads.watch(is_awaited, now, &mut self.actions)
+            || self.calls.iter().any(|call| call.step.is_some_and(is_awaited))
     }
 
     /// Records that the kernel may get zeros from the offset `size` on.

@@ -32,7 +32,9 @@ impl Pages {
             Ask::Exec => !self.must_await(Step::is_truncate, now) && !self.is_truncating(),
             Ask::FollowSize(_) => call.is_overtaken || self.size_to_grow_to(call).is_none(),
             Ask::Truncate { size, open } => self.try_answer_truncate(at, size, open, now),
-            Ask::Write { kernel_end, .. } => self.try_answer_write(at, kernel_end, now),
+            Ask::Write { kernel_end, landed } => {
+                self.try_answer_write(at, kernel_end - (landed.end - landed.start), kernel_end, now)
+            }
             Ask::SendSize { size, reply, fetched_after } => {
                 return self.decide_size(at, size, reply, fetched_after, now);
             }
@@ -63,11 +65,19 @@ impl Pages {
         self.lower_size(size);
         self.raise_size(size, now);
         (self.truncated_at, self.is_size_inherited) = (Some(now), false);
-        self.record_change(at, Step::Truncating(size));
+        // A writer that waits for a page raises the size after an open has emptied the file.
+        let is_overtaking = open.is_some() && self.threads.has_blocked_writer();
+        self.record_change(at, Step::Truncating(if is_overtaking { self.size_max } else { size }));
         true
     }
 
-    fn try_answer_write(&mut self, at: usize, kernel_end: u64, now: Instant) -> bool {
+    fn try_answer_write(
+        &mut self,
+        at: usize,
+        kernel_start: u64,
+        kernel_end: u64,
+        now: Instant,
+    ) -> bool {
         let call = &self.calls[at];
         let is_direct = call.kind == CallKind::DirectWrite;
         let is_truncate =
@@ -84,7 +94,9 @@ impl Pages {
             return false;
         }
         self.raise_size(kernel_end, now);
-        self.record_change(at, Step::Writing);
+        let step =
+            if is_direct { Step::WritingDirectly(kernel_start, kernel_end) } else { Step::Writing };
+        self.record_change(at, step);
         if self.calls[at].has_started_drop && self.job.as_ref().is_some_and(|job| job.has_waited) {
             // The writer's next read begins after that drop's change.
             self.trust.record_end_of_drop();
@@ -123,6 +135,12 @@ impl Pages {
             || self.has_old_page && !self.is_short_read_expected()
             || is_change && self.are_changes_held()
         {
+            return None;
+        }
+        // The short read that follows would lock the pages that such a write is about to drop.
+        let precedes_short_read =
+            matches!(reply, SizeReply::StatForRead(_)) && size < self.size_max;
+        if precedes_short_read && self.must_await(Step::is_direct_write, now) {
             return None;
         }
         // The kernel ignores a stat that a growth or a write has overtaken.

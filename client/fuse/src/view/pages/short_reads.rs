@@ -349,8 +349,11 @@ impl Pages {
         if read.id > job.last_earlier_call || !job.dropped.as_ref().is_some_and(covers) {
             self.queue_drop(pages, now);
         }
-        self.trust.refused.truncate(REFUSED_READS_PER_NODE_MAX - 1);
-        self.trust.refused.insert(0, read.range.clone());
+        // A writer that waits for these pages may change the attributes after the repeat has begun.
+        if !self.threads.has_blocked_writer() {
+            self.trust.refused.truncate(REFUSED_READS_PER_NODE_MAX - 1);
+            self.trust.refused.insert(0, read.range.clone());
+        }
         self.trust.expect_short_read(now);
         Some(Verdict::Refuse)
     }

@@ -4,9 +4,10 @@
 //! next. Either may wait for a processor meanwhile, for any length of time. Three things show that
 //! a thread is past such a step: its next request, the end of its open, and a look into /proc.
 
-use super::events::{Action, CallId, Caller};
+use super::events::{Action, CallId, Caller, ThreadState};
 use ebb_client::FileHandle;
 use std::mem::discriminant;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// How long the mount waits for a thread that it can't see, or doesn't know.
@@ -14,8 +15,8 @@ pub(super) const UNSEEN_THREAD_DELAY: Duration = Duration::from_millis(30);
 /// The same if the thread's open has sent a further request. Only several threads that share the
 /// open need this wait.
 const SHARED_OPEN_DELAY: Duration = Duration::from_millis(1);
-/// For this long, a reader that sleeps may still be in its read.
-const READ_TIME_MAX: Duration = Duration::from_secs(1);
+/// For this long, a thread that sleeps may still be in its read or write.
+const CALL_TIME_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of threads that are remembered for one node. Further ones count as unseen.
 const THREADS_PER_NODE_MAX: usize = 256;
 
@@ -27,6 +28,9 @@ pub(super) enum Step {
     Reading(Option<u64>),
     /// It is about to finish a write, which changes the attributes and may raise the size.
     Writing,
+    /// The same for a direct write between these offsets. Newer kernels first drop its pages, so it
+    /// may wait for a read.
+    WritingDirectly(u64, u64),
     /// It is about to take the attributes from a chmod or the like, whose size may be lower.
     Setting,
     /// It is about to take the size from its truncate. The kernel's size is then at most this.
@@ -48,6 +52,10 @@ impl Step {
         matches!(self, Self::Truncating(_))
     }
 
+    pub(super) fn is_direct_write(self) -> bool {
+        matches!(self, Self::WritingDirectly(..))
+    }
+
     pub(super) fn is_short_read(self) -> bool {
         matches!(self, Self::TakingShortRead(_))
     }
@@ -55,7 +63,7 @@ impl Step {
     pub(super) fn size_max(self) -> Option<u64> {
         match self {
             Self::Truncating(size) | Self::TakingShortRead(size) => Some(size),
-            Self::Reading(_) | Self::Writing | Self::Setting => None,
+            Self::Reading(_) | Self::Writing | Self::WritingDirectly(..) | Self::Setting => None,
         }
     }
 
@@ -77,6 +85,10 @@ struct Thread {
     /// When the wait for it began.
     awaited_since: Option<Instant>,
     has_open_gone_on: bool,
+    /// Whether it may wait for a page before its step. Nothing may wait for it then.
+    is_blocked: bool,
+    /// The running read for whose pages an unseen thread may wait.
+    blocking_read: Option<CallId>,
 }
 
 impl Thread {
@@ -106,8 +118,17 @@ impl Threads {
             let is_same = t.caller == caller && discriminant(&t.step) == discriminant(&step);
             !is_same || t.id > id || t.awaited_since.is_some()
         });
-        let (awaited_since, has_open_gone_on) = (None, false);
-        self.0.push(Thread { id, caller, step, since: now, awaited_since, has_open_gone_on });
+        let (awaited_since, has_open_gone_on, is_blocked) = (None, false, false);
+        self.0.push(Thread {
+            id,
+            caller,
+            step,
+            since: now,
+            awaited_since,
+            has_open_gone_on,
+            is_blocked,
+            blocking_read: None,
+        });
     }
 
     pub(super) fn steps(&self) -> impl Iterator<Item = (Caller, Step)> {
@@ -118,19 +139,42 @@ impl Threads {
         self.0.iter_mut().for_each(|thread| thread.step.raise_size_max(to));
     }
 
-    /// Begins to wait for the threads whose step `is_awaited` chooses.
+    pub(super) fn has_blocked_writer(&self) -> bool {
+        self.0.iter().any(|thread| thread.is_blocked)
+    }
+
+    /// Records that the read `id` has locked the pages of `range`. It may repeat a read that has
+    /// blocked a writer, so the next wait looks at that writer again.
+    pub(super) fn record_locked_pages(&mut self, id: CallId, range: &Range<u64>, now: Instant) {
+        for thread in &mut self.0 {
+            if std::mem::take(&mut thread.is_blocked) {
+                thread.since = now;
+            } else if let (Step::WritingDirectly(start, end), None) =
+                (thread.step, thread.caller.thread)
+                && start < range.end
+                && range.start < end
+                && now < thread.since + UNSEEN_THREAD_DELAY
+            {
+                thread.blocking_read = Some(id);
+            }
+        }
+    }
+
+    /// Begins to wait for the threads whose step `is_awaited` chooses. Returns whether there is any.
     pub(super) fn watch(
         &mut self,
         is_awaited: impl Fn(Step) -> bool,
         now: Instant,
         actions: &mut Vec<Action>,
-    ) {
-        for t in self.0.iter_mut().filter(|t| is_awaited(t.step) && t.awaited_since.is_none()) {
+    ) -> bool {
+        let is_awaited = |thread: &Thread| is_awaited(thread.step) && !thread.is_blocked;
+        for t in self.0.iter_mut().filter(|t| is_awaited(t) && t.awaited_since.is_none()) {
             t.awaited_since = Some(now);
             let earlier_read_count = if let Step::Reading(count) = t.step { count } else { None };
             let watch = |thread| Action::WatchThread { id: t.id, thread, earlier_read_count };
             actions.extend(t.caller.thread.map(watch));
         }
+        self.0.iter().any(is_awaited)
     }
 
     pub(super) fn is_reader_awaited(&self) -> bool {
@@ -147,8 +191,14 @@ impl Threads {
         past.filter_map(|thread| thread.step.size_max()).min().unwrap_or(u64::MAX)
     }
 
-    pub(super) fn expire(&mut self, now: Instant) -> u64 {
-        self.forget(|thread| thread.deadline().is_some_and(|end| end <= now))
+    pub(super) fn expire(&mut self, is_running: impl Fn(CallId) -> bool, now: Instant) -> u64 {
+        let is_due = |thread: &Thread| thread.deadline().is_some_and(|end| end <= now);
+        for thread in self.0.iter_mut().filter(|thread| is_due(thread)) {
+            if thread.blocking_read.take().is_some_and(&is_running) {
+                (thread.awaited_since, thread.is_blocked) = (None, true);
+            }
+        }
+        self.forget(is_due)
     }
 
     /// Records that `caller` has begun a further system call. A write has locked the file, so
@@ -159,7 +209,7 @@ impl Threads {
         }
         self.forget(|thread| {
             caller.thread.is_some() && thread.caller.thread == caller.thread
-                || is_write && thread.step == Step::Writing
+                || is_write && matches!(thread.step, Step::Writing | Step::WritingDirectly(..))
         })
     }
 
@@ -172,15 +222,25 @@ impl Threads {
     pub(super) fn record_run(
         &mut self,
         id: CallId,
-        is_asleep: bool,
+        state: ThreadState,
         are_reads_running: bool,
         now: Instant,
     ) -> u64 {
         let is_awaited = |thread: &Thread| thread.id == id && thread.awaited_since.is_some();
         for thread in self.0.iter_mut().filter(|thread| is_awaited(thread)) {
-            let may_read_on = are_reads_running || now < thread.since + READ_TIME_MAX;
-            if is_asleep && may_read_on && !thread.step.is_change() {
-                thread.awaited_since = None;
+            let may_be_in_call = are_reads_running || now < thread.since + CALL_TIME_MAX;
+            match (thread.step, state) {
+                (Step::Reading(_), ThreadState::Asleep | ThreadState::Blocked)
+                    if may_be_in_call =>
+                {
+                    thread.awaited_since = None;
+                }
+                (Step::WritingDirectly(..), ThreadState::Blocked)
+                    if now < thread.since + CALL_TIME_MAX =>
+                {
+                    (thread.awaited_since, thread.is_blocked) = (None, true);
+                }
+                _ => {}
             }
         }
         self.forget(is_awaited)

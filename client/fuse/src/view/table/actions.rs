@@ -4,7 +4,7 @@ use super::{IfMissing, KernelFiles};
 use crate::kernel::Device;
 use crate::kernel::processes::{ThreadActivity, ThreadWatch, finished_read_count};
 use crate::kernel::threads::{PAGE_THREADS, POLLING_THREADS};
-use crate::view::pages::events::{Action, Job, Outcome, Tail};
+use crate::view::pages::events::{Action, Job, Outcome, Tail, ThreadState};
 use ebb_client::{FileHandle, InodeId};
 use std::ops::Range;
 use std::sync::Arc;
@@ -67,18 +67,19 @@ pub(super) fn drop_pages(device: &Device, node: u64, range: Range<u64>) {
 }
 
 /// Waits while `thread` is ready to run, and nothing shows that it has got further: a finished
-/// read, or processor time. Returns whether it sleeps.
-async fn wait_until_thread_has_run(thread: u32, earlier_read_count: Option<u64>) -> bool {
+/// read, or processor time.
+async fn wait_until_thread_has_run(thread: u32, earlier_read_count: Option<u64>) -> ThreadState {
     let has_finished =
         move || earlier_read_count.is_some_and(|count| finished_read_count(thread) != Some(count));
-    let Some(watch) = ThreadWatch::of_thread(thread) else { return false };
+    let Some(watch) = ThreadWatch::of_thread(thread) else { return ThreadState::WentOn };
     let at_first = watch.activity();
     let look = move || match watch.activity() {
-        _ if has_finished() => Some(false),
-        Some(ThreadActivity { is_runnable: false, .. }) => Some(true),
-        now => (now.is_none() || now != at_first).then_some(false),
+        _ if has_finished() => Some(ThreadState::WentOn),
+        Some(ThreadActivity { is_blocked_in_kernel: true, .. }) => Some(ThreadState::Blocked),
+        Some(ThreadActivity { is_runnable: false, .. }) => Some(ThreadState::Asleep),
+        now => (now.is_none() || now != at_first).then_some(ThreadState::WentOn),
     };
-    poll_for(STARVED_THREAD_TIMEOUT, look).await == Some(true)
+    poll_for(STARVED_THREAD_TIMEOUT, look).await.unwrap_or(ThreadState::WentOn)
 }
 
 impl KernelFiles {
@@ -137,10 +138,10 @@ impl KernelFiles {
                 self.connection.device.invalidate_inode_cache(node, false);
                 Outcome::AttrsDropped
             }
-            Action::WatchThread { id, thread, earlier_read_count } => {
-                let is_asleep = wait_until_thread_has_run(thread, earlier_read_count).await;
-                Outcome::ThreadHasRun { id, is_asleep }
-            }
+            Action::WatchThread { id, thread, earlier_read_count } => Outcome::ThreadHasRun(
+                id,
+                wait_until_thread_has_run(thread, earlier_read_count).await,
+            ),
         })
     }
 
