@@ -431,6 +431,23 @@ def test_reads_beside_the_truncates_of_another_mount_have_no_zeros():
                         os.truncate(path, 0)
 
 
+@slow
+def test_a_busy_log_that_another_mount_empties_shows_no_zeros():
+    """An append is under way at each truncate, and may wait for the page of a short read."""
+    with cluster(nodes=1) as c:
+        m, other = c.mount(), c.mount("other")
+        with open(m / "log", "ab", 0) as writer, open(m / "log", "rb", 0) as reader:
+
+            def read():
+                check(0 not in os.pread(reader.fileno(), 16 * PAGE, 0), "a read has zeros")
+                time.sleep(0.0005)
+
+            with repeated(lambda: writer.write(b"x" * 100), read):
+                for _ in range(50):
+                    os.truncate(other / "log", 0)
+                    time.sleep(0.02)
+
+
 def test_an_open_with_o_trunc_tears_no_direct_overwrite():
     """The write replaces the file's last byte, and goes beyond it."""
     with cluster(nodes=1) as c, ThreadPoolExecutor() as pool:

@@ -215,10 +215,9 @@ impl Pages {
         let outdated = if self.calls.iter().any(is_write) { size - 1..u64::MAX } else { ALL_PAGES };
         let Some(bytes) = growth.tail.take() else { return };
         self.trust.record_store(size);
-        // The store then leaves a page without bytes, whose read can't be refused. If no read comes
-        // the first time, later appends mustn't wait for one.
-        if may_be_larger && !std::mem::replace(&mut self.has_awaited_short_read, true) {
-            self.trust.expect_short_read(now);
+        if may_be_larger {
+            // The store then leaves a page without bytes, whose read can't be refused.
+            self.expect_short_read_once(now);
         }
         self.start_job(Job::Store { offset: size - bytes.len() as u64, bytes });
         self.growth = Some(Growth { phase: Phase::Storing, ..growth });

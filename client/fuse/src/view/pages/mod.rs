@@ -89,7 +89,7 @@ pub(crate) struct Pages {
     is_last_page_dropped: bool,
     /// Whether a page may have old bytes, as after a store, until `due_drop` is done.
     has_old_page: bool,
-    /// Whether a growth has waited for a short read, since the file last became shorter.
+    /// Whether changes have waited for a short read, since the file last became shorter.
     has_awaited_short_read: bool,
     raised_at: Option<Instant>,
     truncated_at: Option<Instant>,

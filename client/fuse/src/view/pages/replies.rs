@@ -137,11 +137,16 @@ impl Pages {
         {
             return None;
         }
-        // The short read that follows would lock the pages that such a write is about to drop.
-        let precedes_short_read =
-            matches!(reply, SizeReply::StatForRead(_)) && size < self.size_max;
-        if precedes_short_read && self.must_await(Step::is_direct_write, now) {
-            return None;
+        // The short read that follows would lock the pages that a direct write is about to drop.
+        if matches!(reply, SizeReply::StatForRead(_)) && size < self.size_max {
+            if self.calls.iter().any(|call| call.kind == CallKind::DirectWrite)
+                || self.has_step(Step::is_direct_write)
+            {
+                self.expect_short_read_once(now);
+            }
+            if self.must_await(Step::is_direct_write, now) {
+                return None;
+            }
         }
         // The kernel ignores a stat that a growth or a write has overtaken.
         let is_writing = self.calls.iter().any(|call| self.is_extending(call));

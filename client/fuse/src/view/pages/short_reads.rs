@@ -107,7 +107,7 @@ impl Trust {
         self.is_drop_done = true;
     }
 
-    pub(super) fn expect_short_read(&mut self, now: Instant) {
+    fn expect_short_read(&mut self, now: Instant) {
         self.expects_read_until.get_or_insert(now + EXPECTED_READ_WAIT);
     }
 
@@ -198,6 +198,13 @@ impl Pages {
     /// attributes then.
     pub(crate) fn is_short_read_under_way(&self) -> bool {
         self.is_short_read_expected() || self.has_step(Step::is_short_read)
+    }
+
+    /// Holds changes for a short read that may come. If none does, later appends mustn't wait.
+    pub(super) fn expect_short_read_once(&mut self, now: Instant) {
+        if !std::mem::replace(&mut self.has_awaited_short_read, true) {
+            self.trust.expect_short_read(now);
+        }
     }
 
     pub(super) fn is_short_read_expected(&self) -> bool {
