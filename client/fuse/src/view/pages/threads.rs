@@ -160,7 +160,7 @@ impl Threads {
         }
     }
 
-    /// Begins to wait for the threads whose step `is_awaited` chooses. Returns whether there is any.
+    /// Begins to wait for the threads whose step `is_awaited` chooses. `false`: there is none.
     pub(super) fn watch(
         &mut self,
         is_awaited: impl Fn(Step) -> bool,
