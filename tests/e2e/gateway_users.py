@@ -381,8 +381,7 @@ def test_a_revoked_user_keeps_no_request_by_a_body_that_never_ends():
         check(codes == ["AccessDenied"] * 2, f"both are refused: {codes}")
 
 
-@slow
-def test_each_request_of_a_failed_upload_gets_the_reason() -> None:
+def test_each_request_of_a_failed_upload_gets_the_reason():
     """An SDK sends several parts at once, and reports only the first error."""
     with cluster(nodes=1) as c:
         his = client(c, key=key_of(c, team(c)[1]))
@@ -398,6 +397,7 @@ def test_each_request_of_a_failed_upload_gets_the_reason() -> None:
         his.abort_multipart_upload(**upload.names)
 
 
+@slow
 def test_an_unfinished_upload_ends_with_its_users_right():
     with cluster(nodes=1) as c:
         ada, bob = team(c)

@@ -658,6 +658,8 @@ class Sandbox:
         self.base = tempfile.mkdtemp(
             prefix="ebb-e2e-", dir=os.environ.get("EBB_E2E_DIR", "/var/tmp")
         )
+        # A test may open its own directory to another user.
+        os.chmod(self.base, 0o711)
         self.env = {"EBB_E2E_DIR": self.base}
 
     def describe(self, to):
