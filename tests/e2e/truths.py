@@ -7,7 +7,7 @@ import stat
 import subprocess
 
 import harness
-from harness import HANG_SECONDS, check, cluster, server_of, slow, wait_for
+from harness import HANG_SECONDS, check, cluster, mount_stats, slow, wait_for
 from users import team
 
 MIB = 1 << 20
@@ -111,7 +111,7 @@ def test_a_crash_after_a_tokens_revocation_gives_that_reason():
         ) as p:
             check(p.stdout.readline() == "ready\n", "the job has not begun")
             c.ebb("user", "revoke", "ada")
-            os.kill(server_of(m), signal.SIGKILL)
+            os.kill(mount_stats(m)["pid"], signal.SIGKILL)
             wait_for(
                 "the reason", lambda: "refuses the token" in c.ebb("stats", m, ok=False).stderr
             )
