@@ -71,6 +71,9 @@ pub(super) struct Policy {
     pub(super) factor: u64,
     /// A directory qualifies once this many of its entries have had a use.
     pub(super) entries_to_qualify: usize,
+    /// Before that, it may have this much unread once it has earned as many uses. In a tree of
+    /// small directories, few ever qualify.
+    pub(super) early_credit: Amount,
     /// A miss among the visited names begins the walk anew, if that has rested for this many ms.
     pub(super) restart_after_ms: u64,
     /// Whether only the waits are known of the uses. A wait for an entry that the walk has reached
@@ -294,6 +297,12 @@ impl CreditTable {
         self.dirs[&dir].used_entries.len() >= self.policy.entries_to_qualify
     }
 
+    fn may_pay(&self, dir: InodeId) -> bool {
+        let Policy { early_credit, entries_to_qualify, .. } = self.policy;
+        self.qualifies(dir)
+            || early_credit.files > 0 && self.dirs[&dir].earned().files >= entries_to_qualify as u64
+    }
+
     /// Records a use. Returns its scope, if the caller must begin a walk there. `find` is as in
     /// [`Self::next_step`].
     pub(super) fn record_use(
@@ -350,7 +359,7 @@ impl CreditTable {
             used_in_subdir = *used;
             self.refund(*id, taken);
         }
-        lineage.iter().any(|id| self.qualifies(*id)).then_some(())?;
+        lineage.iter().any(|id| self.may_pay(*id)).then_some(())?;
         self.wake(scope_of(places), lowest)
     }
 
@@ -427,7 +436,7 @@ impl CreditTable {
     ) -> Option<Step> {
         while let Some(dir) = self.scopes.get_mut(&scope)?.dirs.pop_front() {
             for payer in self.lineage(dir) {
-                if !self.dirs.contains_key(&payer) || !self.qualifies(payer) {
+                if !self.dirs.contains_key(&payer) || !self.may_pay(payer) {
                     continue;
                 }
                 match self.walk(payer, scope, room_bytes, find) {
@@ -435,8 +444,12 @@ impl CreditTable {
                         self.scopes.get_mut(&scope)?.dirs.push_back(dir);
                         return Some(step);
                     }
-                    Err(Halt::NoCredit) => break,
-                    Err(Halt::AllVisited) => {}
+                    Err(Halt::NoCredit)
+                        if self.dirs.contains_key(&payer) && self.qualifies(payer) =>
+                    {
+                        break;
+                    }
+                    Err(_) => {}
                 }
             }
         }
@@ -531,7 +544,9 @@ impl CreditTable {
         let factor = self.policy.factor;
         let has_credit = |id: &InodeId| {
             let dir = &self.dirs[id];
-            (!self.qualifies(*id) || dir.unread.plus(amount).is_within(factor, dir.used()))
+            let is_early = *id == payer && !self.qualifies(payer);
+            (!is_early || dir.own_unread.plus(amount).is_within(1, self.policy.early_credit))
+                && (!self.qualifies(*id) || dir.unread.plus(amount).is_within(factor, dir.used()))
                 && (*id != payer || dir.own_unread.plus(amount).is_within(factor, dir.earned()))
         };
         let top = if payer == InodeId::ROOT { payer } else { scope };

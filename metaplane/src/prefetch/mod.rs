@@ -49,11 +49,15 @@ const HEAD_WAIT_MAX: Duration = Duration::from_secs(3);
 /// For this many ms after a first read, no HEADs are prefetched nearby: GETs will do their work.
 const HEAD_PAUSE_AFTER_READ_MS: u64 = 2_000;
 
+/// What a directory may have unread before it qualifies. It is twice as much as a client reads
+/// ahead of small files (R169), which must be cached by then.
+const EARLY_CREDIT: Amount = Amount { files: 256, bytes: 16 << 20 };
 /// Files are read in any order, and the nodes report each first read. The pause before a restart
 /// keeps a read that has raced with the walk from sending it over all cached files again.
 const BYTES_POLICY: Policy = Policy {
     factor: PREFETCH_FACTOR_DEFAULT as u64,
     entries_to_qualify: 8,
+    early_credit: EARLY_CREDIT,
     restart_after_ms: 5_000,
     sees_only_waits: false,
     is_for_scans: false,
@@ -62,6 +66,7 @@ const BYTES_POLICY: Policy = Policy {
 const METADATA_POLICY: Policy = Policy {
     factor: 8,
     entries_to_qualify: 2,
+    early_credit: Amount { files: 0, bytes: 0 },
     restart_after_ms: 0,
     sees_only_waits: true,
     is_for_scans: true,

@@ -119,7 +119,8 @@ impl Model {
 
     fn check_limits(&self, payer: InodeId, scope: InodeId) {
         let table = &self.table;
-        assert!(table.qualifies(payer));
+        let early = table.dirs[&payer].own_unread.is_within(1, table.policy.early_credit);
+        assert!(table.may_pay(payer) && (table.qualifies(payer) || early));
         for id in table.lineage(payer).into_iter().filter(|id| table.qualifies(*id)) {
             let (used, unread) = (table.dirs[&id].used(), table.dirs[&id].unread);
             assert!(unread.files <= 8 * used.files && unread.bytes <= 8 * used.bytes);
@@ -318,6 +319,32 @@ fn a_stopped_directory_pays_for_nothing_until_its_time() {
     model.table.advance_to(1_000);
     model.read(files[20]);
     assert_eq!(model.gets, 9 * 21);
+}
+
+#[test]
+fn a_search_in_a_tree_of_small_directories_seldom_waits() {
+    fn add_tree(model: &mut Model, dir: InodeId, depth: usize, files: &mut Vec<InodeId>) {
+        for _ in 0..if depth > 0 { 3 } else { 0 } {
+            let below = model.add(dir, true);
+            add_tree(model, below, depth - 1, files);
+        }
+        files.extend((0..4).map(|_| model.add(dir, false)));
+    }
+    let (mut model, mut files) =
+        (Model { file_bytes: 10_000, ..Model::new(BYTES_POLICY) }, Vec::new());
+    let top = model.add(InodeId::ROOT, true);
+    add_tree(&mut model, top, 5, &mut files);
+    model.read_all(&files);
+    assert_eq!(model.gets, files.len());
+    assert!(model.waits <= files.len() / 20, "{} of {}", model.waits, files.len());
+}
+
+#[test]
+fn two_data_sets_buy_few_files_of_their_neighbours() {
+    let mut model = Model { file_bytes: 10_000, ..Model::new(BYTES_POLICY) };
+    let sets = Vec::from_iter((0..3).map(|_| model.add_set(10, 200)));
+    sets[..2].iter().for_each(|set| model.read_all(set));
+    assert!(model.gets <= 4_000 + 256, "{}", model.gets);
 }
 
 #[test]
