@@ -12,7 +12,7 @@ use crate::metadata_cache::lease::FileOpenedUnderLease;
 use crate::metadata_cache::shared::{OpenFileLease, OpenForReadPlan};
 use crate::open::file::{FileHandle, OpenResult};
 use crate::open::phase::OpenFileStateAtLeader;
-use crate::open::prefetch::prefetch_small_files;
+use crate::open::prefetch::{prefetch_again_from, prefetch_next_files};
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::query::OpenPrefetchRequest;
@@ -77,6 +77,9 @@ impl FileSystem {
                         unread < UNREAD_OPENS_TO_STOP_PREFETCH,
                     );
                 }
+                if unread < UNREAD_OPENS_TO_STOP_PREFETCH {
+                    prefetch_again_from(&self.state, &leased_open.file_with_open_lease.attr, epoch);
+                }
                 return Ok(self.register_file_opened_under_lease(*leased_open));
             }
             OpenForReadPlan::Fetch(ticket, ahead) => (ticket, ahead),
@@ -93,7 +96,7 @@ impl FileSystem {
             fetched
                 .prefetched_files
                 .splice(..0, leased_open.iter().map(|own| own.file_with_open_lease.clone()));
-            prefetch_small_files(&self.state, &fetched.prefetched_files, epoch);
+            prefetch_next_files(&self.state, &fetched.prefetched_files, epoch);
         }
         Ok(leased_open.and_then(|leased_open| self.register_file_opened_under_lease(leased_open)))
     }
@@ -122,7 +125,7 @@ impl FileSystem {
                     .store_open_reply(ticket, &mut fetched)
                     .inspect(|_| cache.release_open_lease(opened));
                 if with_bytes {
-                    prefetch_small_files(&state, &fetched.prefetched_files, epoch);
+                    prefetch_next_files(&state, &fetched.prefetched_files, epoch);
                 }
             }
             drop(running);

@@ -15,7 +15,7 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::lease::{CacheLease, RecallWatchReply, RecallWatchRequest};
 use ebb_metaplane_protocol::query::{
-    DIR_PAGE_ENTRIES_MAX, LeasedDirPage, OpenPrefetchRequest, OpenWithLeaseReply,
+    DIR_PAGE_ENTRIES_MAX, FileWithOpenLease, LeasedDirPage, OpenPrefetchRequest, OpenWithLeaseReply,
 };
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
@@ -341,6 +341,16 @@ impl MetadataCache {
                 cache.plan_next_files_prefetch(inode, neighbours, now, age_max),
             ),
         }
+    }
+
+    /// Those of `inodes` that can be opened without a request, with their attributes and grants.
+    pub(crate) fn files_with_cached_leases(
+        &self,
+        inodes: &[InodeId],
+        age_max: Duration,
+    ) -> Vec<FileWithOpenLease> {
+        let (cache, now) = (self.cache_for_use(), Instant::now());
+        inodes.iter().filter_map(|id| cache.file_with_cached_lease(*id, now, age_max)).collect()
     }
 
     /// Caches the leader's reply to an open for reading, and opens the file under the lease from

@@ -5,8 +5,9 @@
 //!
 //! Each thread (core) of a data node gets one request for up to 1 MiB of files (R223). The files
 //! that it leaves out, such as those that only S3 has, are left to the leader's prefetcher (R297).
-//! Nothing is retried. If a prefetch fails, the file's first read sends its own request, and
-//! reports any error. Files that the local cache has need no request.
+//! The open of such a file asks once more for it and the next ones, because the prefetcher may have
+//! passed them since. If that fails too, the file's first read sends its own request, and reports
+//! any error. Files that the local cache has need no request.
 //!
 //! **R169 An open lease may be cached, and fetched ahead**
 //! *(`client/src/metadata_cache/lease/ahead_tests.rs`, `tests/scripted/tests/it/client/ahead.rs`)*.
@@ -32,6 +33,7 @@ use crate::connection::pool::{DataNodeConnection, DataNodeCoreAddress};
 use crate::connection::request::SMALL_READ_CONNECTION_INDEX;
 use crate::local_cache::{CacheKey, LocalCache};
 use crate::metadata_cache::contents::ContentFetchGuard;
+use crate::open::shared::FileSystemState;
 use bytes::Bytes;
 use ebb_dataplane_protocol::header::FLAG_CLEAN_DATA;
 use ebb_dataplane_protocol::read_many::{
@@ -40,9 +42,10 @@ use ebb_dataplane_protocol::read_many::{
 use ebb_dataplane_protocol::{
     ChunkIndex, ClusterMap, CoreRef, Header, InodeId, Opcode, ReplyStatus, codec,
 };
-use ebb_metaplane_protocol::query::FileWithOpenLease;
+use ebb_metaplane_protocol::attr::Attr;
+use ebb_metaplane_protocol::query::{FileWithOpenLease, PREFETCH_FILES_MAX};
 use ebb_rpc::Frame;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
@@ -50,6 +53,9 @@ use tokio::sync::OwnedMutexGuard;
 /// Timeout for prefetching small files from one core of a data node. After the timeout, readers of
 /// the missing files send their own requests.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// For how many files the open of a file that was left out asks again. While the leader's
+/// prefetcher is behind or off, a core checks so many grants in vain for each read from S3.
+const FILES_TO_ASK_AGAIN: usize = 16;
 
 /// The one prefetch of open leases that may run while no open waits for it.
 #[derive(Default)]
@@ -58,11 +64,18 @@ pub(crate) struct BackgroundPrefetch {
     running: Arc<tokio::sync::Mutex<()>>,
     /// The files and directories that the last prefetch has asked for.
     inodes: Mutex<Vec<InodeId>>,
+    /// The files whose bytes the last two prefetches have asked for, in the order of the listing,
+    /// from the last open on.
+    unopened_files: Mutex<VecDeque<InodeId>>,
 }
 
 impl BackgroundPrefetch {
     fn inodes(&self) -> MutexGuard<'_, Vec<InodeId>> {
         self.inodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn unopened_files(&self) -> MutexGuard<'_, VecDeque<InodeId>> {
+        self.unopened_files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Begins a prefetch of `inodes`, which ends with the guard. `None`: another one is running.
@@ -100,20 +113,52 @@ impl SmallFilePrefetch {
     }
 }
 
-/// Starts to prefetch the bytes of each of `files` that is small and not cached yet.
-/// `session_epoch` is the epoch of the client session to which the leader has granted access to the
-/// files.
-pub(crate) fn prefetch_small_files<'a>(
-    shared: &crate::open::shared::FileSystemState,
-    files: impl IntoIterator<Item = &'a FileWithOpenLease>,
+/// As [`prefetch_small_files`], for files that a program will probably open in this order.
+pub(crate) fn prefetch_next_files(
+    shared: &FileSystemState,
+    files: &[FileWithOpenLease],
     session_epoch: u64,
 ) {
+    let asked = prefetch_small_files(shared, files, session_epoch);
+    let mut unopened = shared.background_prefetch.unopened_files();
+    unopened.extend(asked);
+    let surplus = unopened.len().saturating_sub(2 * PREFETCH_FILES_MAX as usize);
+    unopened.drain(..surplus);
+}
+
+/// If [`prefetch_next_files`] has asked in vain for `opened`, asks again for it and the next files.
+pub(crate) fn prefetch_again_from(shared: &FileSystemState, opened: &Attr, session_epoch: u64) {
+    let (cluster, cache) = (&shared.cluster, &shared.cluster.metadata_cache);
+    let inodes = {
+        let mut unopened = shared.background_prefetch.unopened_files();
+        let Some(at) = unopened.iter().position(|inode| *inode == opened.inode) else { return };
+        let inodes = Vec::from_iter(unopened.range(at..).take(FILES_TO_ASK_AGAIN).copied());
+        unopened.drain(..=at);
+        inodes
+    };
+    let is_missing = cache.small_file_cache.try_lock_for_fetch(opened).is_some();
+    if is_missing {
+        let age_max = cluster.config.s3_revalidation_interval;
+        let files = cache.files_with_cached_leases(&inodes, age_max);
+        prefetch_small_files(shared, &files, session_epoch);
+    }
+}
+
+/// Starts to prefetch the bytes of each of `files` that is small and not cached yet, and returns
+/// those files. `session_epoch` is the epoch of the client session to which the leader has granted
+/// access to the files.
+pub(crate) fn prefetch_small_files<'a>(
+    shared: &FileSystemState,
+    files: impl IntoIterator<Item = &'a FileWithOpenLease>,
+    session_epoch: u64,
+) -> Vec<InodeId> {
     let (cluster, mut by_core) =
         (&shared.cluster, BTreeMap::<CoreRef, Vec<SmallFilePrefetch>>::new());
-    let map = cluster.cluster_map_cache.get();
+    let (map, mut asked) = (cluster.cluster_map_cache.get(), Vec::new());
     for file in files {
         if let Some((core, prefetch)) = plan_prefetch(cluster, &map, file, session_epoch) {
             by_core.entry(core).or_default().push(prefetch);
+            asked.push(file.attr.inode);
         }
     }
     for (core, prefetches) in by_core {
@@ -126,6 +171,7 @@ pub(crate) fn prefetch_small_files<'a>(
         );
         shared.runtime.spawn(tokio::time::timeout(PREFETCH_TIMEOUT, read));
     }
+    asked
 }
 
 /// Prepares the request that reads a whole small file, and finds the data node's core that must get

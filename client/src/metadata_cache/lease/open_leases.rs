@@ -174,12 +174,23 @@ impl LeasedMetadataCache {
         now: Instant,
         age_max: Duration,
     ) -> Option<FileOpenedUnderLease> {
+        let file = self.file_with_cached_lease(inode, now, age_max)?;
+        self.open_under_new_lease(file, now)
+    }
+
+    /// A file's attributes and grant. `None`: the cache has no usable lease on the file.
+    pub fn file_with_cached_lease(
+        &self,
+        inode: InodeId,
+        now: Instant,
+        age_max: Duration,
+    ) -> Option<FileWithOpenLease> {
         if !self.has_cached_lease(inode, now, age_max) {
             return None;
         }
         let attr = self.unexpired_attr(inode, now)?.clone();
         let grant = self.open_leases.cached_leases_by_inode.get(inode)?.grant.clone();
-        self.open_under_new_lease(FileWithOpenLease { attr, grant }, now)
+        Some(FileWithOpenLease { attr, grant })
     }
 
     /// Acts like an open that is closed at once, without a request. Returns the file's attributes,
