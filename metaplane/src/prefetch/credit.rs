@@ -299,8 +299,10 @@ impl CreditTable {
 
     fn may_pay(&self, dir: InodeId) -> bool {
         let Policy { early_credit, entries_to_qualify, .. } = self.policy;
+        // The directories in the root often belong to different users.
+        let has_early_credit = early_credit.files > 0 && dir != InodeId::ROOT;
         self.qualifies(dir)
-            || early_credit.files > 0 && self.dirs[&dir].earned().files >= entries_to_qualify as u64
+            || has_early_credit && self.dirs[&dir].earned().files >= entries_to_qualify as u64
     }
 
     /// Records a use. Returns its scope, if the caller must begin a walk there. `find` is as in

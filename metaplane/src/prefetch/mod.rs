@@ -49,9 +49,8 @@ const HEAD_WAIT_MAX: Duration = Duration::from_secs(3);
 /// For this many ms after a first read, no HEADs are prefetched nearby: GETs will do their work.
 const HEAD_PAUSE_AFTER_READ_MS: u64 = 2_000;
 
-/// What a directory may have unread before it qualifies. It is twice as much as a client reads
-/// ahead of small files (R169), which must be cached by then.
-const EARLY_CREDIT: Amount = Amount { files: 256, bytes: 16 << 20 };
+/// What a directory other than the root may have unread before it qualifies.
+const EARLY_CREDIT: Amount = Amount { files: 64, bytes: 4 << 20 };
 /// Files are read in any order, and the nodes report each first read. The pause before a restart
 /// keeps a read that has raced with the walk from sending it over all cached files again.
 const BYTES_POLICY: Policy = Policy {

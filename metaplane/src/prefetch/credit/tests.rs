@@ -342,9 +342,17 @@ fn a_search_in_a_tree_of_small_directories_seldom_waits() {
 #[test]
 fn two_data_sets_buy_few_files_of_their_neighbours() {
     let mut model = Model { file_bytes: 10_000, ..Model::new(BYTES_POLICY) };
-    let sets = Vec::from_iter((0..3).map(|_| model.add_set(10, 200)));
-    sets[..2].iter().for_each(|set| model.read_all(set));
-    assert!(model.gets <= 4_000 + 256, "{}", model.gets);
+    let top = model.add(InodeId::ROOT, true);
+    for (parent, surplus_max) in [(top, 64), (InodeId::ROOT, 0)] {
+        let add_set = |_| {
+            let dir = model.add(parent, true);
+            Vec::from_iter((0..200).map(|_| model.add(dir, false)))
+        };
+        let sets = Vec::from_iter((0..3).map(add_set));
+        let before = model.gets;
+        sets[..2].iter().for_each(|set| model.read_all(set));
+        assert!(model.gets - before <= 400 + surplus_max, "{}", model.gets - before);
+    }
 }
 
 #[test]
