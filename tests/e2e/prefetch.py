@@ -8,6 +8,7 @@ import re
 import stat
 import subprocess
 import threading
+import time
 from collections import Counter
 
 from front import refuse
@@ -62,6 +63,23 @@ def test_a_shuffled_epoch_takes_one_get_a_file_and_few_heads():
         said = c.ebb("stats", m).stdout
         check(re.search(rf"prefetched +.* of {shown[1]} files; .* used, 0 B wasted", said), said)
         return f"{gets} GETs, {heads} HEADs, {shown[0]}"
+
+
+def test_ten_slow_reads_in_the_order_of_a_listing_fetch_at_most_ninety():
+    """The pauses let the prefetcher pass the mount, which also reads ahead (R169)."""
+    keys = [f"set/{n:03}" for n in range(200)]
+    with cluster(start=False, s3="any", nodes=1) as c:
+        put_files(c, keys)
+        c.up()
+        m = c.mount()
+        subprocess.run(["ls", "-lR", m], capture_output=True, check=True)
+        for key in keys[:10]:
+            check((m / key).read_bytes() == content(key), f"wrong bytes in {key}")
+            time.sleep(0.6)
+        wait_for("the prefetch", lambda: len(requests_for(c, "GET", keys)) >= 70)
+        fetched = len(requests_for(c, "GET", keys))
+        check(fetched <= 90, f"ten reads have fetched {fetched} files")
+        return f"{fetched} files fetched"
 
 
 def test_a_private_file_and_a_symbolic_link_stay_so_if_a_get_brings_their_attributes():

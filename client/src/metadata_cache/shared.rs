@@ -343,6 +343,11 @@ impl MetadataCache {
         }
     }
 
+    /// See [`LeasedMetadataCache::may_prefetch_clean_bytes`].
+    pub(crate) fn may_prefetch_clean_bytes(&self) -> bool {
+        self.cache().may_prefetch_clean_bytes()
+    }
+
     /// Those of `inodes` that can be opened without a request, with their attributes and grants.
     pub(crate) fn files_with_cached_leases(
         &self,

@@ -23,8 +23,9 @@
 //! of their directory, which count as a part of its listing. For files that the client has made in
 //! a delegated directory, the delegation gives the order. If these requests follow each other
 //! within 250 ms, the next one is sent in the background, at the first open of a file that the last
-//! one has brought. *Prevents*: a token names another user's file as the next one. *Costs*: when a
-//! program stops, up to 128 files were read in vain.
+//! one has brought. Files that are in the bucket are read ahead only from the 16th open on.
+//! *Prevents*: a token names another user's file as the next one; a few reads earn prefetch for
+//! many (R297). *Costs*: when a program stops, up to 128 files were read in vain.
 
 use crate::base::budget::BufferReservation;
 use crate::connection::cluster::ClusterClientState;
@@ -64,8 +65,7 @@ pub(crate) struct BackgroundPrefetch {
     running: Arc<tokio::sync::Mutex<()>>,
     /// The files and directories that the last prefetch has asked for.
     inodes: Mutex<Vec<InodeId>>,
-    /// The files whose bytes the last two prefetches have asked for, in the order of the listing,
-    /// from the last open on.
+    /// The files of the last two prefetches whose bytes were not cached, from the last open on.
     unopened_files: Mutex<VecDeque<InodeId>>,
 }
 
@@ -119,14 +119,17 @@ pub(crate) fn prefetch_next_files(
     files: &[FileWithOpenLease],
     session_epoch: u64,
 ) {
-    let asked = prefetch_small_files(shared, files, session_epoch);
+    let with_clean = shared.cluster.metadata_cache.may_prefetch_clean_bytes();
+    let (now, later): (Vec<_>, Vec<_>) =
+        files.iter().partition(|file| with_clean || file.attr.is_dirty);
+    let asked = prefetch_small_files(shared, now, session_epoch);
     let mut unopened = shared.background_prefetch.unopened_files();
-    unopened.extend(asked);
+    unopened.extend(asked.into_iter().chain(later.iter().map(|file| file.attr.inode)));
     let surplus = unopened.len().saturating_sub(2 * PREFETCH_FILES_MAX as usize);
     unopened.drain(..surplus);
 }
 
-/// If [`prefetch_next_files`] has asked in vain for `opened`, asks again for it and the next files.
+/// If [`prefetch_next_files`] has not brought `opened`, asks again for it and the next files.
 pub(crate) fn prefetch_again_from(shared: &FileSystemState, opened: &Attr, session_epoch: u64) {
     let (cluster, cache) = (&shared.cluster, &shared.cluster.metadata_cache);
     let inodes = {
@@ -136,8 +139,8 @@ pub(crate) fn prefetch_again_from(shared: &FileSystemState, opened: &Attr, sessi
         unopened.drain(..=at);
         inodes
     };
-    let is_missing = cache.small_file_cache.try_lock_for_fetch(opened).is_some();
-    if is_missing {
+    let is_missing = || cache.small_file_cache.try_lock_for_fetch(opened).is_some();
+    if cache.may_prefetch_clean_bytes() && is_missing() {
         let age_max = cluster.config.s3_revalidation_interval;
         let files = cache.files_with_cached_leases(&inodes, age_max);
         prefetch_small_files(shared, &files, session_epoch);

@@ -36,6 +36,9 @@ const DIR_SCAN_DETECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Prefetching starts once a program has opened this many files in a row, in the order in which
 /// their directory lists them.
 const OPENS_BEFORE_PREFETCH_MIN: u32 = 2;
+/// The bytes of files that are in the bucket are prefetched only after this many such opens. They
+/// count as reads for the leader's prefetcher, which would multiply an early guess (R297).
+const OPENS_BEFORE_CLEAN_BYTES_PREFETCH_MIN: u32 = 16;
 /// Minimum number of consecutive lookups in name order, before a lookup prefetches further entries.
 /// It is higher than [`OPENS_BEFORE_PREFETCH_MIN`], because resolving any path takes a few lookups.
 const LOOKUPS_BEFORE_PREFETCH_MIN: u32 = 8;
@@ -245,6 +248,12 @@ impl LeasedMetadataCache {
             }
         }
         OpenPrefetchRequest { candidate_inodes: next, files_max }
+    }
+
+    /// Whether enough opens were in order to prefetch the bytes of files that are in the bucket.
+    pub fn may_prefetch_clean_bytes(&self) -> bool {
+        self.sequential_open_detector.sequential_access_count
+            >= OPENS_BEFORE_CLEAN_BYTES_PREFETCH_MIN
     }
 
     /// Records a prefetch whose first file is `first`. If the streak is fast and at its full
