@@ -269,7 +269,8 @@ def test_next_and_previous_lead_to_the_neighbouring_names():
     with cluster(s3="any", nodes=1) as c, browser() as b:
         names = [f"{i:04}" for i in range(3000)]
         c.s3.front.set_synthetic_objects({f"many/{name}": 1 for name in names})
-        c.s3.put("many/0000")
+        # It makes the directory. A removal would leave it, since the front shows another ETag.
+        c.s3.put("many/2999")
         b.open(link_of(c))
         b.click("#entries a")
         shows_names(b, *names[:50])
@@ -280,10 +281,17 @@ def test_next_and_previous_lead_to_the_neighbouring_names():
             b.click("#previous")
             shows_names(b, *names[max(first - 50, 0) :][:50])
         b.sees("#previous[aria-disabled=true]")
-        m = c.mount()
+
+        def delete_at_the_front(request):
+            if request.op in ("DELETE", "DELETES"):
+                with lock:
+                    left = c.s3.front.synthetic_sizes.keys() - {request.key, *request.keys}
+                    c.s3.front.set_synthetic_objects(dict.fromkeys(left, 1))
+
+        lock, m = threading.Lock(), c.mount()
+        c.s3.front.rule = delete_at_the_front
         for name in names[:50]:
             (m / "many" / name).unlink()
-        c.s3.front.set_synthetic_objects({f"many/{name}": 1 for name in names[50:]})
         shows_names(b, *names[50:100])
         b.click("#next")
         shows_names(b, *names[100:150])
