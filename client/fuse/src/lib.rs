@@ -35,9 +35,9 @@ pub use supervisor::mount::{
 };
 pub use supervisor::options::{GenericMountOptions, join_quoted_values};
 pub use supervisor::{
-    BACKGROUND_MOUNT_ENV_VAR, MountHandover, MountProcessRole, StopSignals, SupervisorLink,
-    child_programs, exec_as_mount_supervisor, is_in_foreground_of_terminal, is_signal_ignored,
-    run_mount_supervisor, upgrade_mount_server,
+    BACKGROUND_MOUNT_ENV_VAR, ChildPrograms, MountHandover, MountProcessRole, StopSignals,
+    SupervisorLink, child_programs, exec_as_mount_supervisor, is_in_foreground_of_terminal,
+    is_signal_ignored, run_mount_supervisor, upgrade_mount_server,
 };
 
 /// The parts of this crate that an external mounter, such as the CSI driver, needs. That program

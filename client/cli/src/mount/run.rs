@@ -17,7 +17,7 @@ use ebb_cli::child::{CaughtSignals, cluster_environment, exit_code};
 use ebb_cli::exit::CliError;
 use ebb_cli::output::{format_bytes, print_note};
 use ebb_cli::target::GlobalOptions;
-use ebb_fuse::{MountStats, child_programs, is_signal_ignored};
+use ebb_fuse::{ChildPrograms, MountStats, child_programs, is_signal_ignored};
 use ebb_rpc::awake::Instant;
 use futures::FutureExt;
 use nix::sys::signal::Signal::{
@@ -163,20 +163,27 @@ async fn wait_for_orphans(
     mut last_signal: Option<Signal>,
     signals: &mut CaughtSignals,
 ) {
-    let (command_ended_at, mut signalled) = (Instant::now(), BTreeSet::new());
+    let (command_ended_at, mut signalled, mut has_told) = (Instant::now(), BTreeSet::new(), false);
     loop {
         while let Ok(Some(_)) = rustix::process::wait(WaitOptions::NOHANG) {}
-        let orphans = child_programs();
+        let ChildPrograms { running, unknown } = child_programs();
+        let orphans = [&running[..], &unknown].concat();
         match last_signal {
             _ if orphans.is_empty() => return,
             None if command_ended_at.elapsed() >= SIGNAL_DELAY_MAX => return,
-            Some(signal) if signalled.is_empty() => {
-                print_note(&format!("waiting for processes that outlive the command: {orphans:?}"));
-                // SIGKILL may follow at any time, so the mount must stop queueing.
-                mount.request_stop();
+            Some(signal) => {
+                if !has_told && !running.is_empty() {
+                    has_told = true;
+                    print_note(&format!(
+                        "waiting for processes that outlive the command: {running:?}"
+                    ));
+                }
+                if signalled.is_empty() {
+                    // SIGKILL may follow at any time, so the mount must stop queueing.
+                    mount.request_stop();
+                }
                 forward(signal, &orphans, &mut signalled);
             }
-            Some(signal) => forward(signal, &orphans, &mut signalled),
             None => {}
         }
         if let Ok(signal) = tokio::time::timeout(ORPHAN_POLL_INTERVAL, signals.next()).await {

@@ -31,7 +31,7 @@ mod programs;
 mod server;
 mod stop;
 
-pub use programs::child_programs;
+pub use programs::{ChildPrograms, child_programs};
 pub use server::{MountHandover, SupervisorLink, UNSEEN_SERVER_IS_DEAD_ENV_VAR};
 pub use stop::{
     BACKGROUND_MOUNT_ENV_VAR, StopSignals, is_in_foreground_of_terminal, is_signal_ignored,

@@ -10,6 +10,7 @@
 //! In doubt a process counts. The mount then ends with the job's SIGKILL, and uncovers nothing.
 
 use super::ROLE_ENV_VAR;
+use super::guard::GUARD_NAME;
 use crate::kernel::processes::read_text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
@@ -123,18 +124,33 @@ fn is_server(command_line: &str, own_program: &str) -> bool {
     is_ebb && (has("serve") || has("up") && !has("--detach")) && !has("--run") && !has("job")
 }
 
-/// Whether the process is a supervisor, a server or a guard of any mount.
-fn is_part_of_mount(stat: &Stat) -> bool {
-    let variables = std::fs::read(format!("/proc/{}/environ", stat.pid)).unwrap_or_default();
-    let mut variables = variables.split(|byte| *byte == 0);
-    // A guard exits as an orphan, and a process that exits has no environment.
-    stat.name == "fuse-guard" || variables.any(|entry| entry.starts_with(ROLE_ENV_VAR.as_bytes()))
+/// Whose a process is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Owner {
+    /// It is a supervisor, a server or a guard of any mount, or a server of a cluster.
+    Ebbtide,
+    /// It is any other program.
+    User,
+    /// It has no command line, because it is in the middle of exec(2), or exits, or has ended.
+    Unknown,
 }
 
-/// Whether the process is one of Ebbtide's that run until they are stopped.
-fn is_own(stat: &Stat, own_program: &str) -> bool {
+fn owner_of(stat: &Stat, own_program: &str) -> Owner {
+    let variables = std::fs::read(format!("/proc/{}/environ", stat.pid)).unwrap_or_default();
+    let mut variables = variables.split(|byte| *byte == 0);
+    // This is read last, so that it tells why the environment was empty.
     let command_line = read_text(&format!("/proc/{}/cmdline", stat.pid)).unwrap_or_default();
-    is_part_of_mount(stat) || is_server(&command_line, own_program)
+    let is_guard = stat.name == GUARD_NAME || command_line.strip_suffix('\0') == Some(GUARD_NAME);
+    if is_guard
+        || variables.any(|entry| entry.starts_with(ROLE_ENV_VAR.as_bytes()))
+        || is_server(&command_line, own_program)
+    {
+        Owner::Ebbtide
+    } else if command_line.is_empty() {
+        Owner::Unknown
+    } else {
+        Owner::User
+    }
 }
 
 /// Whether the process's standard input is this process's standard output or error.
@@ -148,7 +164,7 @@ fn activity_of(stat: &Stat, own_program: &str) -> Activity {
     let file = |name| read_text(&format!("/proc/{}/{name}", stat.pid)).unwrap_or_default();
     let place = file("wchan");
     let reads_pipe = stat.thread_count == 1 && place.contains("pipe_read");
-    if is_own(stat, own_program) || reads_pipe && reads_own_output(stat.pid) {
+    if owner_of(stat, own_program) == Owner::Ebbtide || reads_pipe && reads_own_output(stat.pid) {
         return Activity::Own;
     }
     if KNOWN_WAITERS.contains(&stat.name.as_str()) {
@@ -188,16 +204,32 @@ fn read_processes(scope: Scope) -> Option<BTreeMap<u32, Process>> {
     Some(live.map(describe).collect())
 }
 
-/// The ids of this process's children that are no server and no part of a mount, with those that
-/// have ended and aren't reaped. Reads /proc, which blocks.
-pub fn child_programs() -> Vec<u32> {
+/// The ids of a process's children that are no server and no part of a mount.
+#[derive(Debug, Default)]
+pub struct ChildPrograms {
+    /// Those that run a program of the user.
+    pub running: Vec<u32>,
+    /// Those that start or end just now, or aren't reaped. They may be part of a mount, after all.
+    pub unknown: Vec<u32>,
+}
+
+/// Finds this process's [`ChildPrograms`]. Reads /proc, which blocks.
+pub fn child_programs() -> ChildPrograms {
     let own = Stat::read("self").map(|own| own.pid);
     // The ids of another PID namespace's /proc are of no use here.
     let own = own.filter(|pid| *pid == std::process::id());
     let children = Stat::read_all().filter(|stat| Some(stat.parent) == own);
     let own_line = read_text("/proc/self/cmdline").unwrap_or_default();
     let own_program = own_line.split('\0').next().unwrap_or_default();
-    children.filter(|stat| !is_own(stat, own_program)).map(|stat| stat.pid).collect()
+    let mut programs = ChildPrograms::default();
+    for child in children {
+        match owner_of(&child, own_program) {
+            Owner::Ebbtide => {}
+            Owner::User => programs.running.push(child.pid),
+            Owner::Unknown => programs.unknown.push(child.pid),
+        }
+    }
+    programs
 }
 
 /// The result of one look at the processes.
@@ -272,6 +304,28 @@ mod tests {
             assert!(!have_all_ended(&[&busy, &busy]), "{program:?}");
             assert!(!have_all_ended(&[&idle, &busy, &idle]), "{program:?}");
         }
+    }
+
+    #[test]
+    fn a_child_that_has_ended_is_not_named_as_a_running_program() {
+        use nix::sys::wait::{Id, WaitPidFlag, waitid};
+        use std::io::{Read, Write};
+        use std::process::{Command, Stdio};
+        let mut cat = Command::new("cat");
+        let mut child = cat.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (pid, mut input) = (child.id(), child.stdin.take().unwrap());
+        input.write_all(b"x").unwrap();
+        child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let is_running_and_unknown = || {
+            let found = child_programs();
+            (found.running.contains(&pid), found.unknown.contains(&pid))
+        };
+        assert_eq!(is_running_and_unknown(), (true, false));
+        drop(input);
+        let id = Id::Pid(nix::unistd::Pid::from_raw(pid as i32));
+        waitid(id, WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT).unwrap();
+        assert_eq!(is_running_and_unknown(), (false, true));
+        child.wait().unwrap();
     }
 
     #[test]
