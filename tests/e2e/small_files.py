@@ -123,14 +123,14 @@ TIMED_BATCHES_PER_S = 1 / 0.03 + 1 / 0.25
 @slow
 @alone
 def test_untar_and_rm_take_a_round_trip_and_a_synced_write_for_five_files():
-    """On any machine it is one for ten files, plus the most that the timers can add.
+    """With `nowsync` it is one for ten files on any machine, plus the most that the timers can add.
 
     The staged files of a batch are written all at once, which is one round trip. Such a batch takes
     two changes at the leader."""
     files, said = 2000, []
     with cluster(s3="any", nodes=1) as c:
         (source, untar), first = archive(c, files), c.mount("mnt", *NOWSYNC)
-        second = c.mount("second")
+        second = c.mount("second", *NOWSYNC)
 
         sizes = [path.stat().st_size for path in source.rglob("*.txt")]
         staged_files = sum(16 << 10 < size <= 1 << 20 for size in sizes)
