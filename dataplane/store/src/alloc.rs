@@ -134,6 +134,11 @@ impl Allocator {
             && run.block_count > 0
     }
 
+    /// Whether the device block `block` is a data block in use.
+    pub(crate) fn is_allocated(&self, block: u32) -> bool {
+        self.contains(BlockRun { first_block: block, block_count: 1 })
+            && self.is_block_used(block - self.first_data_block)
+    }
     fn is_block_used(&self, b: u32) -> bool {
         self.used_bitmap[(b / 64) as usize] >> (b % 64) & 1 == 1
     }

@@ -452,14 +452,9 @@ impl StoreIndex {
             .get(&key)
             .is_some_and(|c| c.extents.0.iter().any(|e| !e.dirty_state.is_dirty()))
         {
-            let dirty_block_count = self.usage.dirty_block_count;
             self.edit_chunk_entry(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |e| e.dirty_state.is_dirty());
             });
-            debug_assert_eq!(
-                self.usage.dirty_block_count, dirty_block_count,
-                "principle 5: an eviction drops dirty or pinned blocks"
-            );
             self.remove_inode_entry_if_unused(self.file_scope_of_chunk(key));
         }
     }

@@ -384,9 +384,13 @@ impl Journal {
         bytes[..BATCH_HEADER_BYTES].copy_from_slice(&header);
         bytes[BATCH_HEADER_BYTES..][..record_bytes].copy_from_slice(&records);
         let header_crc = u32::from_le_bytes(header[60..].try_into().expect("four bytes"));
-        assert!(
-            BatchHeader::decode_with_crc(&bytes, self.store_id).is_some(),
-            "a written header is valid"
+        let (written, _) =
+            BatchHeader::decode_with_crc(&bytes, self.store_id).expect("a written header is valid");
+        debug_assert!(
+            decode_batch(&written, &bytes, self.device_block_at(start)).is_some_and(|replayed| {
+                replayed.iter().eq(entries.iter().map(|(_, record)| record))
+            }),
+            "I1: a recovery would not replay the records of this batch"
         );
         let end_page_position = start + u64::from(pages);
         self.next_free_page_position = end_page_position;

@@ -45,6 +45,7 @@ mod ghost;
 pub mod hostile;
 mod index;
 mod index_chunks;
+mod invariants;
 mod journal;
 mod kept;
 mod memory;

@@ -378,13 +378,20 @@ impl Store {
         };
         let mut tickets = Vec::with_capacity(batch.records.len());
         for (ticket, record) in batch.records {
+            let dirty_block_count = self.index.usage.dirty_block_count;
             self.index.apply_journal_record(&record, batch.batch_sequence);
+            if cfg!(debug_assertions) {
+                self.assert_effect_of_record(&record, dirty_block_count);
+            }
             self.release_in_flight_state_of_record(ticket, &record);
             assert!(ticket > self.last_durable_record_ticket, "tickets become durable in order");
             self.last_durable_record_ticket = ticket;
             tickets.push(ticket);
         }
         self.free_unreferenced_blocks();
+        if cfg!(debug_assertions) {
+            self.assert_ended_work_holds_nothing();
+        }
         Ok(tickets)
     }
 
@@ -475,6 +482,9 @@ impl Store {
                     self.alloc.release(run);
                 }
                 Some((_, DeferredFreeSpace::JournalTo(at))) => {
+                    if cfg!(debug_assertions) {
+                        self.assert_journal_is_unused_before(at);
+                    }
                     self.journal.reclaim_pages_before(at)
                 }
                 None => break,

@@ -195,6 +195,10 @@ impl FileNodes {
         if self.frozen_node(self.current).is_some_and(|frozen| frozen.is_outdated(attr)) {
             self.pause(now);
         }
+        debug_assert!(
+            !self.frozen_node(self.current).is_some_and(|frozen| frozen.is_outdated(attr)),
+            "R276: a lookup leads to old bytes"
+        );
         self.current
     }
 
@@ -324,6 +328,7 @@ impl FileNodes {
         if self.is_frozen(current) {
             self.pause(now);
         }
+        debug_assert!(!self.is_frozen(self.current), "R276: the kernel fails this open with EIO");
         self.ordinary.insert(handle, self.current);
         self.current
     }

@@ -172,6 +172,10 @@ impl CommandContext<'_> {
         etag: &str,
         length: u64,
     ) -> FsResult<()> {
+        debug_assert!(
+            (n.layout.last_flushed_generation..=n.write_generation).contains(&f.sealed_generation),
+            "principle 2: an object is replaced by an older one, or has a future generation"
+        );
         let old = n.layout.backing_object.take();
         let old_content = n.layout.content_id;
         n.layout.inline_data_bytes = 0;

@@ -514,6 +514,14 @@ impl LoadedInode {
             self.layout.content_id >= self.content_id_at_load,
             "R34: a content id goes back"
         );
+        debug_assert!(
+            self.highest_fenced_generation >= self.fenced_generation_at_load,
+            "principle 4: a fenced writer may write again"
+        );
+        debug_assert!(
+            self.attr_version >= self.attr_version_in_s3,
+            "I3: a later change of attributes would count as uploaded"
+        );
         let is_flushing = self.is_being_flushed();
         debug_assert!(!(self.is_moving_shards() && is_flushing), "R64: a frozen inode is flushed");
     }
@@ -742,6 +750,7 @@ impl CommandContext<'_> {
     /// updates counters and quotas. Leaves its directory entry and the records of its S3 key to the
     /// caller.
     pub(crate) fn delete_inode_records(&mut self, mut n: LoadedInode) -> FsResult<()> {
+        debug_assert_ne!(n.id, InodeId::ROOT, "the root is deleted");
         let id = be_bytes(n.id.0);
         if let Some((since, _)) = n.dirty_time_and_phase_at_load {
             self.kv.delete(&dirty_queue_key(n.object_bucket_at_load, since, n.id));

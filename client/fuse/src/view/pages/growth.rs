@@ -56,6 +56,16 @@ impl Pages {
         (size > self.size && self.has_readers() && !self.calls.iter().any(covers)).then_some(size)
     }
 
+    /// Whether a growth that waits for a job has that job. Only a growth stores.
+    pub(super) fn does_job_fit_growth(&self) -> bool {
+        let is_store = self.job.as_ref().map(|job| job.dropped.is_none());
+        match self.growth.as_ref().map(|growth| growth.phase) {
+            Some(Phase::Dropping) => is_store == Some(false),
+            Some(Phase::Storing) => is_store == Some(true),
+            _ => is_store != Some(true),
+        }
+    }
+
     /// Whether a store has begun, and may not have raised the size yet.
     pub(super) fn is_size_about_to_rise(&self) -> bool {
         self.job.as_ref().is_some_and(|job| job.dropped.is_none() && !job.has_waited)
@@ -92,7 +102,11 @@ impl Pages {
 
     pub(super) fn take_tail(&mut self, tail: Tail) {
         let Some(growth) = &mut self.growth else { return };
-        debug_assert_eq!(growth.phase, Phase::Fetching);
+        debug_assert_eq!(
+            growth.phase,
+            Phase::Fetching,
+            "R256: last bytes that nobody has asked for"
+        );
         growth.phase = Phase::Settling;
         match tail {
             Tail::Bytes(bytes) => growth.tail = Some(bytes),

@@ -108,7 +108,7 @@ pub(crate) struct Pages {
 impl Pages {
     /// The kernel's size is between `size` and `size_max` bytes.
     pub(crate) fn new(page_bytes: u64, size: u64, size_max: u64) -> Self {
-        debug_assert!(size <= size_max);
+        debug_assert!(size <= size_max, "R256: the sizes cross");
         let has_zeros = !size.is_multiple_of(page_bytes);
         Self {
             page_bytes,
@@ -216,7 +216,7 @@ impl Pages {
 
     /// Records the arrival of a call. The ids of a node's calls must rise.
     pub(crate) fn begin(&mut self, id: CallId, kind: CallKind, caller: Caller, now: Instant) {
-        debug_assert!(id > self.last_call);
+        debug_assert!(id > self.last_call, "R256: a call would seem older than it is");
         self.last_call = id;
         match &kind {
             // A readahead says nothing of its thread, which doesn't wait for it.
@@ -252,7 +252,10 @@ impl Pages {
         let Some(at) = self.calls.iter().position(|call| call.id == id) else {
             return Some(Verdict::Go);
         };
-        debug_assert!(matches!(self.calls[at].stage, Stage::Running | Stage::Decided(_)));
+        debug_assert!(
+            matches!(self.calls[at].stage, Stage::Running | Stage::Decided(_)),
+            "R256: a call asks while it waits"
+        );
         match (&ask, &self.calls[at].kind) {
             (Ask::Read { end, .. }, CallKind::Read(range)) => {
                 self.learn_inherited_size(range.clone(), *end);
@@ -341,7 +344,22 @@ impl Pages {
             self.timer = Some(at);
             self.actions.push(Action::SetTimer(at));
         }
-        debug_assert!(self.size <= self.size_max, "R256: {self:?}");
+        self.debug_assert_consistent();
+    }
+
+    /// Asserts what holds between any two events.
+    fn debug_assert_consistent(&self) {
+        debug_assert!(self.size <= self.size_max, "R256: the sizes cross: {self:?}");
+        debug_assert!(
+            self.trust.real_size.is_none_or(|size| size < self.size_max),
+            "R256: the size is to come down, but isn't too large: {self:?}"
+        );
+        debug_assert!(
+            self.job.as_ref().is_some_and(|job| job.dropped.is_some())
+                || self.calls.iter().all(|call| call.stage != Stage::InDrop),
+            "R256: a call waits for a drop that doesn't run: {self:?}"
+        );
+        debug_assert!(self.does_job_fit_growth(), "R256: a growth has the wrong job: {self:?}");
     }
 
     fn expire_threads(&mut self, now: Instant) -> bool {
