@@ -40,6 +40,8 @@ const FORWARDED_SIGNALS: [Signal; 6] = [SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR
 const WRITERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much later than the command this process may get a signal that goes to the whole job.
 const SIGNAL_DELAY_MAX: Duration = Duration::from_millis(500);
+/// After this time the user learns of an orphan even if its owner is unknown, as in a slow exit.
+const UNKNOWN_ORPHAN_NOTE_DELAY: Duration = Duration::from_secs(5);
 const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the mount's processes have to end. They wait 10 s for files that are still open.
 const MOUNT_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -172,10 +174,12 @@ async fn wait_for_orphans(
             _ if orphans.is_empty() => return,
             None if command_ended_at.elapsed() >= SIGNAL_DELAY_MAX => return,
             Some(signal) => {
-                if !has_told && !running.is_empty() {
+                let is_slow = command_ended_at.elapsed() >= UNKNOWN_ORPHAN_NOTE_DELAY;
+                let named = if is_slow { &orphans } else { &running };
+                if !has_told && !named.is_empty() {
                     has_told = true;
                     print_note(&format!(
-                        "waiting for processes that outlive the command: {running:?}"
+                        "waiting for processes that outlive the command: {named:?}"
                     ));
                 }
                 if signalled.is_empty() {

@@ -19,14 +19,11 @@ use crate::supervisor::mountinfo::MountIdentity;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::unistd::{Pid, getpid};
 use serde::{Deserialize, Serialize};
-use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
-/// The guard's name, and the only word of its command line.
-pub(super) const GUARD_NAME: &str = "fuse-guard";
 /// Interval, in ms, at which the guard checks whether its server has died.
 const GUARD_POLL_MS: u16 = 500;
 /// The guard ends the mount after this many checks in a row have found no supervisor. Within that
@@ -59,7 +56,7 @@ impl Guard {
         let (pid, supervisor_pid) = (getpid().as_raw(), supervisor.peer_pid()?);
         own.send(&GuardedServer { pid, supervisor_pid, mount }, &[device])?;
         let process = Command::new("/proc/self/exe")
-            .arg0(GUARD_NAME)
+            .arg0("fuse-guard")
             .envs([(ROLE_ENV_VAR, GUARD_ROLE_NAME), (HUGE_PAGES_ENV_VAR, "0")])
             .process_group(0)
             .stdin(other.0)
@@ -71,7 +68,7 @@ impl Guard {
 
 /// Runs the guard's process, until its server has exited.
 pub(super) fn run() -> io::Result<()> {
-    let _ = nix::sys::prctl::set_name(&CString::new(GUARD_NAME)?);
+    let _ = nix::sys::prctl::set_name(c"fuse-guard");
     // The server outlasts these signals, and so must its guard.
     for signal in JOB_SIGNALS {
         signal_hook::flag::register(signal, std::sync::Arc::default())?;

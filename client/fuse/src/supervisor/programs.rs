@@ -10,7 +10,6 @@
 //! In doubt a process counts. The mount then ends with the job's SIGKILL, and uncovers nothing.
 
 use super::ROLE_ENV_VAR;
-use super::guard::GUARD_NAME;
 use crate::kernel::processes::read_text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
@@ -131,22 +130,22 @@ enum Owner {
     Ebbtide,
     /// It is any other program.
     User,
-    /// It has no command line, because it is in the middle of exec(2), or exits, or has ended.
+    /// It has no command line: it is in the middle of exec(2), or its first thread has exited.
     Unknown,
 }
 
 fn owner_of(stat: &Stat, own_program: &str) -> Owner {
+    let command_line = || read_text(&format!("/proc/{}/cmdline", stat.pid)).unwrap_or_default();
+    // The environment is known to be there only between two looks that find a command line.
+    let line = command_line();
     let variables = std::fs::read(format!("/proc/{}/environ", stat.pid)).unwrap_or_default();
     let mut variables = variables.split(|byte| *byte == 0);
-    // This is read last, so that it tells why the environment was empty.
-    let command_line = read_text(&format!("/proc/{}/cmdline", stat.pid)).unwrap_or_default();
-    let is_guard = stat.name == GUARD_NAME || command_line.strip_suffix('\0') == Some(GUARD_NAME);
-    if is_guard
+    if stat.name == "fuse-guard"
         || variables.any(|entry| entry.starts_with(ROLE_ENV_VAR.as_bytes()))
-        || is_server(&command_line, own_program)
+        || is_server(&line, own_program)
     {
         Owner::Ebbtide
-    } else if command_line.is_empty() {
+    } else if line.is_empty() || command_line() != line {
         Owner::Unknown
     } else {
         Owner::User
@@ -209,7 +208,7 @@ fn read_processes(scope: Scope) -> Option<BTreeMap<u32, Process>> {
 pub struct ChildPrograms {
     /// Those that run a program of the user.
     pub running: Vec<u32>,
-    /// Those that start or end just now, or aren't reaped. They may be part of a mount, after all.
+    /// Those that are starting or exiting, or haven't been reaped. They may be part of a mount.
     pub unknown: Vec<u32>,
 }
 
