@@ -105,6 +105,7 @@ impl StateReader<'_> {
     /// which only the leader's memory records, and while its removal is deferred.
     pub(crate) fn has_name_or_may_be_open(&self, n: &Inode) -> bool {
         n.nlink > 0
+            || n.id == InodeId::ROOT
             || n.is_removal_deferred()
             || self.is_open(n.id)
             || self.is_retained_for_open_leases(n.id)
@@ -248,7 +249,7 @@ impl NamespaceChecker {
         if let Some(d) = &n.dir {
             let below = r.summarize_subtree(id)?;
             let links = 2 + below.subdir_count;
-            if n.nlink != links && n.nlink > 0 {
+            if n.nlink != links && (n.nlink > 0 || id == InodeId::ROOT) {
                 let what = format!("directory {id} {name} has {} links and not {links}", n.nlink);
                 found(new_finding(Invariant::Links, what, derive.clone()));
             }
