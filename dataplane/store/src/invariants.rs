@@ -1,5 +1,5 @@
-//! Assertions about the running store, for builds with debug assertions. None runs in a recovery,
-//! because a device may hold anything.
+//! Assertions about the running store, for builds with debug assertions. None runs while a recovery
+//! replays the journal, because a device may hold any record.
 
 use crate::extent::ExtentDirtyState;
 use crate::record::{JournalRecord, WriteRecord};
@@ -13,7 +13,7 @@ impl Store {
         use JournalRecord::*;
         match record {
             Write(write) => self.assert_write_is_readable(write),
-            // Only these may end or replace dirty data.
+            // Only these, too, may change the count of dirty or pinned blocks.
             Seal { .. } | FlushDone { .. } | FlushAborted { .. } | Layout { .. } => {}
             DropInode { .. } | Discard { .. } | CopyList(_) => {}
             _ => assert_eq!(

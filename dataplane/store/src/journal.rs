@@ -390,7 +390,7 @@ impl Journal {
             decode_batch(&written, &bytes, self.device_block_at(start)).is_some_and(|replayed| {
                 replayed.iter().eq(entries.iter().map(|(_, record)| record))
             }),
-            "I1: a recovery would not replay the records of this batch"
+            "I1: a recovery would not replay this batch as it was written"
         );
         let end_page_position = start + u64::from(pages);
         self.next_free_page_position = end_page_position;

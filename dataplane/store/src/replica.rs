@@ -236,8 +236,8 @@ impl Store {
         })
     }
 
-    /// Frees the device blocks that were allocated for a backfill that was then aborted. No device
-    /// I/O on the blocks may be in flight.
+    /// Ends or aborts the backfill of one chunk: frees its unused device blocks, and the index
+    /// space that was reserved for it. No device I/O on the blocks may be in flight.
     ///
     /// `used` lists the blocks that must stay allocated, because a journal record already refers to
     /// them. It names each block by its position among all blocks of `staged`, starting at 0.
@@ -322,7 +322,7 @@ impl Store {
     ///   `sealed_generations_to_keep`.
     /// - It replaces the chunk's deduplication entries with `entries`.
     ///
-    /// After the last call, the caller must call [`Store::finish_chunk_backfill`].
+    /// After the last call, the caller must call [`Store::free_unused_backfill_blocks`].
     pub fn install_backfill_extents(
         &mut self,
         list: &BackfillExtentList,
@@ -336,8 +336,12 @@ impl Store {
             .flat_map(|s| s.device_runs.iter())
             .flat_map(|r| r.first_block..r.end_block())
             .collect();
+        // The record has one byte for this count, and 255 means that it has no list.
+        if sealed_generations_to_keep.as_ref().is_some_and(|kept| kept.len() >= 255) {
+            return Err(ControlOperationError::Malformed("too many copied lists of a chunk"));
+        }
         let mut extents: Vec<ChunkExtent> = Vec::new();
-        let mut next = 0u32;
+        let (mut next, mut used_blocks) = (0u32, BTreeSet::new());
         for e in &list.extents {
             let (first, n) = (u32::from(e.first_block_index), usize::from(e.block_count));
             let from = usize::from(e.first_staged_block_index);
@@ -345,7 +349,8 @@ impl Store {
                 && first >= next
                 && first + n as u32 <= CHUNK_BLOCKS
                 && from + n <= device_blocks.len().min(crcs.len())
-                && (1..=BLOCK_SIZE as u16).contains(&e.last_block_valid_bytes);
+                && (1..=BLOCK_SIZE as u16).contains(&e.last_block_valid_bytes)
+                && (from..from + n).all(|block| used_blocks.insert(block));
             if !sound {
                 return Err(ControlOperationError::Malformed("invalid extent in a copied list"));
             }
@@ -429,12 +434,6 @@ impl Store {
     /// index.
     pub fn is_durable(&self, ticket: JournalTicket) -> bool {
         ticket <= self.last_durable_record_ticket
-    }
-
-    /// Ends the backfill of one chunk: releases the index space that `allocate_blocks_for_backfill`
-    /// reserved. Call this after the chunk's last `install_backfill_extents`.
-    pub fn finish_chunk_backfill(&mut self, staged: Vec<StagedBackfillBlocks>) {
-        self.reserved_index_bytes -= staged.iter().map(|s| s.reserved_index_bytes).sum::<u64>();
     }
 
     /// Journals an inode's index entry in one placement group, as received in a backfill from

@@ -213,6 +213,33 @@ fn install_chunk(r: &mut Rig, pins: Vec<Generation>) {
 }
 
 #[test]
+fn a_faulty_backfill_is_refused_and_keeps_no_block() {
+    let mut r = rig();
+    let free_bytes = r.store.stats().free_bytes;
+    let mut list = r.store.plan_chunk_backfill(INODE, ChunkIndex(1)).extent_lists.remove(0);
+    let staged = vec![r.store.allocate_blocks_for_backfill(2).expect("space")];
+    let mut install = |list: &replica::BackfillExtentList, pin_count: u64| {
+        let pins = Some((0..pin_count).map(Generation).collect());
+        r.store.install_backfill_extents(list, &staged, &[0, 0], pins, Vec::new())
+    };
+    let is_malformed = |result| matches!(result, Err(ControlOperationError::Malformed(_)));
+    assert!(is_malformed(install(&list, 255)), "a recovery could not read this record");
+    list.extents = Vec::from([0, 5].map(|first_block_index| replica::BackfillExtent {
+        first_block_index,
+        block_count: 1,
+        last_block_valid_bytes: 4096,
+        write_generation: Generation(1),
+        first_staged_block_index: 0,
+    }));
+    assert!(
+        is_malformed(install(&list, 0)),
+        "two blocks of the chunk would share one on the device"
+    );
+    r.store.free_unused_backfill_blocks(staged, &Default::default());
+    assert_eq!(r.store.stats().free_bytes, free_bytes);
+}
+
+#[test]
 fn a_backfilled_chunk_brings_its_end_offset_and_its_generation() {
     let mut r = rig();
     install_chunk(&mut r, Vec::new());

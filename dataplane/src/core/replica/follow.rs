@@ -267,11 +267,8 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         if let Some(last) = stream.last_journal_ticket {
             self.replication.prior_role_last_ticket_by_pg.insert(pg, last);
         }
-        if let Some(copy) = stream.backfill {
-            self.store.free_unused_backfill_blocks(
-                copy.staged_block_allocations,
-                &copy.staged_block_indexes_in_journal,
-            );
+        if let Some(mut copy) = stream.backfill {
+            copy.end_chunk(self.store);
         }
         for item in stream.queue {
             self.io.refuse(item.reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
@@ -514,12 +511,12 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                 self.store.import_pg_dedup_entries(pg, epoch, entries).map_err(wait)
             }
             ReplicationOp::Stage { block_crcs, .. } => {
+                let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
                 let QueuedMutationState::Staged(staged) =
                     std::mem::replace(&mut item.state, QueuedMutationState::Plain)
                 else {
                     return Err(None);
                 };
-                let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
                 copy.staged_block_allocations.push(staged);
                 copy.staged_block_crcs.extend(block_crcs);
                 Ok(None)
@@ -556,11 +553,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                 }
                 if done.is_ok() && list.is_last_list {
                     copy.forget_journaled_dedup_entries(key);
-                    self.store
-                        .finish_chunk_backfill(std::mem::take(&mut copy.staged_block_allocations));
-                    copy.staged_block_crcs.clear();
-                    copy.generations_pinned_for_flush.clear();
-                    copy.staged_block_indexes_in_journal.clear();
+                    copy.end_chunk(self.store);
                 }
                 if let Some(stream) = self.replication.incoming_streams.get_mut(&pg) {
                     stream.backfill = Some(copy);
@@ -639,8 +632,9 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         for page in rest.chunks(DEDUP_ENTRIES_PER_RECORD_MAX) {
             last = last.max(self.store.import_pg_dedup_entries(pg, epoch, page).map_err(wait)?);
         }
-        if let Some(stream) = self.replication.incoming_streams.get_mut(&pg) {
-            stream.backfill = None;
+        let stream = self.replication.incoming_streams.get_mut(&pg);
+        if let Some(mut copy) = stream.and_then(|stream| stream.backfill.take()) {
+            copy.end_chunk(self.store);
         }
         Ok(last)
     }

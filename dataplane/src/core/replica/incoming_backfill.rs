@@ -3,7 +3,7 @@
 
 use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId};
-use ebb_store::{FileScopeInPg, JournalTicket, StagedBackfillBlocks};
+use ebb_store::{FileScopeInPg, JournalTicket, StagedBackfillBlocks, Store};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// So many deduplication entries fit into a chunk's journal record beside any list of extents, even
@@ -45,6 +45,16 @@ pub(super) struct IncomingPgBackfill {
 }
 
 impl IncomingPgBackfill {
+    /// Forgets the chunk that was being received, and frees the blocks that no record has.
+    pub(super) fn end_chunk(&mut self, store: &mut Store) {
+        store.free_unused_backfill_blocks(
+            std::mem::take(&mut self.staged_block_allocations),
+            &std::mem::take(&mut self.staged_block_indexes_in_journal),
+        );
+        self.staged_block_crcs.clear();
+        self.generations_pinned_for_flush.clear();
+    }
+
     /// Returns the deduplication entries that go into the journal record of a chunk.
     ///
     /// A backup that may take over needs all of them there. Any other backup journals a long list

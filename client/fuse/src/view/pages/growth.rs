@@ -56,7 +56,7 @@ impl Pages {
         (size > self.size && self.has_readers() && !self.calls.iter().any(covers)).then_some(size)
     }
 
-    /// Whether a growth that waits for a job has that job. Only a growth stores.
+    /// Whether a growth that waits for a job has that job. Only a growth starts a store job.
     pub(super) fn does_job_fit_growth(&self) -> bool {
         let is_store = self.job.as_ref().map(|job| job.dropped.is_none());
         match self.growth.as_ref().map(|growth| growth.phase) {
