@@ -6,7 +6,7 @@ import time
 
 import harness
 from front import refuse
-from harness import also_timed, check, check_time, cluster, paused_process, slow, wait_for
+from harness import alone, also_timed, check, check_time, cluster, paused_process, slow, wait_for
 from local_paths import as_user
 from users import team
 
@@ -113,6 +113,7 @@ def test_a_user_learns_that_the_bucket_refuses_her_delete():
 
 
 @slow
+@alone
 @also_timed
 def test_du_of_100_000_known_files():
     with cluster(s3="any", nodes=1) as c:
