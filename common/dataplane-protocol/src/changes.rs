@@ -66,6 +66,8 @@ pub enum ProtocolChange {
     LastLocalNodeStays,
     /// Each client may ask for the URL of the first bucket.
     ClientsLearnBucketUrl,
+    /// A repair corrects a root whose link count is 0, instead of removing it.
+    RepairKeepsRoot,
 }
 
 impl ProtocolChange {
@@ -97,6 +99,7 @@ impl ProtocolChange {
             | Self::LeaderPrefetches
             | Self::LastLocalNodeStays
             | Self::ClientsLearnBucketUrl
+            | Self::RepairKeepsRoot
             | Self::FolderWinsOverEmptyObject => ProtocolVersion(3),
         }
     }

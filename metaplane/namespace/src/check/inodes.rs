@@ -8,7 +8,7 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{Incarnation, InodeId};
+use ebb_dataplane_protocol::{Incarnation, InodeId, ProtocolChange};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Invariant, Repair};
 use ebb_metaplane_protocol::shards::shard_of_inode;
@@ -100,12 +100,16 @@ impl StateReader<'_> {
         Ok(InodeReachability::Unreachable)
     }
 
+    /// Whether an inode has a name. The root has one, even if its link count is damaged.
+    pub(super) fn is_linked(&self, n: &Inode) -> bool {
+        n.nlink > 0 || n.id == InodeId::ROOT && self.has_change(ProtocolChange::RepairKeepsRoot)
+    }
+
     /// Whether an inode must not be deleted yet. That is so if it has a name or an open handle. An
     /// unlinked file also stays while a client might have it open for reading under an open lease,
     /// which only the leader's memory records, and while its removal is deferred.
     pub(crate) fn has_name_or_may_be_open(&self, n: &Inode) -> bool {
-        n.nlink > 0
-            || n.id == InodeId::ROOT
+        self.is_linked(n)
             || n.is_removal_deferred()
             || self.is_open(n.id)
             || self.is_retained_for_open_leases(n.id)
@@ -249,7 +253,7 @@ impl NamespaceChecker {
         if let Some(d) = &n.dir {
             let below = r.summarize_subtree(id)?;
             let links = 2 + below.subdir_count;
-            if n.nlink != links && (n.nlink > 0 || id == InodeId::ROOT) {
+            if n.nlink != links && r.is_linked(&n) {
                 let what = format!("directory {id} {name} has {} links and not {links}", n.nlink);
                 found(new_finding(Invariant::Links, what, derive.clone()));
             }

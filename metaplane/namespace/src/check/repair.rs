@@ -139,7 +139,7 @@ impl Repairer<'_, '_> {
             d.longest_s3_key_suffix_bytes =
                 d.longest_s3_key_suffix_bytes.max(below.longest_key_suffix_bytes);
             let changed = before != *d;
-            let links_right = n.nlink == links || n.nlink == 0 && at != InodeId::ROOT;
+            let links_right = n.nlink == links || !self.context.reader().is_linked(&n);
             if !changed && links_right {
                 return Ok(());
             }
