@@ -24,6 +24,9 @@ pub(crate) const RECORD_HEADER_BYTES: usize = 8;
 /// an applied write, so that a retry is recognised. The limit makes the record fit into a journal
 /// batch of the largest size, 1 MiB. A small journal has smaller batches, which take fewer entries.
 pub(crate) const BACKFILL_DEDUP_ENTRIES_MAX: usize = 20_000;
+/// Stands in place of the length of `sealed_generations_to_keep` if a [`BackfillExtentsRecord`] has
+/// no such list. Only a chunk's last record has one, and it must be shorter than this.
+pub(crate) const NO_KEPT_GENERATIONS: u8 = 255;
 /// Maximum number of block ranges that one `Relocate` record moves from the journal to the data
 /// area.
 pub(crate) const BLOCK_MOVES_PER_RECORD_MAX: usize = 256;
@@ -401,9 +404,8 @@ impl JournalRecord {
                 out.put_u32(c.chunk.0);
                 out.put_u16(c.extents.len() as u16);
                 out.put_u8(u8::from(c.target_sealed_generation.is_some()));
-                // This byte is the length of the list `sealed_generations_to_keep`, or 255 for
-                // `None`. Only the last record of a chunk's backfill has the list.
-                out.put_u8(c.sealed_generations_to_keep.as_ref().map_or(255, |p| p.len() as u8));
+                let kept = c.sealed_generations_to_keep.as_ref();
+                out.put_u8(kept.map_or(NO_KEPT_GENERATIONS, |kept| kept.len() as u8));
                 out.put_u64(c.target_sealed_generation.map_or(0, |g| g.0));
                 c.sealed_generations_to_keep.iter().flatten().for_each(|g| out.put_u64(g.0));
                 out.put_u32(c.dedup_entries.as_ref().map_or(u32::MAX, |w| w.len() as u32));
@@ -594,7 +596,7 @@ impl JournalRecord {
                     _ => return None,
                 };
                 let sealed_generations_to_keep = match left {
-                    255 => None,
+                    NO_KEPT_GENERATIONS => None,
                     n => Some((0..n).map(|_| generation(r)).collect::<Option<Vec<_>>>()?),
                 };
                 let dedup_entries = match r.read_u32()? {

@@ -12,7 +12,9 @@
 use crate::apply::raise_end_offset;
 use crate::error::{ControlOperationError, MutationWaitReason, WriteError};
 use crate::extent::{BlockRun, ChunkExtent, ExtentDirtyState};
-use crate::record::{BACKFILL_DEDUP_ENTRIES_MAX, BackfillExtentsRecord, JournalRecord};
+use crate::record::{
+    BACKFILL_DEDUP_ENTRIES_MAX, BackfillExtentsRecord, JournalRecord, NO_KEPT_GENERATIONS,
+};
 use crate::store::{InFlightWrite, Store};
 use crate::types::*;
 use crate::write::{JOURNAL_PAGES_PER_RECORD_MAX, device_writes_for};
@@ -336,8 +338,7 @@ impl Store {
             .flat_map(|s| s.device_runs.iter())
             .flat_map(|r| r.first_block..r.end_block())
             .collect();
-        // The record has one byte for this count, and 255 means that it has no list.
-        if sealed_generations_to_keep.as_ref().is_some_and(|kept| kept.len() >= 255) {
+        if sealed_generations_to_keep.as_ref().map_or(0, Vec::len) >= NO_KEPT_GENERATIONS.into() {
             return Err(ControlOperationError::Malformed("too many copied lists of a chunk"));
         }
         let mut extents: Vec<ChunkExtent> = Vec::new();
