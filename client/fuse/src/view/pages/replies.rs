@@ -148,6 +148,7 @@ impl Pages {
                 return None;
             }
         }
+        let may_clear_page = size < self.size_max && !size.is_multiple_of(self.page_bytes);
         // The kernel ignores a stat that a growth or a write has overtaken.
         let is_writing = self.calls.iter().any(|call| self.is_extending(call));
         if is_change || !is_older_than(self.raised_at) && !is_writing {
@@ -160,7 +161,14 @@ impl Pages {
                 self.raise_size(size, now);
                 self.record_change(at, Step::Setting);
             }
-            SizeReply::Stat => self.trust.record_size(size),
+            SizeReply::Stat => {
+                self.trust.record_size(size);
+                // The thread will clear the rest of the last page. So a growth must wait for it.
+                if may_clear_page {
+                    let Call { id, caller, .. } = self.calls[at];
+                    self.threads.add(id, caller, Step::Reading(None), now);
+                }
+            }
             SizeReply::StatForRead(earlier_read_count) => {
                 self.trust.record_size(size);
                 self.was_read_at_end = true;

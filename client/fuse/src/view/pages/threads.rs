@@ -23,8 +23,9 @@ const THREADS_PER_NODE_MAX: usize = 256;
 /// The step that a thread may be at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// It has the file's last page, and is about to take the size. The value is the number of reads
-    /// that it has finished before, if that is known.
+    /// It has the file's last page, and is about to take the size. Or its stat has brought a lower
+    /// size, and it is about to clear the rest of that page. The value is the number of reads that
+    /// it has finished before, if that is known.
     Reading(Option<u64>),
     /// It is about to finish a write, which changes the attributes and may raise the size.
     Writing,
