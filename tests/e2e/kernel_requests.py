@@ -294,8 +294,10 @@ def test_followers_of_many_files_take_few_threads_of_their_mount():
 
 
 def read_beside_truncates(path, truncate, rounds):
-    """Appends synced lines to `path` and empties it, while other processes read it."""
-    with open(path, "ab", 0) as writer, open(path, "rb", 0) as reader:
+    """Appends synced lines to `path` and empties it, while other processes read it. The reader
+    opens first, and so uses the page cache."""
+    os.close(os.open(path, os.O_RDONLY | os.O_CREAT))
+    with open(path, "rb", 0) as reader, open(path, "ab", 0) as writer:
 
         def read():
             check(0 not in os.pread(reader.fileno(), 16 * PAGE, 0), "a read has zeros")
@@ -416,7 +418,8 @@ def test_reads_beside_the_truncates_of_another_mount_have_no_zeros():
         m, other = c.mount(), c.mount("other")
         for name, mount in ("here", m), ("there", other):
             path = other / name
-            with open(mount / name, "ab", 0) as writer, open(m / name, "rb", 0) as reader:
+            os.mknod(path)
+            with open(m / name, "rb", 0) as reader, open(mount / name, "ab", 0) as writer:
 
                 def read(size, fd=reader.fileno()):  # noqa: B008
                     check(0 not in pread_once(fd, size, 0), "a read has zeros")
@@ -436,7 +439,8 @@ def test_a_busy_log_that_another_mount_empties_shows_no_zeros():
     """An append is under way at each truncate, and may wait for the page of a short read."""
     with cluster(nodes=1) as c:
         m, other = c.mount(), c.mount("other")
-        with open(m / "log", "ab", 0) as writer, open(m / "log", "rb", 0) as reader:
+        os.mknod(m / "log")
+        with open(m / "log", "rb", 0) as reader, open(m / "log", "ab", 0) as writer:
 
             def read():
                 check(0 not in os.pread(reader.fileno(), 16 * PAGE, 0), "a read has zeros")
@@ -452,7 +456,7 @@ def test_an_open_with_o_trunc_tears_no_direct_overwrite():
     """The write replaces the file's last byte, and goes beyond it."""
     with cluster(nodes=1) as c, ThreadPoolExecutor() as pool:
         path = c.mount() / "f"
-        with open(path, "xb", 0) as writer, open(path, "rb", 0) as reader:
+        with open(path, "xb", 0) as writer, open(path, "r+b", 0) as reader:
             for number in range(100):
                 writer.truncate(0)
                 os.pwrite(writer.fileno(), b"oo", 0)

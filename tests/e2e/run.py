@@ -74,6 +74,7 @@ MODULES = [
     "small_files",
     "queued_files",
     "kernel_requests",
+    "followers",
     "guest",
     "other_servers",
     "clouds",

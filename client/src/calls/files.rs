@@ -138,7 +138,7 @@ impl FileSystem {
             Syscall::current()?.with_resent_syscall_progress(|earlier| earlier.open.take())?;
         let handle = FileHandle(open.file_handle);
         let attr = self.file(handle).ok()?.inode.state().effective_attr();
-        Some(OpenResult { handle, attr, created: open.is_created_by_open })
+        Some(OpenResult { created: open.is_created_by_open, ..OpenResult::new(handle, attr) })
     }
 
     /// Opens an existing file. The returned attributes are current (close-to-open consistency).
@@ -287,7 +287,8 @@ impl FileSystem {
         };
         let (handle, attr) =
             self.add_to_open_file_table(file, inode, OpenFileStateAtLeader::Handle(remote));
-        Ok(OpenResult { handle, attr, created: opened.is_newly_created })
+        let (created, has_other_writers) = (opened.is_newly_created, opened.has_other_writers);
+        Ok(OpenResult { handle, attr, created, has_other_writers })
     }
 
     /// Adds an open file to the client's table of open files, and to its inode. Returns the file's

@@ -245,7 +245,7 @@ impl FileSystem {
         if cluster.session.id_and_epoch().1 == epoch
             && cluster.metadata_cache.is_open_lease_valid(&open_lease, id)
         {
-            return Some(OpenResult { handle, attr, created: false });
+            return Some(OpenResult::new(handle, attr));
         }
         let file = self.state.open_files_by_handle().remove(&handle.0);
         // The lease is no longer valid, so undo the open. This releases the lease at the metadata

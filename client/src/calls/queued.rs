@@ -163,7 +163,7 @@ impl FileSystem {
         let handle = self.state.allocate_file_handle(write);
         let (handle, attr) =
             self.add_to_open_file_table(handle, inode, OpenFileStateAtLeader::Queued);
-        OpenResult { handle, attr, created: false }
+        OpenResult::new(handle, attr)
     }
 
     /// Opens a file without a request, if this client has just created it in a delegated directory.

@@ -138,7 +138,7 @@ impl FileSystem {
             Arc::clone(&file.inode),
             OpenFileStateAtLeader::Handle(remote),
         );
-        Some(OpenResult { handle, attr, created: false })
+        Some(OpenResult::new(handle, attr))
     }
 
     /// Sends a file's queued appends, by releasing its kept open. The queue gets the result while

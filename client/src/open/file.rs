@@ -50,6 +50,15 @@ pub struct OpenResult {
     pub attr: Attr,
     /// Whether the call created the file.
     pub created: bool,
+    /// Whether another client has the file open for writing. An open for reading alone asks that.
+    pub has_other_writers: bool,
+}
+
+impl OpenResult {
+    /// The open of an existing file, without a request that could tell of other writers.
+    pub(crate) fn new(handle: FileHandle, attr: Attr) -> Self {
+        Self { handle, attr, created: false, has_other_writers: false }
+    }
 }
 
 /// The state behind a [`FileHandle`].

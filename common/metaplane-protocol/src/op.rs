@@ -456,7 +456,7 @@ pub struct OpenFileReply {
     /// replaces the file's object, and the handle is then stale.
     pub object_lineage: Lineage,
     /// Whether other sessions have the file open for writing. Set only in the reply to
-    /// [`Op::Append`].
+    /// [`Op::Append`], and to an open for reading alone.
     pub has_other_writers: bool,
     /// Whether the file is write-through: fsync and close must wait until S3 has the data
     /// ([`OpReply::WriteThrough`]). Set only if the file is new or open for writing.

@@ -23,6 +23,20 @@ fn lingering(w: &World) -> Vec<InodeId> {
 }
 
 #[test]
+fn a_file_that_another_session_writes_gets_no_open_lease() {
+    let (mut w, s, id) = world_with_open_leases();
+    let has_lease = |w: &World| w.read().prepare_leased_open(s, id).expect("readable").is_some();
+    let other = w.session();
+    w.open(other, id, READ).expect("opened");
+    w.open(s, id, WRITE).expect("opened");
+    assert!(has_lease(&w), "the others only read");
+    let writer = w.open(other, id, WRITE).expect("opened");
+    assert!(!has_lease(&w));
+    w.close(writer).expect("closed");
+    assert!(has_lease(&w));
+}
+
+#[test]
 fn an_unlinked_file_stays_with_its_object_until_it_is_reaped() {
     let (mut w, s, id) = world_with_open_leases();
     assert!(w.read().prepare_leased_open(s, id).expect("readable").is_some());

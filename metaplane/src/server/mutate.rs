@@ -409,8 +409,13 @@ impl MetadataShardService {
                     .then(|| self.read_state(|r| r.last_truncated_generation(attr.inode)).ok()?)
                     .flatten();
                 let grant = self.sign_grant(&grant);
-                let has_other_writers =
-                    matches!(op, Op::Append { .. }) && self.has_other_writers(session, attr.inode);
+                let has_other_writers = match op {
+                    Op::Append { .. } => self.has_other_writers(session, attr.inode),
+                    _ if changes => false,
+                    _ => {
+                        self.read_state(|r| r.is_written_elsewhere(attr.inode, session)) == Ok(true)
+                    }
+                };
                 OpReply::Opened(Box::new(OpenFileReply {
                     attr,
                     handle,

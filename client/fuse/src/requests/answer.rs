@@ -266,14 +266,20 @@ impl MountState {
         // Through the page cache, the kernel splits a write that begins inside a page, and first
         // asks for `security.capability`. The next open would drop these pages anyway. But a direct
         // write must wait for the file's readers, which is slow for unknown threads (R256).
-        if opened.created
-            && mode == libc::O_WRONLY
-            && is_thread_visible(thread)
-            && self.kernel_cache.connection.has_coherent_direct_io.load(Relaxed)
-        {
+        let may_be_direct = self.kernel_cache.connection.has_coherent_direct_io.load(Relaxed);
+        if may_be_direct && opened.created && mode == libc::O_WRONLY && is_thread_visible(thread) {
             reply_flags |= open::DIRECT_IO;
         }
         let open = KernelOpen::new(flags, reply_flags & open::DIRECT_IO != 0);
+        // A follower's read(2) takes no page, so no stall can give it a page's zeros (R256). Its
+        // sendfile(2) still does, so `open` counts as one that uses the page cache.
+        if may_be_direct
+            && !write
+            && !open.is_exec
+            && (opened.has_other_writers || self.files.is(node, Pages::has_direct_writer))
+        {
+            reply_flags |= open::DIRECT_IO;
+        }
         let (validity, is_first_use) = self.files.with_file(a.inode, |file, now| {
             if self.files.may_change_nodes() {
                 file.versions.record_node(node);

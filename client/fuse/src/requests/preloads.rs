@@ -187,12 +187,11 @@ impl MountState {
     ) -> Result<Bytes> {
         let inode = InodeId::from_st_ino(node);
         let range = io.range();
-        // O_DIRECT reads bypass the page cache. So they don't start loading the whole file into the
-        // page cache, and don't use the blocks that such a load is fetching.
-        let is_direct = io.open_flags & libc::O_DIRECT != 0;
+        // A read that bypasses the page cache doesn't start loading the whole file into it, and
+        // doesn't use the blocks that such a load is fetching.
         let (mut preload, mut is_candidate, mut has_enough_random_reads) = (None, false, false);
         if let Some(large_file) =
-            lock(&self.preloader.candidates).get_mut(&inode).filter(|_| !is_direct)
+            lock(&self.preloader.candidates).get_mut(&inode).filter(|_| !io.is_for_program)
         {
             let is_out_of_order = io.size_bytes >= LARGE_RANDOM_READ_BYTES_MIN
                 && io.offset.abs_diff(large_file.last_read_end_offset) > 4 * PRELOAD_BLOCK_BYTES;

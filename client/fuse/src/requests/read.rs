@@ -9,7 +9,8 @@ use crate::requests::state::MountState;
 use crate::view::pages::Pages;
 use crate::view::pages::events::{Ask, CallKind, Verdict};
 use crate::view::table::{Call, STARVED_THREAD_TIMEOUT, caller_of};
-use ebb_client::InodeId;
+use bytes::Bytes;
+use ebb_client::{InodeId, Result};
 use std::sync::Arc;
 
 /// Whether a read that has brought `length` bytes may be answered now.
@@ -33,6 +34,10 @@ impl MountState {
             true => Call::unrecorded(node),
             false => self.files.begin(node, CallKind::Read(io.range()), caller),
         };
+        // The kernel asks for the size before a read beyond it, but not for a direct open.
+        let needs_size = move |length| {
+            io.is_for_program && io.bypasses_page_cache && length < io.size_bytes as usize
+        };
         // Fast path: a FUSE thread answers a hit of the local cache without a future. A file that
         // is whole there needs no preload.
         if tokio::task::try_id().is_none()
@@ -42,6 +47,7 @@ impl MountState {
                 io.size_bytes.into(),
                 may_start_preload(&io),
             )
+            && !needs_size(bytes.len())
             && try_answer(&call, &io, bytes.len())
         {
             reply.try_send_ok(&bytes);
@@ -50,6 +56,10 @@ impl MountState {
         self.continue_request_async(timer, reply, async move |s, reply| {
             loop {
                 let bytes = match s.read_file(node, io, thread).await {
+                    Ok(bytes) if needs_size(bytes.len()) => {
+                        let read = Box::pin(s.read_to_current_end(node, io, bytes)).await;
+                        return reply.send_result("read", read);
+                    }
                     Ok(bytes) if !try_answer(&call, &io, bytes.len()) => bytes,
                     result => return reply.send_result("read", result),
                 };
@@ -62,6 +72,20 @@ impl MountState {
                 }
             }
         });
+    }
+
+    /// Repeats a read that has brought only `bytes`, if another client has made the file longer.
+    async fn read_to_current_end(
+        &self,
+        node: u64,
+        io: ReadWriteArgs,
+        bytes: Bytes,
+    ) -> Result<Bytes> {
+        let attr = self.fs.getattr(InodeId::from_st_ino(node)).await?;
+        match attr.size > io.offset + bytes.len() as u64 {
+            true => self.fs.read(io.file_handle, io.offset, io.size_bytes.into()).await,
+            false => Ok(bytes),
+        }
     }
 
     /// Whether a read that ends at `end` may be refused. A page fault that fails gives SIGBUS,

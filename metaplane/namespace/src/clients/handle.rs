@@ -130,6 +130,11 @@ impl StateReader<'_> {
         }
         Ok(writers)
     }
+    /// Whether one of the file's oldest handles is another session's, and has write access. Unlike
+    /// [`Self::has_writer_in_other_session`], this takes no longer if thousands read the file.
+    pub fn is_written_elsewhere(&self, inode: InodeId, session: SessionId) -> FsResult<bool> {
+        Ok(self.writers_of_file(inode)?.iter().any(|(writer, _)| *writer != session))
+    }
     fn has_write_handle(
         &self,
         inode: InodeId,

@@ -121,7 +121,8 @@ impl StateReader<'_> {
     /// Prepares to open a file for reading without a Raft log entry; the leader records such an
     /// open only in its memory. Returns the file's attributes, and an access grant for the data
     /// nodes that the leader must still sign. Returns `None` if the file needs a regular open,
-    /// which creates a handle.
+    /// which creates a handle. So does a file that another session writes, because the client would
+    /// reuse the lease for later opens, and not learn of that writer (R256).
     pub fn prepare_leased_open(
         &self,
         session: SessionId,
@@ -138,6 +139,7 @@ impl StateReader<'_> {
             || n.is_data_lost
             || !self.may_have_open_leases(session)
             || self.delegated_dir_blocking_inode(&n, session)?.is_some()
+            || self.is_written_elsewhere(inode, session)?
         {
             return Ok(None);
         }

@@ -168,6 +168,11 @@ impl Pages {
         self.opens.values().any(|open| open.may_read)
     }
 
+    /// Whether a program's writes bypass the page cache.
+    pub(crate) fn has_direct_writer(&self) -> bool {
+        self.opens.values().any(|open| open.may_write && open.is_direct)
+    }
+
     /// Whether the file may be a program that runs on this machine.
     pub(crate) fn is_running(&self) -> bool {
         self.opens.values().any(|open| open.is_exec)

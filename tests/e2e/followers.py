@@ -1,0 +1,101 @@
+"""Programs that open a file for reading while it has a writer. They bypass the page cache."""
+
+import contextlib
+import mmap
+import os
+import time
+
+from harness import KERNEL_VERSION, Skipped, calls_begun, check, cluster, wait_for
+from kernel_requests import PAGE, pread_once, repeated
+from shared import shared_cluster
+
+
+def need_direct_opens():
+    if KERNEL_VERSION < (6, 6):
+        raise Skipped("a direct open can be mapped only from Linux 6.6 on")
+
+
+def bypasses_page_cache(mount, name):
+    with open(mount / name, "rb", 0) as reader:
+        reader.read(1)
+        before = calls_begun(mount, "read")
+        for _ in range(20):
+            os.pread(reader.fileno(), 1, 0)
+        return calls_begun(mount, "read") >= before + 20
+
+
+def test_only_a_file_with_a_writer_is_read_past_the_page_cache():
+    need_direct_opens()
+    with cluster(nodes=1) as c:
+        m, other = c.mount(), c.mount("other")
+        for name, mount, mode in ("here", m, "ab"), ("there", other, "r+b"):
+            (m / name).write_bytes(b"x")
+            wait_for("a cached read", lambda name=name: not bypasses_page_cache(m, name))
+            with open(mount / name, mode, 0) as writer:
+                writer.write(b"xx")
+                os.fsync(writer.fileno())
+                # The second open could reuse a lease of the first.
+                for _ in range(2):
+                    (m / name).stat()
+                    check(bypasses_page_cache(m, name), f"{name}: a follower uses the page cache")
+            wait_for("a cached read", lambda name=name: not bypasses_page_cache(m, name))
+
+
+def test_a_follower_sees_each_synced_append_at_once_also_in_a_mapping():
+    with shared_cluster() as c:
+        m, other = c.mount(), c.mount("other")
+        with open(other / "log", "ab", 0) as writer:
+            writer.write(b"x")
+            os.fsync(writer.fileno())
+            with open(m / "log", "rb", 0) as reader:
+                check(reader.read(PAGE) == b"x", "the first byte")
+                for number in range(1, 20):
+                    writer.write(bytes([number]))
+                    os.fsync(writer.fileno())
+                    check(reader.read(PAGE) == bytes([number]), f"append {number}")
+                with mmap.mmap(reader.fileno(), 0, prot=mmap.PROT_READ) as page:
+                    check(page[:] == b"x" + bytes(range(1, 20)), f"the mapping has {page[:]}")
+
+
+@contextlib.contextmanager
+def starved_follower(path):
+    """Reads `path` in a PID namespace of its own, as in a pod, with hardly any processor time."""
+    processor, fd = {min(os.sched_getaffinity(0))}, None
+
+    def read():
+        nonlocal fd
+        if fd is None:
+            os.unshare(os.CLONE_NEWPID)
+            if child := os.fork():
+                os._exit(os.waitpid(child, 0)[1] != 0)
+            fd = os.open(path, os.O_RDONLY)
+            os.sched_setaffinity(0, processor)
+            os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+        got = pread_once(fd, 16 * PAGE, 0)
+        check(0 not in got, f"{got.count(0)} of {len(got)} bytes are zeros")
+
+    with repeated(read, lambda: os.sched_setaffinity(0, processor)):
+        yield
+
+
+def test_a_starved_follower_in_a_pod_gets_no_zeros_and_no_error():
+    """The mount can't see this thread, so it can't wait until the thread has let go of a page."""
+    need_direct_opens()
+    if os.geteuid():
+        raise Skipped("a PID namespace needs root")
+    with cluster(nodes=1) as c:
+        m, other = c.mount(), c.mount("other")
+        for name, mount in ("here", m), ("there", other):
+            with open(mount / name, "ab", 0) as writer:
+                writer.write(b"x")
+                os.fsync(writer.fileno())
+                with starved_follower(m / name):
+                    for number in range(1, 61):
+                        writer.write(b"x" * 100)
+                        os.fsync(writer.fileno())
+                        (m / name).stat()
+                        if number % 10 == 0:
+                            os.close(os.dup(writer.fileno()))
+                            os.truncate(other / name, 50)
+                        # The passing of time is the workload: the follower gets a turn.
+                        time.sleep(0.01)
