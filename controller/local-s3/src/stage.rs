@@ -53,7 +53,8 @@ const COPY_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum size in bytes of the body of one PUT or one multipart part: 5 GiB, as in AWS S3.
 pub(super) const BODY_BYTES_MAX: u64 = 5 * 1024 * 1024 * 1024;
 
-/// A complete and synced file without its final name. Deleted when dropped without a commit.
+/// A file without its final name. Deleted when dropped without a commit. It is complete and synced
+/// once it has left its [`StagedFileWriter`].
 pub(super) struct StagedFile {
     path: PathBuf,
     pub(super) header: ObjectFileHeader,
@@ -135,41 +136,25 @@ pub(super) struct StagingDir {
 /// Writes the body of a temporary object file, and computes its checksums. Deletes the file if
 /// dropped before `finish_with_md5_and_checksums`.
 struct StagedFileWriter {
+    staged: StagedFile,
     file: File,
-    path: PathBuf,
     body_offset: u64,
     written_body_bytes: u64,
     md5: Md5,
     checksums: ChecksumHasher,
-    is_finished: bool,
-}
-
-impl Drop for StagedFileWriter {
-    fn drop(&mut self) {
-        if !self.is_finished {
-            let _ = fs::remove_file(&self.path);
-        }
-    }
 }
 
 impl StagedFileWriter {
     fn create(
         path: PathBuf,
-        head: &ObjectFileHeader,
+        header: ObjectFileHeader,
         checksums: ChecksumHasher,
     ) -> io::Result<Self> {
-        let body_offset = u64::from(format::body_offset_for_header(head)?);
+        let body_offset = u64::from(format::body_offset_for_header(&header)?);
         let mut file = File::options().read(true).write(true).create_new(true).open(&path)?;
         file.seek(SeekFrom::Start(body_offset))?;
-        Ok(Self {
-            file,
-            path,
-            body_offset,
-            written_body_bytes: 0,
-            md5: Md5::new(),
-            checksums,
-            is_finished: false,
-        })
+        let staged = StagedFile { path, header, is_committed: false };
+        Ok(Self { staged, file, body_offset, written_body_bytes: 0, md5: Md5::new(), checksums })
     }
 
     fn write(&mut self, piece: &[u8]) -> io::Result<()> {
@@ -199,26 +184,18 @@ impl StagedFileWriter {
         Ok(())
     }
 
-    /// Writes the header and syncs the file. The etag is the body's MD5, unless `head` has one.
-    fn finish_with_md5_and_checksums(
-        mut self,
-        mut head: ObjectFileHeader,
-    ) -> io::Result<(StagedFile, [u8; 16], Checksum)> {
-        let digest: [u8; 16] = std::mem::take(&mut self.md5).finalize().into();
+    /// Writes the header and syncs the file. The etag is the body's MD5, unless the header has one.
+    fn finish_with_md5_and_checksums(mut self) -> io::Result<(StagedFile, [u8; 16], Checksum)> {
+        let digest: [u8; 16] = self.md5.finalize().into();
+        let head = &mut self.staged.header;
         if head.etag.is_empty() {
             head.etag = hex::encode(digest);
         }
         head.size = self.written_body_bytes;
         let offset = u32::try_from(self.body_offset).map_err(io::Error::other)?;
-        self.file.write_all_at(&format::encode_header(&head, offset)?, 0)?;
+        self.file.write_all_at(&format::encode_header(head, offset)?, 0)?;
         self.file.sync_data()?;
-        self.is_finished = true;
-        let checksums = std::mem::take(&mut self.checksums).finalize();
-        Ok((
-            StagedFile { path: self.path.clone(), header: head, is_committed: false },
-            digest,
-            checksums,
-        ))
+        Ok((self.staged, digest, self.checksums.finalize()))
     }
 }
 
@@ -276,9 +253,9 @@ impl StagingDir {
                 }
                 check_length(size, expected)?;
                 run_blocking(move || {
-                    let mut writer = StagedFileWriter::create(path, &head, checksums)?;
+                    let mut writer = StagedFileWriter::create(path, head, checksums)?;
                     pieces.iter().try_for_each(|piece| writer.write(piece))?;
-                    writer.finish_with_md5_and_checksums(head)
+                    writer.finish_with_md5_and_checksums()
                 })
                 .await
                 .map_err(|e| logged_internal_error("write an object", e))?
@@ -307,41 +284,16 @@ impl StagingDir {
         // signal, the writer discards the file.
         let (whole, is_whole) = std::sync::mpsc::channel::<()>();
         let writing = tokio::spawn(run_blocking(move || {
-            let mut writer = StagedFileWriter::create(path, &head, checksums)?;
+            let mut writer = StagedFileWriter::create(path, head, checksums)?;
             while let Some(piece) = pieces.blocking_recv() {
                 writer.write(&piece)?;
             }
             match is_whole.try_recv() {
-                Ok(()) => writer.finish_with_md5_and_checksums(head).map(Some),
+                Ok(()) => writer.finish_with_md5_and_checksums().map(Some),
                 Err(_) => Ok(None),
             }
         }));
-        let mut size = 0;
-        let mut failure = None;
-        if let Some(mut body) = body {
-            loop {
-                let piece = match next_body_segment(&mut body).await {
-                    Ok(Some(piece)) => piece,
-                    Ok(None) => break,
-                    Err(e) => {
-                        failure = Some(e);
-                        break;
-                    }
-                };
-                size += piece.len() as u64;
-                if size > expected.unwrap_or(BODY_BYTES_MAX) {
-                    failure = Some(s3_error!(IncompleteBody, "body longer than declared"));
-                    break;
-                }
-                if queue.send(piece).await.is_err() {
-                    // The writer failed; its error is returned below.
-                    break;
-                }
-            }
-        }
-        if failure.is_none() {
-            failure = check_length(size, expected).err();
-        }
+        let failure = queue_body(body, expected, &queue).await.err();
         if failure.is_none() {
             let _ = whole.send(());
         }
@@ -359,15 +311,8 @@ impl StagingDir {
 
     /// Creates a synced temporary file with a header and an empty body.
     pub(super) async fn stage_empty_object(&self, head: ObjectFileHeader) -> S3Result<StagedFile> {
-        self.stage_request_body(
-            head,
-            None,
-            ExpectedBodyLengthAndChecksums {
-                length: Some(0),
-                ..ExpectedBodyLengthAndChecksums::default()
-            },
-        )
-        .await
+        let declared = ExpectedBodyLengthAndChecksums { length: Some(0), ..Default::default() };
+        self.stage_request_body(head, None, declared).await
     }
 
     /// Concatenates ranges of existing files into a synced temporary file.
@@ -382,7 +327,7 @@ impl StagingDir {
     ) -> S3Result<StagedFile> {
         let path = self.next_temp_file_path();
         let work = move || {
-            let mut writer = StagedFileWriter::create(path, &head, ChecksumHasher::default())?;
+            let mut writer = StagedFileWriter::create(path, head, ChecksumHasher::default())?;
             for source in sources {
                 // Opens one source at a time: there may be ten thousand parts.
                 let (mut source, range) = source.open_file_and_body_range()?;
@@ -402,7 +347,7 @@ impl StagingDir {
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "source too short"));
                 }
             }
-            Ok(writer.finish_with_md5_and_checksums(head)?.0)
+            Ok(writer.finish_with_md5_and_checksums()?.0)
         };
         run_blocking(work).await.map_err(|e| logged_internal_error("assemble an object", e))
     }
@@ -420,6 +365,27 @@ fn copy_hashed(from: &mut impl Read, to: &mut StagedFileWriter) -> io::Result<u6
             }
         }
     }
+}
+
+/// Passes the segments of a request body to its writer, and checks the body's length.
+async fn queue_body(
+    body: Option<StreamingBlob>,
+    expected: Option<u64>,
+    queue: &mpsc::Sender<Bytes>,
+) -> S3Result<()> {
+    let Some(mut body) = body else { return check_length(0, expected) };
+    let mut size = 0;
+    while let Some(piece) = next_body_segment(&mut body).await? {
+        size += piece.len() as u64;
+        if size > expected.unwrap_or(BODY_BYTES_MAX) {
+            return Err(s3_error!(IncompleteBody, "body longer than declared"));
+        }
+        if queue.send(piece).await.is_err() {
+            // The writer failed; the caller returns its error.
+            break;
+        }
+    }
+    check_length(size, expected)
 }
 
 /// Returns the next segment of a request body; `None` at its end.
