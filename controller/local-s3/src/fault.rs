@@ -62,13 +62,7 @@ pub struct FaultRule {
 impl FaultRule {
     /// A fault for the next `count` requests of `op`.
     pub fn for_next_requests(op: Operation, count: u64, kind: FaultKind) -> Self {
-        Self {
-            kind,
-            op: Some(op),
-            key_contains: None,
-            requests_to_skip: 0,
-            remaining_injections: Some(count),
-        }
+        Self { remaining_injections: Some(count), ..Self::for_every_request(op, kind) }
     }
 
     /// Builds a rule that injects the fault `kind` into every request of the S3 operation `op`. The

@@ -34,7 +34,7 @@ const HEADER_BYTES_MAX: usize = 64 * 1024;
 const HEADER_INITIAL_READ_BYTES: usize = 4096;
 
 /// The JSON part of an object file's header: the object's key, etag, size, time and metadata.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ObjectFileHeader {
     pub(super) key: String,
     pub(super) etag: String,
@@ -49,6 +49,13 @@ pub(super) struct ObjectFileHeader {
     /// upload was completed.
     #[serde(default)]
     pub(super) upload: Option<String>,
+}
+
+impl ObjectFileHeader {
+    /// Returns the header of an object that is written now. Staging fills in its etag and size.
+    pub(super) fn new(key: String) -> Self {
+        Self { key, modified_ns: super::now_ns(), ..Self::default() }
+    }
 }
 
 /// Why the header of an object file can't be read or is invalid.

@@ -6,10 +6,9 @@ use s3s::{
     dto::{
         AbortMultipartUploadInput, AbortMultipartUploadOutput, Checksum,
         CompleteMultipartUploadInput, CompleteMultipartUploadOutput, CopyPartResult,
-        CreateMultipartUploadInput, CreateMultipartUploadOutput, EncodingType,
-        ListMultipartUploadsInput, ListMultipartUploadsOutput, ListPartsInput, ListPartsOutput,
-        MultipartUpload, Part, Range, UploadPartCopyInput, UploadPartCopyOutput, UploadPartInput,
-        UploadPartOutput,
+        CreateMultipartUploadInput, CreateMultipartUploadOutput, ListMultipartUploadsInput,
+        ListMultipartUploadsOutput, ListPartsInput, ListPartsOutput, MultipartUpload, Part, Range,
+        UploadPartCopyInput, UploadPartCopyOutput, UploadPartInput, UploadPartOutput,
     },
     s3_error,
 };
@@ -22,7 +21,7 @@ use super::{
         body_length, request_headers_to_store, size_as_i64, strong_etag, timestamp_from_unix_ns,
         validate_user_metadata,
     },
-    service::{PAGE_ENTRIES_MAX, S3RequestHandler, listing_page_size},
+    service::{ListingEncoder, PAGE_ENTRIES_MAX, Reply, S3RequestHandler, listing_page_size},
     stage::{BODY_BYTES_MAX, CopyBodySource, ExpectedBodyLengthAndChecksums, announced_trailers},
 };
 use ebb_bucket::PART_NUMBER_MAX;
@@ -34,32 +33,18 @@ fn validate_part_number(number: i32) -> S3Result<u32> {
     }
 }
 
-/// Builds the initial file header for a part of a multipart upload. Only its etag, size and time
-/// are used later.
-fn new_part_file_header(key: &str) -> ObjectFileHeader {
-    ObjectFileHeader {
-        key: key.to_owned(),
-        etag: String::new(),
-        size: 0,
-        modified_ns: now_ns(),
-        metadata: Default::default(),
-        headers: Default::default(),
-        upload: None,
-    }
-}
-
 impl S3RequestHandler {
     pub(super) async fn handle_create_upload(
         &self,
         req: S3Request<CreateMultipartUploadInput>,
-    ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
+    ) -> Reply<CreateMultipartUploadOutput> {
         let headers = request_headers_to_store(&req.headers);
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let head = ObjectFileHeader {
             metadata: validate_user_metadata(input.metadata)?,
             headers,
-            ..new_part_file_header(&input.key)
+            ..ObjectFileHeader::new(input.key.clone())
         };
         let id = bucket.create_upload(head).await?;
         let output = CreateMultipartUploadOutput {
@@ -74,7 +59,7 @@ impl S3RequestHandler {
     pub(super) async fn handle_upload_part(
         &self,
         mut req: S3Request<UploadPartInput>,
-    ) -> S3Result<S3Response<UploadPartOutput>> {
+    ) -> Reply<UploadPartOutput> {
         let length = body_length(&req, req.input.content_length);
         let trailers = req.trailing_headers.take();
         let trailer_names = announced_trailers(&req.headers);
@@ -96,10 +81,8 @@ impl S3RequestHandler {
             trailers,
             trailer_names,
         };
-        let staged = bucket
-            .staging
-            .stage_request_body(new_part_file_header(&input.key), input.body, declared)
-            .await?;
+        let head = ObjectFileHeader::new(input.key);
+        let staged = bucket.staging.stage_request_body(head, input.body, declared).await?;
         let entry = upload.put_part(number, staged).await?;
         let output = UploadPartOutput {
             e_tag: Some(strong_etag(&entry.etag)),
@@ -111,7 +94,7 @@ impl S3RequestHandler {
     pub(super) async fn handle_copy_part(
         &self,
         req: S3Request<UploadPartCopyInput>,
-    ) -> S3Result<S3Response<UploadPartCopyOutput>> {
+    ) -> Reply<UploadPartCopyOutput> {
         let input = req.input;
         let number = validate_part_number(input.part_number)?;
         let bucket = self.store.bucket(&input.bucket)?;
@@ -136,10 +119,8 @@ impl S3RequestHandler {
             return Err(s3_error!(EntityTooLarge));
         }
         let body = vec![CopyBodySource::Range(file, offset + range.start..offset + range.end)];
-        let staged = bucket
-            .staging
-            .copy_sources_to_staged_file(new_part_file_header(&input.key), body, true)
-            .await?;
+        let head = ObjectFileHeader::new(input.key);
+        let staged = bucket.staging.copy_sources_to_staged_file(head, body, true).await?;
         let entry = upload.put_part(number, staged).await?;
         let result = CopyPartResult {
             e_tag: Some(strong_etag(&entry.etag)),
@@ -156,7 +137,7 @@ impl S3RequestHandler {
     pub(super) async fn handle_complete_upload(
         &self,
         req: S3Request<CompleteMultipartUploadInput>,
-    ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
+    ) -> Reply<CompleteMultipartUploadOutput> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let upload = bucket.uploads.find(&input.key, &input.upload_id)?;
@@ -185,7 +166,7 @@ impl S3RequestHandler {
     pub(super) async fn handle_abort_upload(
         &self,
         req: S3Request<AbortMultipartUploadInput>,
-    ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
+    ) -> Reply<AbortMultipartUploadOutput> {
         let bucket = self.store.bucket(&req.input.bucket)?;
         let upload = bucket.uploads.find(&req.input.key, &req.input.upload_id)?;
         bucket.abort_upload(upload).await?;
@@ -195,7 +176,7 @@ impl S3RequestHandler {
     pub(super) async fn handle_list_parts(
         &self,
         req: S3Request<ListPartsInput>,
-    ) -> S3Result<S3Response<ListPartsOutput>> {
+    ) -> Reply<ListPartsOutput> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let upload = bucket.uploads.find(&input.key, &input.upload_id)?;
@@ -234,7 +215,7 @@ impl S3RequestHandler {
     pub(super) async fn handle_list_uploads(
         &self,
         req: S3Request<ListMultipartUploadsInput>,
-    ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
+    ) -> Reply<ListMultipartUploadsOutput> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let max = listing_page_size(input.max_uploads)?;
@@ -245,8 +226,8 @@ impl S3RequestHandler {
             .filter(|key| !key.is_empty())
             .map(|key| (key, input.upload_id_marker.clone().filter(|id| !id.is_empty())));
         let (listed, truncated) = bucket.uploads.list(&prefix, after, max);
-        let encoded = input.encoding_type.as_ref().is_some_and(|e| e.as_str() == EncodingType::URL);
-        let text = |t: &str| if encoded { url_encode(t) } else { t.to_owned() };
+        let encoder = ListingEncoder::new(input.encoding_type.as_ref());
+        let text = |text: &str| encoder.encode(text);
         let last = listed.last().filter(|_| truncated);
         let output = ListMultipartUploadsOutput {
             next_key_marker: last.map(|u| text(&u.object_header.key)),

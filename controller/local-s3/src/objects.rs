@@ -22,8 +22,7 @@ use super::{
     body::FileBody,
     bucket::OpenObject,
     format::ObjectFileHeader,
-    now_ns,
-    service::S3RequestHandler,
+    service::{Reply, S3RequestHandler},
     stage::{BODY_BYTES_MAX, CopyBodySource, ExpectedBodyLengthAndChecksums, announced_trailers},
 };
 
@@ -163,7 +162,7 @@ impl S3RequestHandler {
     pub(super) async fn handle_put(
         &self,
         mut req: S3Request<PutObjectInput>,
-    ) -> S3Result<S3Response<PutObjectOutput>> {
+    ) -> Reply<PutObjectOutput> {
         let length = body_length(&req, req.input.content_length);
         let trailers = req.trailing_headers.take();
         let trailer_names = announced_trailers(&req.headers);
@@ -171,15 +170,8 @@ impl S3RequestHandler {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let (if_match, if_none_match) = (input.if_match, input.if_none_match);
-        let head = ObjectFileHeader {
-            key: input.key,
-            etag: String::new(),
-            size: 0,
-            modified_ns: now_ns(),
-            metadata: validate_user_metadata(input.metadata)?,
-            headers,
-            upload: None,
-        };
+        let metadata = validate_user_metadata(input.metadata)?;
+        let head = ObjectFileHeader { metadata, headers, ..ObjectFileHeader::new(input.key) };
         let declared = ExpectedBodyLengthAndChecksums {
             length,
             md5: input.content_md5,
@@ -216,7 +208,7 @@ impl S3RequestHandler {
     pub(super) async fn handle_get(
         &self,
         req: S3Request<GetObjectInput>,
-    ) -> S3Result<S3Response<GetObjectOutput>> {
+    ) -> Reply<GetObjectOutput> {
         let input = &req.input;
         let conditions = ReadPreconditions {
             if_match: input.if_match.as_ref(),
@@ -248,7 +240,7 @@ impl S3RequestHandler {
     pub(super) async fn handle_head(
         &self,
         req: S3Request<HeadObjectInput>,
-    ) -> S3Result<S3Response<HeadObjectOutput>> {
+    ) -> Reply<HeadObjectOutput> {
         let input = &req.input;
         let conditions = ReadPreconditions {
             if_match: input.if_match.as_ref(),
@@ -283,19 +275,15 @@ impl S3RequestHandler {
             return Err(s3_error!(NotImplemented, "a copy source must be bucket/key"));
         };
         let opened = self.store.bucket(bucket)?.open_object(key).await?;
-        let head = &opened.header;
-        conditions.check_against_object(
-            &head.etag,
-            head.modified_ns,
-            S3ErrorCode::PreconditionFailed,
-        )?;
+        let ObjectFileHeader { etag, modified_ns, .. } = &opened.header;
+        conditions.check_against_object(etag, *modified_ns, S3ErrorCode::PreconditionFailed)?;
         Ok(opened)
     }
 
     pub(super) async fn handle_copy(
         &self,
         req: S3Request<CopyObjectInput>,
-    ) -> S3Result<S3Response<CopyObjectOutput>> {
+    ) -> Reply<CopyObjectOutput> {
         // Parse the destination's If-Match and If-None-Match from the raw headers, because the s3s
         // crate has no fields for them.
         let condition = |name: &str| match req.headers.get(name) {
@@ -331,15 +319,8 @@ impl S3RequestHandler {
         // The etag of a single-PUT object is its MD5, which the copy can keep. The etag of a
         // multipart object isn't, so the copy's MD5 must be computed.
         let of_parts = source.etag.contains('-');
-        let head = ObjectFileHeader {
-            key: input.key,
-            etag: if of_parts { String::new() } else { source.etag },
-            size: 0,
-            modified_ns: now_ns(),
-            metadata,
-            headers,
-            upload: None,
-        };
+        let etag = if of_parts { String::new() } else { source.etag };
+        let head = ObjectFileHeader { etag, metadata, headers, ..ObjectFileHeader::new(input.key) };
         let body = vec![CopyBodySource::Range(file, offset..offset + source.size)];
         let staged = bucket.staging.copy_sources_to_staged_file(head, body, of_parts).await?;
         let entry = bucket.commit_staged_object(staged, if_match, if_none_match).await?;

@@ -9,7 +9,7 @@ use ebb_http::url::url_encode;
 use s3s::{S3, S3Error, S3Request, S3Response, S3Result, dto::*, s3_error};
 
 use super::{
-    bucket::{BucketStore, ObjectIndexEntry},
+    bucket::ObjectIndexEntry,
     listing::{ListingPage, ListingQuery, ListingStart, listing_start_from_marker},
     objects::{size_as_i64, strong_etag, tags_of, timestamp_from_unix_ns},
     store::Store,
@@ -19,6 +19,8 @@ use super::{
 pub(super) const PAGE_ENTRIES_MAX: i32 = 1000;
 /// Maximum number of keys in one DeleteObjects request.
 const KEYS_PER_DELETE_MAX: usize = 1000;
+
+pub(super) type Reply<T> = S3Result<S3Response<T>>;
 
 pub(super) struct S3RequestHandler {
     pub(super) store: Arc<Store>,
@@ -30,16 +32,16 @@ pub(super) fn listing_page_size(asked: Option<i32>) -> S3Result<usize> {
 }
 
 /// Formats the keys and prefixes of a listing response, URL-encoded if the client asked for that.
-struct ListingEncoder {
+pub(super) struct ListingEncoder {
     is_url_encoded: bool,
 }
 
 impl ListingEncoder {
-    fn new(encoding: Option<&EncodingType>) -> Self {
+    pub(super) fn new(encoding: Option<&EncodingType>) -> Self {
         Self { is_url_encoded: encoding.is_some_and(|e| e.as_str() == EncodingType::URL) }
     }
 
-    fn encode(&self, text: &str) -> String {
+    pub(super) fn encode(&self, text: &str) -> String {
         if self.is_url_encoded { url_encode(text) } else { text.to_owned() }
     }
 
@@ -60,30 +62,9 @@ impl ListingEncoder {
     }
 }
 
-impl S3RequestHandler {
-    async fn delete_one_object_of_batch(
-        bucket: &Arc<BucketStore>,
-        given: ObjectIdentifier,
-    ) -> Result<(), Error> {
-        let if_match = given.e_tag.map(ETagCondition::ETag);
-        match bucket.delete_object(given.key.clone(), if_match).await {
-            Ok(_) => Ok(()),
-            Err(e) => Err(Error {
-                code: Some(e.code().as_str().to_owned()),
-                key: Some(given.key),
-                message: e.message().map(str::to_owned),
-                ..Error::default()
-            }),
-        }
-    }
-}
-
 #[async_trait::async_trait]
 impl S3 for S3RequestHandler {
-    async fn list_buckets(
-        &self,
-        _req: S3Request<ListBucketsInput>,
-    ) -> S3Result<S3Response<ListBucketsOutput>> {
+    async fn list_buckets(&self, _req: S3Request<ListBucketsInput>) -> Reply<ListBucketsOutput> {
         let buckets = self.store.buckets().into_iter().map(|bucket| Bucket {
             name: Some(bucket.name.clone()),
             creation_date: Some(timestamp_from_unix_ns(bucket.created_ns)),
@@ -94,19 +75,13 @@ impl S3 for S3RequestHandler {
         Ok(S3Response::new(output))
     }
 
-    async fn create_bucket(
-        &self,
-        req: S3Request<CreateBucketInput>,
-    ) -> S3Result<S3Response<CreateBucketOutput>> {
+    async fn create_bucket(&self, req: S3Request<CreateBucketInput>) -> Reply<CreateBucketOutput> {
         let location = Some(format!("/{}", req.input.bucket));
         self.store.create_bucket(req.input.bucket).await?;
         Ok(S3Response::new(CreateBucketOutput { location, ..Default::default() }))
     }
 
-    async fn head_bucket(
-        &self,
-        req: S3Request<HeadBucketInput>,
-    ) -> S3Result<S3Response<HeadBucketOutput>> {
+    async fn head_bucket(&self, req: S3Request<HeadBucketInput>) -> Reply<HeadBucketOutput> {
         self.store.bucket(&req.input.bucket)?;
         Ok(S3Response::new(HeadBucketOutput::default()))
     }
@@ -114,7 +89,7 @@ impl S3 for S3RequestHandler {
     async fn get_bucket_location(
         &self,
         req: S3Request<GetBucketLocationInput>,
-    ) -> S3Result<S3Response<GetBucketLocationOutput>> {
+    ) -> Reply<GetBucketLocationOutput> {
         self.store.bucket(&req.input.bucket)?;
         // A reply without a location means us-east-1.
         Ok(S3Response::new(GetBucketLocationOutput::default()))
@@ -123,7 +98,7 @@ impl S3 for S3RequestHandler {
     async fn list_objects_v2(
         &self,
         req: S3Request<ListObjectsV2Input>,
-    ) -> S3Result<S3Response<ListObjectsV2Output>> {
+    ) -> Reply<ListObjectsV2Output> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let max = listing_page_size(input.max_keys)?;
@@ -161,10 +136,7 @@ impl S3 for S3RequestHandler {
         Ok(S3Response::new(output))
     }
 
-    async fn list_objects(
-        &self,
-        req: S3Request<ListObjectsInput>,
-    ) -> S3Result<S3Response<ListObjectsOutput>> {
+    async fn list_objects(&self, req: S3Request<ListObjectsInput>) -> Reply<ListObjectsOutput> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let entries_max = listing_page_size(input.max_keys)?;
@@ -196,47 +168,32 @@ impl S3 for S3RequestHandler {
         Ok(S3Response::new(output))
     }
 
-    async fn put_object(
-        &self,
-        req: S3Request<PutObjectInput>,
-    ) -> S3Result<S3Response<PutObjectOutput>> {
+    async fn put_object(&self, req: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
         self.handle_put(req).await
     }
 
-    async fn get_object(
-        &self,
-        req: S3Request<GetObjectInput>,
-    ) -> S3Result<S3Response<GetObjectOutput>> {
+    async fn get_object(&self, req: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
         self.handle_get(req).await
     }
 
-    async fn head_object(
-        &self,
-        req: S3Request<HeadObjectInput>,
-    ) -> S3Result<S3Response<HeadObjectOutput>> {
+    async fn head_object(&self, req: S3Request<HeadObjectInput>) -> Reply<HeadObjectOutput> {
         self.handle_head(req).await
     }
 
     async fn get_object_tagging(
         &self,
         req: S3Request<GetObjectTaggingInput>,
-    ) -> S3Result<S3Response<GetObjectTaggingOutput>> {
+    ) -> Reply<GetObjectTaggingOutput> {
         let opened = self.store.bucket(&req.input.bucket)?.open_object(&req.input.key).await?;
         let tag_set = tags_of(&opened.header.headers);
         Ok(S3Response::new(GetObjectTaggingOutput { tag_set, version_id: None }))
     }
 
-    async fn copy_object(
-        &self,
-        req: S3Request<CopyObjectInput>,
-    ) -> S3Result<S3Response<CopyObjectOutput>> {
+    async fn copy_object(&self, req: S3Request<CopyObjectInput>) -> Reply<CopyObjectOutput> {
         self.handle_copy(req).await
     }
 
-    async fn delete_object(
-        &self,
-        req: S3Request<DeleteObjectInput>,
-    ) -> S3Result<S3Response<DeleteObjectOutput>> {
+    async fn delete_object(&self, req: S3Request<DeleteObjectInput>) -> Reply<DeleteObjectOutput> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         bucket.delete_object(input.key, input.if_match).await?;
@@ -246,26 +203,31 @@ impl S3 for S3RequestHandler {
     async fn delete_objects(
         &self,
         req: S3Request<DeleteObjectsInput>,
-    ) -> S3Result<S3Response<DeleteObjectsOutput>> {
+    ) -> Reply<DeleteObjectsOutput> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         if input.delete.objects.len() > KEYS_PER_DELETE_MAX {
             return Err(s3_error!(MalformedXML, "at most {KEYS_PER_DELETE_MAX} keys"));
         }
         let quiet = input.delete.quiet.unwrap_or(false);
-        let keys: Vec<_> = input.delete.objects.iter().map(|o| o.key.clone()).collect();
-        let each =
-            input.delete.objects.into_iter().map(|o| Self::delete_one_object_of_batch(&bucket, o));
+        let objects = input.delete.objects;
+        let each = objects.iter().map(|object| {
+            bucket.delete_object(object.key.clone(), object.e_tag.clone().map(ETagCondition::ETag))
+        });
         let results = futures::future::join_all(each).await;
         let mut output = DeleteObjectsOutput::default();
         let (mut deleted, mut errors) = (Vec::new(), Vec::new());
-        for (key, result) in keys.into_iter().zip(results) {
+        for (object, result) in objects.into_iter().zip(results) {
+            let key = Some(object.key);
             match result {
-                Ok(()) if quiet => {}
-                Ok(()) => {
-                    deleted.push(DeletedObject { key: Some(key), ..DeletedObject::default() });
-                }
-                Err(e) => errors.push(e),
+                Ok(_) if quiet => {}
+                Ok(_) => deleted.push(DeletedObject { key, ..DeletedObject::default() }),
+                Err(e) => errors.push(Error {
+                    code: Some(e.code().as_str().to_owned()),
+                    key,
+                    message: e.message().map(str::to_owned),
+                    ..Error::default()
+                }),
             }
         }
         output.deleted = (!deleted.is_empty()).then_some(deleted);
@@ -276,49 +238,43 @@ impl S3 for S3RequestHandler {
     async fn create_multipart_upload(
         &self,
         req: S3Request<CreateMultipartUploadInput>,
-    ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
+    ) -> Reply<CreateMultipartUploadOutput> {
         self.handle_create_upload(req).await
     }
 
-    async fn upload_part(
-        &self,
-        req: S3Request<UploadPartInput>,
-    ) -> S3Result<S3Response<UploadPartOutput>> {
+    async fn upload_part(&self, req: S3Request<UploadPartInput>) -> Reply<UploadPartOutput> {
         self.handle_upload_part(req).await
     }
 
     async fn upload_part_copy(
         &self,
         req: S3Request<UploadPartCopyInput>,
-    ) -> S3Result<S3Response<UploadPartCopyOutput>> {
+    ) -> Reply<UploadPartCopyOutput> {
         self.handle_copy_part(req).await
     }
 
     async fn complete_multipart_upload(
         &self,
         req: S3Request<CompleteMultipartUploadInput>,
-    ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
+    ) -> Reply<CompleteMultipartUploadOutput> {
         self.handle_complete_upload(req).await
     }
 
     async fn abort_multipart_upload(
         &self,
         req: S3Request<AbortMultipartUploadInput>,
-    ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
+    ) -> Reply<AbortMultipartUploadOutput> {
         self.handle_abort_upload(req).await
     }
 
-    async fn list_parts(
-        &self,
-        req: S3Request<ListPartsInput>,
-    ) -> S3Result<S3Response<ListPartsOutput>> {
+    async fn list_parts(&self, req: S3Request<ListPartsInput>) -> Reply<ListPartsOutput> {
         self.handle_list_parts(req).await
     }
 
     async fn list_multipart_uploads(
         &self,
         req: S3Request<ListMultipartUploadsInput>,
-    ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
+    ) -> Reply<ListMultipartUploadsOutput> {
         self.handle_list_uploads(req).await
     }
 }

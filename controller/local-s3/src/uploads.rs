@@ -178,12 +178,15 @@ impl OpenMultipartUpload {
         }
     }
 
+    /// Locks the upload's state. Fails if the upload was completed or aborted.
+    async fn lock_if_open(&self) -> S3Result<tokio::sync::MutexGuard<'_, UploadState>> {
+        let state = self.state.lock().await;
+        if state.accepts_parts { Ok(state) } else { Err(s3_error!(NoSuchUpload)) }
+    }
+
     /// Returns the parts uploaded so far, sorted by part number.
     pub(super) async fn parts(&self) -> S3Result<Vec<(u32, ObjectIndexEntry)>> {
-        let state = self.state.lock().await;
-        if !state.accepts_parts {
-            return Err(s3_error!(NoSuchUpload));
-        }
+        let state = self.lock_if_open().await?;
         Ok(state.parts.iter().map(|(n, e)| (*n, e.clone())).collect())
     }
 
@@ -195,10 +198,7 @@ impl OpenMultipartUpload {
         staged: StagedFile,
     ) -> S3Result<ObjectIndexEntry> {
         run_to_completion(async move {
-            let mut state = self.state.lock().await;
-            if !state.accepts_parts {
-                return Err(s3_error!(NoSuchUpload));
-            }
+            let mut state = self.lock_if_open().await?;
             let path = self.dir.join(part_file_name(number));
             let head = run_blocking(move || staged.rename_into_place(&path))
                 .await
@@ -302,10 +302,7 @@ impl BucketStore {
         debug_assert!(named.len() <= PART_NUMBER_MAX as usize);
         let this = Arc::clone(self);
         run_to_completion(async move {
-            let mut state = upload.state.lock().await;
-            if !state.accepts_parts {
-                return Err(s3_error!(NoSuchUpload));
-            }
+            let mut state = upload.lock_if_open().await?;
             let chosen = OpenMultipartUpload::validate_named_parts(&state, &named)?;
             let key = &upload.object_header.key;
             this.check_preconditions_early(key, if_match.as_ref(), if_none_match.as_ref()).await?;
@@ -338,10 +335,7 @@ impl BucketStore {
     ) -> S3Result<()> {
         let this = Arc::clone(self);
         run_to_completion(async move {
-            let mut state = upload.state.lock().await;
-            if !state.accepts_parts {
-                return Err(s3_error!(NoSuchUpload));
-            }
+            let mut state = upload.lock_if_open().await?;
             // Deleting the `upload` file is the commit point of the abort: a restart removes any
             // upload folder that lacks it.
             let dir = upload.dir.clone();
