@@ -3,7 +3,7 @@
 //! it doesn't block the controller's loop.
 
 use crate::error::ControllerError as Error;
-use crate::layout::{ClusterDir, write_atomically};
+use crate::layout::{ClusterDir, read_json_if_exists, write_atomically};
 use crate::machines::{MachineAction, MachineCommand, RemoteMachineFleet};
 use crate::process;
 use ebb_rpc::awake::Instant;
@@ -44,7 +44,6 @@ pub struct MachineCommandRunner {
     /// start or stop a machine.
     pub machines: RemoteMachineFleet,
     running_commands: Vec<RunningMachineCommand>,
-    command_timeout: Duration,
     /// The content that was last written to `machines.json`, to skip writes that would change
     /// nothing.
     last_saved_machines_json: Vec<u8>,
@@ -52,13 +51,7 @@ pub struct MachineCommandRunner {
 
 /// Reads `machines.json`: the machines that the previous controller knew.
 pub fn load_machines_file(cluster_dir: &ClusterDir) -> Result<RemoteMachineFleet, Error> {
-    let path = cluster_dir.machines_file_path();
-    match std::fs::read(&path) {
-        Ok(json) => serde_json::from_slice(&json)
-            .map_err(|e| Error::BadConfig { path, reason: e.to_string() }),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(RemoteMachineFleet::default()),
-        Err(e) => Err(Error::wrap_io_error("read", path)(e)),
-    }
+    Ok(read_json_if_exists(cluster_dir.machines_file_path())?.unwrap_or_default())
 }
 
 impl MachineCommandRunner {
@@ -84,7 +77,6 @@ impl MachineCommandRunner {
             provisioning_program,
             machines,
             running_commands,
-            command_timeout: MACHINE_COMMAND_TIMEOUT,
             last_saved_machines_json,
         })
     }
@@ -98,7 +90,7 @@ impl MachineCommandRunner {
         now_ms: u64,
     ) -> Result<(), Error> {
         for mut running in std::mem::take(&mut self.running_commands) {
-            let is_late = running.started_at.elapsed() > self.command_timeout;
+            let is_late = running.started_at.elapsed() > MACHINE_COMMAND_TIMEOUT;
             if is_late {
                 // `killpg` fails only if all processes of the group have ended.
                 let _ = killpg(Pid::from_raw(running.child_process.id() as i32), Signal::SIGKILL);
@@ -111,7 +103,7 @@ impl MachineCommandRunner {
                 Ok(Some(status)) if status.success() && !is_late => {
                     Ok(self.last_stdout_line(&running.command))
                 }
-                Ok(Some(_)) if is_late => Err(format!("timeout after {:?}", self.command_timeout)),
+                Ok(Some(_)) if is_late => Err(format!("timeout after {MACHINE_COMMAND_TIMEOUT:?}")),
                 Ok(Some(status)) => Err(format!(
                     "{status}: {}",
                     process::last_log_line(&self.cluster_dir, &running.command.machine_name)

@@ -21,6 +21,7 @@ use crate::tuning::ClusterTuning;
 use crate::voters::{self, LocalVoter, LocalVoters};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, StorageMedium};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -393,6 +394,17 @@ impl ClusterDir {
         let path = self.endpoints_file_path();
         let text = std::fs::read_to_string(&path).map_err(Error::wrap_io_error("read", &path))?;
         serde_json::from_str(&text).map_err(|e| Error::BadConfig { path, reason: e.to_string() })
+    }
+}
+
+/// Reads one of the cluster's JSON files. Returns `None` if the file doesn't exist.
+pub(crate) fn read_json_if_exists<T: DeserializeOwned>(path: PathBuf) -> Result<Option<T>, Error> {
+    match std::fs::read(&path) {
+        Ok(json) => serde_json::from_slice(&json)
+            .map(Some)
+            .map_err(|e| Error::BadConfig { path, reason: e.to_string() }),
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(e) => Err(Error::wrap_io_error("read", path)(e)),
     }
 }
 

@@ -126,16 +126,9 @@ impl<L: ServerLauncher> LocalCluster<L> {
             self.config.node_capacity_bytes = saved.node_capacity_bytes;
         }
         let known = self.config.clone();
-        if let Some(s3) = &mut self.embedded_s3_process {
-            if !s3.poll_is_running() {
-                let spec = self.launcher.prepare_start_command(
-                    &ServerRole::S3,
-                    &self.cluster_dir,
-                    &self.config,
-                )?;
-                s3.ensure_running(&self.cluster_dir, &spec)?;
-            }
-            if let Some(port) = listen_port_from_ready_file(s3, &self.cluster_dir) {
+        self.start_unless_running(&ServerRole::S3)?;
+        if let Some(s3) = &self.embedded_s3_process {
+            if let Some(port) = s3.port_in_ready_file(&self.cluster_dir, "address") {
                 self.config.s3_port = port;
             }
             if self.config.s3_port == 0 {
@@ -147,29 +140,15 @@ impl<L: ServerLauncher> LocalCluster<L> {
         }
         self.adopt_configured_voters();
         for voter in self.config.voters() {
-            let role = ServerRole::Meta(voter.id);
-            let Some(process) = self.voter_processes_by_id.get_mut(&voter.id) else { continue };
-            // A running voter's configuration file isn't written again: it shows what the voter
-            // started with.
-            if !process.poll_is_running() {
-                let spec =
-                    self.launcher.prepare_start_command(&role, &self.cluster_dir, &self.config)?;
-                process.ensure_running(&self.cluster_dir, &spec)?;
-            }
+            self.start_unless_running(&ServerRole::Meta(voter.id))?;
         }
         if self.config.voters.is_empty()
-            && let Some(port) = self
-                .voter_processes_by_id
-                .get(&1)
-                .and_then(|p| listen_port_from_ready_file(p, &self.cluster_dir))
+            && let Some(voter) = self.voter_processes_by_id.get(&1)
+            && let Some(port) = voter.port_in_ready_file(&self.cluster_dir, "address")
         {
             self.config.meta_port = port;
         }
-        if self
-            .voter_processes_by_id
-            .values()
-            .all(|p| p.read_ready_file(&self.cluster_dir).is_some())
-        {
+        if self.voter_processes_by_id.values().all(|p| p.is_ready(&self.cluster_dir)) {
             // All metadata servers are running, so this cluster now owns the S3 bucket.
             // `steal_bucket` allowed it to take the bucket from another cluster. Clear that
             // permission, so that later starts don't use it again.
@@ -179,24 +158,10 @@ impl<L: ServerLauncher> LocalCluster<L> {
         }
         self.track_released_gateways();
         if !self.config.tuning.gateway.is_empty() && !self.config.meta_addresses().is_empty() {
-            if !self.gateway_process.poll_is_running() {
-                let spec = self.launcher.prepare_start_command(
-                    &ServerRole::Gateway,
-                    &self.cluster_dir,
-                    &self.config,
-                )?;
-                self.gateway_process.ensure_running(&self.cluster_dir, &spec)?;
-            }
-            if let Some(port) =
-                listen_port_from_ready_file(&self.gateway_process, &self.cluster_dir)
-            {
-                self.config.gateway_port = port;
-            }
-            if let Some(port) =
-                port_from_ready_file(&self.gateway_process, &self.cluster_dir, "page")
-            {
-                self.config.page_port = port;
-            }
+            self.start_unless_running(&ServerRole::Gateway)?;
+            let port = |key| self.gateway_process.port_in_ready_file(&self.cluster_dir, key);
+            self.config.gateway_port = port("address").unwrap_or(self.config.gateway_port);
+            self.config.page_port = port("page").unwrap_or(self.config.page_port);
         }
         if self.config != known {
             self.cluster_dir.save_config(&self.config)?;
@@ -225,6 +190,26 @@ impl<L: ServerLauncher> LocalCluster<L> {
             }
         }
         Ok(())
+    }
+
+    fn process_mut(&mut self, role: &ServerRole) -> Option<&mut SupervisedProcess> {
+        match role {
+            ServerRole::S3 => self.embedded_s3_process.as_mut(),
+            ServerRole::Meta(id) => self.voter_processes_by_id.get_mut(id),
+            ServerRole::Data(name) => self.data_nodes_by_name.get_mut(name),
+            ServerRole::Gateway => Some(&mut self.gateway_process),
+        }
+    }
+
+    /// Starts a server that isn't running. A running server's configuration file isn't written
+    /// again: it shows what the server started with.
+    fn start_unless_running(&mut self, role: &ServerRole) -> Result<(), Error> {
+        if self.process_mut(role).is_none_or(SupervisedProcess::poll_is_running) {
+            return Ok(());
+        }
+        let layout = self.cluster_dir.clone();
+        let spec = self.launcher.prepare_start_command(role, &layout, &self.config)?;
+        self.process_mut(role).map_or(Ok(()), |p| p.ensure_running(&layout, &spec).map(drop))
     }
 
     /// Begins to supervise each configured metadata server that isn't supervised yet.
@@ -269,10 +254,7 @@ impl<L: ServerLauncher> LocalCluster<L> {
 
     /// The addresses of all voters, when at least one voter serves.
     pub fn meta_addresses(&self) -> Option<Vec<String>> {
-        let serves = self
-            .voter_processes_by_id
-            .values()
-            .any(|p| p.read_ready_file(&self.cluster_dir).is_some());
+        let serves = self.voter_processes_by_id.values().any(|p| p.is_ready(&self.cluster_dir));
         let addresses = self.config.meta_addresses();
         (serves && !addresses.is_empty()).then_some(addresses)
     }
@@ -411,14 +393,9 @@ impl<L: ServerLauncher> LocalCluster<L> {
 
     /// Stops a server, and starts it again from this controller's executable, with its data.
     pub async fn restart(&mut self, role: &ServerRole) -> Result<(), Error> {
-        let process = match role {
-            ServerRole::S3 => self.embedded_s3_process.as_mut(),
-            ServerRole::Meta(id) => self.voter_processes_by_id.get_mut(id),
-            ServerRole::Data(name) => self.data_nodes_by_name.get_mut(name),
-            ServerRole::Gateway => Some(&mut self.gateway_process),
-        };
-        if let Some(process) = process {
-            process.stop(&self.cluster_dir, STOP_GRACE).await;
+        let layout = self.cluster_dir.clone();
+        if let Some(process) = self.process_mut(role) {
+            process.stop(&layout, STOP_GRACE).await;
         }
         self.supervise()
     }
@@ -480,23 +457,6 @@ fn remove_dir_if_exists(dir: &Path) -> Result<(), Error> {
         }
         _ => Ok(()),
     }
-}
-
-/// Returns the port on which a server listens, from `{"address": "host:port"}` in the file that it
-/// writes when it is ready.
-fn listen_port_from_ready_file(process: &SupervisedProcess, layout: &ClusterDir) -> Option<u16> {
-    port_from_ready_file(process, layout, "address")
-}
-
-/// Returns the port of the `host:port` under `key`, in the JSON file that a server writes when it
-/// is ready.
-fn port_from_ready_file(
-    process: &SupervisedProcess,
-    layout: &ClusterDir,
-    key: &str,
-) -> Option<u16> {
-    let ready = process.read_ready_file(layout)?;
-    ready.get(key)?.as_str()?.rsplit_once(':')?.1.parse().ok()
 }
 
 /// A data node's id and ports, which it writes to its ready file once it has registered. The

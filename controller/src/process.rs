@@ -138,6 +138,17 @@ impl SupervisedProcess {
         serde_json::from_str(&std::fs::read_to_string(self.ready_file_path(layout)).ok()?).ok()
     }
 
+    /// Whether the server runs, and has finished its start.
+    pub fn is_ready(&self, layout: &ClusterDir) -> bool {
+        self.read_ready_file(layout).is_some()
+    }
+
+    /// Returns the port of the `host:port` under `key` in the server's ready file. The server
+    /// listens on that of `address`.
+    pub fn port_in_ready_file(&self, layout: &ClusterDir, key: &str) -> Option<u16> {
+        self.read_ready_file(layout)?.get(key)?.as_str()?.rsplit_once(':')?.1.parse().ok()
+    }
+
     /// The file that a failing server writes: its exit code in the first line, and the error in the
     /// following lines.
     fn exit_error_file_path(&self, layout: &ClusterDir) -> PathBuf {
@@ -146,7 +157,7 @@ impl SupervisedProcess {
     /// The error with which the server last ended; `None` if it has become ready since.
     pub fn last_exit_error(&self, layout: &ClusterDir) -> Option<String> {
         let text = std::fs::read_to_string(self.exit_error_file_path(layout)).ok()?;
-        if self.read_ready_file(layout).is_some() {
+        if self.is_ready(layout) {
             let _ = std::fs::remove_file(self.exit_error_file_path(layout));
             return None;
         }

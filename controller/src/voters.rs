@@ -6,7 +6,7 @@
 //! iteration of its loop. Without that file there is one voter, number 1.
 
 use crate::error::ControllerError as Error;
-use crate::layout::{ClusterDir, write_atomically};
+use crate::layout::{ClusterDir, read_json_if_exists, write_atomically};
 use serde::{Deserialize, Serialize};
 
 /// The settings of one metadata server process (a Raft voter) on this host.
@@ -48,14 +48,7 @@ impl LocalVoters {
 
     /// Reads `voters.json`. Returns `None` if the file doesn't exist.
     pub fn load(layout: &ClusterDir) -> Result<Option<Self>, Error> {
-        let path = layout.voters_file_path();
-        match std::fs::read(&path) {
-            Ok(json) => serde_json::from_slice(&json)
-                .map(Some)
-                .map_err(|e| Error::BadConfig { path, reason: e.to_string() }),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(Error::wrap_io_error("read", path)(e)),
-        }
+        read_json_if_exists(layout.voters_file_path())
     }
 
     /// Writes `voters.json` atomically.
