@@ -7,7 +7,7 @@
 //! The device files show how far the change has come. So any process may be killed at any step.
 
 use crate::layout::{ClusterConfig, ClusterDir, medium_of_node_name};
-use crate::plan::{NodeProcess, ScalingAction, is_node_alive};
+use crate::plan::{NodeProcess, ScalingAction, is_node_serving};
 use ebb_dataplane_protocol::{NodeState, StorageMedium};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 
@@ -37,10 +37,7 @@ pub(crate) fn plan_next_replacement(
     to_replace: &[String],
 ) -> Option<ScalingAction> {
     let node = processes.iter().find(|p| to_replace.contains(&p.name))?.node?;
-    let serves = |node| {
-        status.map.node(node).is_some_and(|n| n.state == NodeState::Active)
-            && is_node_alive(status, node)
-    };
+    let serves = |node| is_node_serving(status, node);
     let is_at_rest = !status.shutting_down
         && processes.iter().all(|p| p.node.is_some_and(serves))
         && status.moves.is_empty()

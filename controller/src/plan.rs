@@ -136,15 +136,21 @@ pub enum ScalingAction {
 /// Returns the next admin calls for a cluster whose data nodes run on other machines, and aren't
 /// started or stopped by this controller. A node that is `Gone` exits by itself.
 pub fn plan_scaling_of_remote_nodes(status: &ClusterStatus) -> Vec<AdminCall> {
-    let calls =
-        plan_scaling_actions(status, &registered_node_processes(status, StorageMedium::Device))
-            .into_iter()
-            .filter_map(|action| match action {
-                _ if drain_target_if_still_joining(status, &action).is_some() => None,
-                ScalingAction::Admin(call) => Some(call),
-                ScalingAction::StartNode(_) | ScalingAction::StopNode(_) => None,
-            });
-    calls.collect()
+    plan_admin_calls(status, &registered_node_processes(status, StorageMedium::Device))
+}
+
+/// Like [`plan_scaling_actions`], for processes that somebody else starts and stops. A new node
+/// that isn't needed stays `Joining`.
+pub(crate) fn plan_admin_calls(
+    status: &ClusterStatus,
+    processes: &[NodeProcess],
+) -> Vec<AdminCall> {
+    let call = |action| match action {
+        _ if drain_target_if_still_joining(status, &action).is_some() => None,
+        ScalingAction::Admin(call) => Some(call),
+        ScalingAction::StartNode(_) | ScalingAction::StopNode(_) => None,
+    };
+    plan_scaling_actions(status, processes).into_iter().filter_map(call).collect()
 }
 
 /// Returns the next actions that bring the cluster to its desired number of data nodes with storage
@@ -168,10 +174,7 @@ pub fn plan_scaling_actions(
 ///
 /// Callers skip this action if an operator started the node. Draining would make the process exit,
 /// and the operator's service manager would only restart it.
-pub(crate) fn drain_target_if_still_joining(
-    status: &ClusterStatus,
-    action: &ScalingAction,
-) -> Option<NodeId> {
+fn drain_target_if_still_joining(status: &ClusterStatus, action: &ScalingAction) -> Option<NodeId> {
     let ScalingAction::Admin(AdminCall::SetNodeState { node, state: NodeState::Draining }) = action
     else {
         return None;
@@ -212,18 +215,13 @@ pub fn plan_nodes_of_all_media(
         return actions;
     }
     let desired = status.desired_nodes as usize;
-    actions.extend(plan_nodes_of_medium(
-        status,
-        StorageMedium::Device,
-        device_node_processes,
-        desired,
-    ));
-    actions.extend(plan_nodes_of_medium(
-        status,
-        StorageMedium::Memory,
-        memory_node_processes,
-        if desired == 0 { 0 } else { desired_memory_nodes },
-    ));
+    let desired_memory_nodes = if desired == 0 { 0 } else { desired_memory_nodes };
+    for (medium, processes, desired) in [
+        (StorageMedium::Device, device_node_processes, desired),
+        (StorageMedium::Memory, memory_node_processes, desired_memory_nodes),
+    ] {
+        actions.extend(plan_nodes_of_medium(status, medium, processes, desired));
+    }
     actions
 }
 
@@ -236,6 +234,19 @@ pub(crate) fn find_unreachable_node(
     node: NodeId,
 ) -> Option<&UnreachableNode> {
     status.cut_off.iter().find(|c| c.node == node)
+}
+
+pub(crate) fn node_state(status: &ClusterStatus, node: NodeId) -> Option<NodeState> {
+    status.map.node(node).map(|info| info.state)
+}
+
+pub(crate) fn has_placement_groups(status: &ClusterStatus, node: NodeId) -> bool {
+    status.map.pgs_of_node(node).next().is_some()
+}
+
+/// Whether the node is `Active` and alive.
+pub(crate) fn is_node_serving(status: &ClusterStatus, node: NodeId) -> bool {
+    node_state(status, node) == Some(NodeState::Active) && is_node_alive(status, node)
 }
 
 pub(crate) fn is_node_alive(status: &ClusterStatus, node: NodeId) -> bool {
@@ -261,11 +272,10 @@ fn choose_surplus_nodes(
         return surplus;
     }
     let zone_of = |node| status.map.node(node).map_or("", |info| info.zone.as_str());
-    let has_groups = |node| status.map.pgs_of_node(node).next().is_some();
     // Each node with its place in the order, apart from the size of its zone.
     let mut left = Vec::from_iter(active.into_iter().map(|node| {
         let first = (is_node_alive(status, node), Reverse(scale_up_order(node)));
-        (node, zone_of(node), first, (has_groups(node), Reverse(node)))
+        (node, zone_of(node), first, (has_placement_groups(status, node), Reverse(node)))
     }));
     while left.len() > desired {
         let mut counts_by_zone: BTreeMap<&str, usize> = BTreeMap::new();
@@ -286,7 +296,7 @@ fn plan_nodes_of_medium(
     desired: usize,
 ) -> Vec<ScalingAction> {
     let (status, mut actions) = (&status.with_only_medium(medium), Vec::new());
-    let state = |n: NodeId| status.map.node(n).map(|n| n.state);
+    let state = |node| node_state(status, node);
     let set = |node, state| ScalingAction::Admin(AdminCall::SetNodeState { node, state });
     let has_process = |node: NodeId| processes.iter().any(|p| p.node == Some(node));
     let rank =
@@ -413,7 +423,7 @@ fn can_remove_lost_node(
     outage: &UnreachableNode,
 ) -> bool {
     let node = outage.node;
-    let is = |state| status.map.node(node).is_some_and(|n| n.state == state);
+    let is = |state| node_state(status, node) == Some(state);
     let is_expected_back = status.map.may_node_return(node)
         && outage.since_ms < STOPPED_NODE_KEPT_MS
         && status.desired_nodes > 0;
@@ -425,7 +435,7 @@ fn can_remove_lost_node(
         && processes.iter().all(|p| p.node.is_some_and(|registered| registered != node));
     let replaced = processes.iter().any(|p| p.former_node_ids.contains(&node))
         && processes.iter().all(|p| p.node != Some(node));
-    status.map.pgs_of_node(node).next().is_none() && (draining || replaced || orphaned)
+    !has_placement_groups(status, node) && (draining || replaced || orphaned)
 }
 
 /// Whether a draining data node can be removed without losing data (I8). The metadata plane checks

@@ -14,7 +14,7 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use crate::plan::{
-    self, ScalingAction, drain_target_if_still_joining, find_unreachable_node, is_node_alive,
+    self, find_unreachable_node, has_placement_groups, is_node_alive, is_node_serving, node_state,
     registered_node_processes,
 };
 use ebb_dataplane_protocol::{NodeId, NodeState, StorageMedium};
@@ -201,12 +201,11 @@ impl StatefulSetState {
     /// Returns the ordinal whose outdated claim is replaced now. There is none while a pod with a
     /// new claim doesn't serve, so a class that provides no volumes costs only one node.
     fn ordinal_to_replace(&self, status: &ClusterStatus, nodes: &[(u32, NodeId)]) -> Option<u32> {
-        let is_active = |node| {
-            is_node_alive(status, node) && node_state(status, node) == Some(NodeState::Active)
-        };
         let serves = |ordinal: u32| {
             self.pods_by_ordinal.get(&ordinal).is_some_and(|pod| !pod.is_terminating)
-                && nodes.iter().any(|&(of_node, node)| of_node == ordinal && is_active(node))
+                && nodes
+                    .iter()
+                    .any(|&(of_node, id)| of_node == ordinal && is_node_serving(status, id))
         };
         let is_outdated = |ordinal: u32| self.outdated_pvc_ordinals.contains(&ordinal);
         let must_wait =
@@ -240,16 +239,7 @@ impl StatefulSetState {
         let swaps =
             is_full && ranks(NodeState::Active).any(|a| ranks(NodeState::Joining).any(|j| j < a));
         let desired_nodes = status.desired_nodes + u32::from(swaps);
-        let actions = plan::plan_scaling_actions(
-            &ClusterStatus { desired_nodes, ..status.clone() },
-            &processes,
-        );
-        let call = |action| match action {
-            _ if drain_target_if_still_joining(status, &action).is_some() => None,
-            ScalingAction::Admin(call) => Some(call),
-            ScalingAction::StartNode(_) | ScalingAction::StopNode(_) => None,
-        };
-        actions.into_iter().filter_map(call).collect()
+        plan::plan_admin_calls(&ClusterStatus { desired_nodes, ..status.clone() }, &processes)
     }
 
     /// Returns the number of pods that the StatefulSet should have. `nodes` has the pod ordinal and
@@ -320,14 +310,6 @@ fn plan_pvc_replacement(
             && matches!(node_state(status, node), Some(NodeState::Active | NodeState::Draining))
     })?;
     Some(ReconcileStep::Admin(AdminCall::SetNodeState { node, state: NodeState::Leaving }))
-}
-
-fn node_state(status: &ClusterStatus, node: NodeId) -> Option<NodeState> {
-    status.map.node(node).map(|info| info.state)
-}
-
-fn has_placement_groups(status: &ClusterStatus, node: NodeId) -> bool {
-    status.map.pgs_of_node(node).next().is_some()
 }
 
 #[cfg(test)]

@@ -71,10 +71,15 @@ async fn with_timeout<T>(request: impl Future<Output = kube::Result<T>>) -> Resu
     Ok(reply.map_err(|_| "the API server doesn't answer")??)
 }
 
-/// Parameters that delete only this object, and no newer object of the same name.
-fn delete_params_for_uid(object: &ObjectMeta) -> DeleteParams {
-    let preconditions = Some(Preconditions { uid: object.uid.clone(), resource_version: None });
-    DeleteParams { preconditions, ..DeleteParams::default() }
+/// Deletes only this object, and no newer object of the same name.
+async fn delete_object<K>(api: kube::Api<K>, object: Option<&ObjectMeta>) -> Result<()>
+where
+    K: Clone + std::fmt::Debug + k8s_openapi::serde::de::DeserializeOwned,
+{
+    let Some(ObjectMeta { name: Some(name), uid, .. }) = object else { return Ok(()) };
+    let preconditions = Some(Preconditions { uid: uid.clone(), resource_version: None });
+    let params = DeleteParams { preconditions, ..DeleteParams::default() };
+    with_timeout(api.delete(name, &params)).await.map(drop)
 }
 
 fn to_planner_pod(pod: &Pod) -> pods::PodState {
@@ -255,14 +260,7 @@ impl KubernetesApi {
         snapshot: &StatefulSetSnapshot,
         ordinal: u32,
     ) -> Result<()> {
-        let Some(pod @ ObjectMeta { name: Some(name), .. }) =
-            snapshot.pods_by_ordinal.get(&ordinal)
-        else {
-            return Ok(());
-        };
-        with_timeout(self.namespaced_api::<Pod>().delete(name, &delete_params_for_uid(pod)))
-            .await
-            .map(drop)
+        delete_object(self.namespaced_api::<Pod>(), snapshot.pods_by_ordinal.get(&ordinal)).await
     }
 
     pub(crate) async fn delete_pvc(
@@ -270,17 +268,8 @@ impl KubernetesApi {
         snapshot: &StatefulSetSnapshot,
         ordinal: u32,
     ) -> Result<()> {
-        let Some(claim @ ObjectMeta { name: Some(name), .. }) =
-            snapshot.pvcs_by_ordinal.get(&ordinal)
-        else {
-            return Ok(());
-        };
-        with_timeout(
-            self.namespaced_api::<PersistentVolumeClaim>()
-                .delete(name, &delete_params_for_uid(claim)),
-        )
-        .await
-        .map(drop)
+        let claims = self.namespaced_api::<PersistentVolumeClaim>();
+        delete_object(claims, snapshot.pvcs_by_ordinal.get(&ordinal)).await
     }
 
     pub(crate) async fn delete_pvcs_by_labels(&self, labels: &str) -> Result<()> {

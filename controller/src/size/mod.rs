@@ -183,9 +183,9 @@ pub struct NodeCountRecommendation {
 }
 
 impl NodeCountRecommendation {
-    /// This recommendation, or `other` if that has more nodes.
-    fn larger_of(self, other: Self) -> Self {
-        if other.node_count > self.node_count { other } else { self }
+    /// This recommendation, or that of `node_count` nodes for `reason` if those are more.
+    fn raised_to(self, node_count: u32, reason: AutoscaleReason) -> Self {
+        if node_count > self.node_count { Self { node_count, reason } } else { self }
     }
 }
 
@@ -212,12 +212,9 @@ pub fn recommend_node_count(
     now_ms: u64,
 ) -> NodeCountRecommendation {
     let copies = policy.replica_count.max(1);
-    let for_job = NodeCountRecommendation {
-        node_count: if jobs.is_empty() { 0 } else { copies },
-        reason: AutoscaleReason::Job,
-    };
+    let for_job = if jobs.is_empty() { 0 } else { copies };
     let Some(s) = load_samples.last() else {
-        let node_count = policy.nodes_min.max(for_job.node_count).min(policy.nodes_max);
+        let node_count = policy.nodes_min.max(for_job).min(policy.nodes_max);
         return NodeCountRecommendation { node_count, reason: AutoscaleReason::NoSamples };
     };
     let nodes_to_hold = |bytes: u64, fraction_max: f64| match policy.node_capacity_bytes {
@@ -230,15 +227,9 @@ pub fn recommend_node_count(
         node_count: policy.nodes_min,
         reason: AutoscaleReason::Minimum { nodes: policy.nodes_min },
     }
-    .larger_of(for_job)
-    .larger_of(NodeCountRecommendation {
-        node_count: data,
-        reason: AutoscaleReason::Data { bytes: s.dirty_bytes, nodes: data },
-    })
-    .larger_of(NodeCountRecommendation {
-        node_count: kept,
-        reason: AutoscaleReason::Kept { bytes: s.kept_bytes, nodes: kept },
-    });
+    .raised_to(for_job, AutoscaleReason::Job)
+    .raised_to(data, AutoscaleReason::Data { bytes: s.dirty_bytes, nodes: data })
+    .raised_to(kept, AutoscaleReason::Kept { bytes: s.kept_bytes, nodes: kept });
     let node_startup_duration_ms = policy
         .node_startup_duration_ms
         .clamp(NODE_STARTUP_DURATION_MIN_MS, NODE_STARTUP_DURATION_MAX_MS);
@@ -257,11 +248,8 @@ pub fn recommend_node_count(
     };
     let mut desired =
         inputs.recommend_scale_up().unwrap_or_else(|| inputs.recommend_when_not_overloaded());
-    if (1..copies).contains(&desired.node_count) {
-        desired = NodeCountRecommendation {
-            node_count: copies,
-            reason: AutoscaleReason::Copies { copies },
-        };
+    if desired.node_count > 0 {
+        desired = desired.raised_to(copies, AutoscaleReason::Copies { copies });
     }
     let (wanted, AutoscalePolicy { nodes_max: max, node_limit_cause, .. }) =
         (desired.node_count.max(s.desired_node_count), *policy);
@@ -399,8 +387,7 @@ impl AutoscaleInputs<'_> {
             false if s.active_node_count == 0 => AutoscaleReason::Wake,
             false => AutoscaleReason::Load { speed, nodes: node_count },
         };
-        let mut need =
-            self.lower_bound.larger_of(NodeCountRecommendation { node_count, reason: load });
+        let mut need = self.lower_bound.raised_to(node_count, load);
         // While nodes are starting, saturation is no reason to add more: the new nodes will take
         // their share of the load.
         if s.active_node_count > 0 && !self.are_nodes_starting() {
@@ -415,13 +402,13 @@ impl AutoscaleInputs<'_> {
             };
             if speed > NODE_SATURATION_THRESHOLD * f64::from(s.active_node_count) {
                 let reason = AutoscaleReason::Busy { active: s.active_node_count, speed, nodes };
-                need = need.larger_of(NodeCountRecommendation { node_count: nodes, reason });
+                need = need.raised_to(nodes, reason);
             } else if finite_or_zero(s.queue_to_service_time_ratio)
                 > QUEUE_TO_SERVICE_TIME_RATIO_MAX
                 && settled()
             {
                 let reason = AutoscaleReason::Waits { active: s.active_node_count, nodes };
-                need = need.larger_of(NodeCountRecommendation { node_count: nodes, reason });
+                need = need.raised_to(nodes, reason);
             }
         }
         (need.node_count > self.desired_node_count).then_some(need)
