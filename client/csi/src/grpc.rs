@@ -9,7 +9,6 @@ use prost::Message;
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::path::Path;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use tonic::Status;
 
@@ -137,34 +136,25 @@ where
     F: Future<Output = Result<R>>,
 {
     let mut grpc = tonic::server::Grpc::new(tonic_prost::ProstCodec::<R, Q>::default());
-    grpc.unary(UnaryHandler(call), request).await
+    let log = |e: &Status| tracing::warn!(code = ?e.code(), "{}", e.message());
+    let call_and_log = move |message| {
+        let reply = call(message);
+        async move { reply.await.inspect_err(log).map(tonic::Response::new) }
+    };
+    grpc.unary(UnaryHandler(call_and_log), request).await
 }
 
 struct UnaryHandler<C>(C);
 
-impl<Q, R, F: Future<Output = Result<R>>, C: Fn(Q) -> F> tonic::server::UnaryService<Q>
-    for UnaryHandler<C>
+impl<Q, R, F, C: Fn(Q) -> F> tonic::server::UnaryService<Q> for UnaryHandler<C>
+where
+    F: Future<Output = Result<tonic::Response<R>>>,
 {
     type Response = R;
-    type Future = ErrorLoggingFuture<F>;
+    type Future = F;
 
-    fn call(&mut self, request: tonic::Request<Q>) -> ErrorLoggingFuture<F> {
-        ErrorLoggingFuture(Box::pin(self.0(request.into_inner())))
-    }
-}
-
-/// Wraps the future of a gRPC handler, and logs the error if the handler fails.
-struct ErrorLoggingFuture<F>(Pin<Box<F>>);
-
-impl<R, F: Future<Output = Result<R>>> Future for ErrorLoggingFuture<F> {
-    type Output = Result<tonic::Response<R>>;
-
-    fn poll(
-        mut self: Pin<&mut Self>,
-        cx: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<Self::Output> {
-        let log = |e: &Status| tracing::warn!(code = ?e.code(), "{}", e.message());
-        self.0.as_mut().poll(cx).map(|reply| reply.inspect_err(log).map(tonic::Response::new))
+    fn call(&mut self, request: tonic::Request<Q>) -> F {
+        self.0(request.into_inner())
     }
 }
 
