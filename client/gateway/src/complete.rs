@@ -277,9 +277,7 @@ impl S3RequestHandler {
                 bucket: Some(input.bucket),
                 key: Some(input.key),
                 e_tag: Some(to_s3_etag(etag)),
-                checksum_type: sum
-                    .as_ref()
-                    .map(|sum| ChecksumType::from_static(sum.checksum_type_name())),
+                checksum_type: sum.as_ref().map(ObjectChecksum::checksum_type),
                 ..Default::default()
             };
             with_checksum!(output, sum)

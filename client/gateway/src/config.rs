@@ -88,24 +88,21 @@ fn localhost() -> String {
 impl GatewayConfig {
     /// Returns a configuration with plain HTTP, and with defaults for all optional settings.
     pub fn new(listen: SocketAddr, meta: Vec<String>, key_file: PathBuf, bucket: String) -> Self {
-        let (certificate_file, private_key_file, advertise, peer_port, ready_file) =
-            Default::default();
-        let domain = localhost();
         Self {
             listen,
             meta,
             key_file,
             bucket,
-            certificate_file,
-            private_key_file,
-            domain,
-            advertise,
-            peer_port,
+            certificate_file: None,
+            private_key_file: None,
+            domain: localhost(),
+            advertise: None,
+            peer_port: 0,
             hand_over_s: 0,
             metrics: None,
             page: None,
             page_hosts: Vec::new(),
-            ready_file,
+            ready_file: None,
             cache_dir: None,
             cache_size: None,
             issuers: Vec::new(),

@@ -62,14 +62,7 @@ impl S3RequestHandler {
                     DeleteTarget::File(has_conditions.then_some(attr.etag)),
                 ),
             };
-            match self
-                .call_leader_with_user_permit(self.fs.delete_for_s3_gateway(
-                    dir,
-                    path.parents_and_name().1,
-                    what,
-                ))
-                .await
-            {
+            match self.delete_entry(dir, path.parents_and_name().1, what).await {
                 // Another request has changed the name in the meantime: try again.
                 Err(ClientError::Fs(
                     FsError::Exists | FsError::IsDirectory | FsError::NotEmpty,

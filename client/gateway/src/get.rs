@@ -41,19 +41,16 @@ macro_rules! read_request {
     ($request:expr) => {{
         let input = &$request.input;
         check_version_id_is_null(input.version_id.as_deref())?;
-        let conditions = ReadPreconditions {
-            if_match: input.if_match.as_ref(),
-            if_none_match: input.if_none_match.as_ref(),
-            if_modified_since: input.if_modified_since.as_ref(),
-            if_unmodified_since: input.if_unmodified_since.as_ref(),
-        };
-        let (range, part, wants_checksum) =
-            (input.range, input.part_number, input.checksum_mode.is_some());
         ReadRequest {
-            preconditions: conditions,
-            range,
-            part_number: part,
-            wants_checksum,
+            preconditions: ReadPreconditions {
+                if_match: input.if_match.as_ref(),
+                if_none_match: input.if_none_match.as_ref(),
+                if_modified_since: input.if_modified_since.as_ref(),
+                if_unmodified_since: input.if_unmodified_since.as_ref(),
+            },
+            range: input.range,
+            part_number: input.part_number,
+            wants_checksum: input.checksum_mode.is_some(),
             headers: &$request.headers,
         }
     }};
@@ -209,7 +206,7 @@ impl S3RequestHandler {
         let names = input.object_attributes.iter().flat_map(|names| names.as_str().split(','));
         let names: Vec<_> = names.map(str::trim).collect();
         let checksum = stored_checksum(&object.headers).map(|sum| {
-            let checksum_type = Some(ChecksumType::from_static(sum.checksum_type_name()));
+            let checksum_type = Some(sum.checksum_type());
             with_checksum!(Checksum { checksum_type, ..Default::default() }, Some(&sum))
         });
         let etag = etag_of(&object.attr);

@@ -63,16 +63,17 @@ impl OptionalUrlEncoder {
     }
 }
 
-/// Makes a [`ListQuery`] from the input of ListObjects, ListObjectsV2 or ListObjectVersions.
-macro_rules! query {
-    ($input:expr) => {
-        ListQuery {
-            prefix: $input.prefix.as_deref().unwrap_or_default(),
-            delimiter: $input.delimiter.as_deref().unwrap_or_default(),
-            start_after: Vec::new(),
-            max_keys: page_size($input.max_keys)?,
-        }
-    };
+/// Makes the query for a request's page, which begins after the key or common prefix `marker`.
+pub(crate) fn list_query<'a>(
+    prefix: &'a Option<String>,
+    delimiter: &'a Option<String>,
+    max_keys: Option<i32>,
+    marker: &str,
+) -> S3Result<ListQuery<'a>> {
+    let [prefix, delimiter] = [prefix, delimiter].map(|text| text.as_deref().unwrap_or_default());
+    let max_keys = page_size(max_keys)?;
+    let query = ListQuery { prefix, delimiter, start_after: Vec::new(), max_keys };
+    Ok(ListQuery { start_after: query.next_start_after(marker), ..query })
 }
 
 /// The folders of a bucket, as a caller sees them.
@@ -211,18 +212,13 @@ impl S3RequestHandler {
     }
 
     pub(crate) async fn list_v2(&self, input: ListObjectsV2Input) -> S3Result<ListObjectsV2Output> {
-        let mut query = query!(input);
-        query.start_after =
-            match input.continuation_token.as_deref().filter(|token| !token.is_empty()) {
-                Some(token) => {
-                    let last =
-                        hex::decode(token).ok().and_then(|last| String::from_utf8(last).ok());
-                    let why =
-                        || s3_error!(InvalidArgument, "not a continuation token of a gateway");
-                    query.next_start_after(&last.ok_or_else(why)?)
-                }
-                None => query.next_start_after(input.start_after.as_deref().unwrap_or_default()),
-            };
+        let marker = input.start_after.as_deref().unwrap_or_default();
+        let mut query = list_query(&input.prefix, &input.delimiter, input.max_keys, marker)?;
+        if let Some(token) = input.continuation_token.as_deref().filter(|token| !token.is_empty()) {
+            let last = hex::decode(token).ok().and_then(|last| String::from_utf8(last).ok());
+            let why = || s3_error!(InvalidArgument, "not a continuation token of a gateway");
+            query.start_after = query.next_start_after(&last.ok_or_else(why)?);
+        }
         let (max, encoder) =
             (query.max_keys as i32, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
         let page = self.list_objects_page(&input.bucket, query).await?;
@@ -245,8 +241,8 @@ impl S3RequestHandler {
     }
 
     pub(crate) async fn list_v1(&self, input: ListObjectsInput) -> S3Result<ListObjectsOutput> {
-        let (mut query, marker) = (query!(input), input.marker.as_deref().unwrap_or_default());
-        query.start_after = query.next_start_after(marker);
+        let marker = input.marker.as_deref().unwrap_or_default();
+        let query = list_query(&input.prefix, &input.delimiter, input.max_keys, marker)?;
         let (max, encoder) =
             (query.max_keys as i32, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
         let page = self.list_objects_page(&input.bucket, query).await?;
@@ -273,8 +269,8 @@ impl S3RequestHandler {
         &self,
         input: ListObjectVersionsInput,
     ) -> S3Result<ListObjectVersionsOutput> {
-        let (mut query, marker) = (query!(input), input.key_marker.as_deref().unwrap_or_default());
-        query.start_after = query.next_start_after(marker);
+        let marker = input.key_marker.as_deref().unwrap_or_default();
+        let query = list_query(&input.prefix, &input.delimiter, input.max_keys, marker)?;
         let (max, encoder) =
             (query.max_keys as i32, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
         let page = self.list_objects_page(&input.bucket, query).await?;

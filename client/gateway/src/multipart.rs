@@ -4,7 +4,7 @@
 use crate::access::AccessRight;
 use crate::error::from_client_error;
 use crate::headers::{self, saturating_i64, timestamp, to_s3_etag};
-use crate::listings::{OptionalUrlEncoder, page_size};
+use crate::listings::{OptionalUrlEncoder, list_query, page_size};
 use crate::put::WritePreconditions;
 use crate::receive::{IncomingContent, VerifiedSizeAndChecksums, source_conditions};
 use crate::sums::{ChecksumAlgorithm, with_checksum};
@@ -86,6 +86,18 @@ impl S3RequestHandler {
         UploadTarget { user: self.caller.name.clone(), bucket: bucket.into(), key: key.into() }
     }
 
+    /// Fails unless the caller has `right` in the folder of `key`. The key need not exist.
+    async fn check_right_for_key(
+        &self,
+        bucket: &str,
+        key: &str,
+        right: AccessRight,
+    ) -> S3Result<()> {
+        let path = self.key_to_path(bucket, key)?;
+        let (folders, _) = path.parents_and_name();
+        self.resolve_folders(folders, path.bucket_component_count, right).await.map(drop)
+    }
+
     /// Finds the caller's multipart upload with this id. Fails if the caller no longer has the
     /// right to write the upload's object.
     pub(crate) async fn find_upload(
@@ -94,13 +106,7 @@ impl S3RequestHandler {
         bucket: &str,
         key: &str,
     ) -> S3Result<Arc<Upload>> {
-        let path = self.key_to_path(bucket, key)?;
-        self.resolve_folders(
-            path.parents_and_name().0,
-            path.bucket_component_count,
-            AccessRight::Write,
-        )
-        .await?;
+        self.check_right_for_key(bucket, key, AccessRight::Write).await?;
         self.gateway.uploads.get(id, &self.upload_target(bucket, key))
     }
 
@@ -316,14 +322,9 @@ impl S3RequestHandler {
     ) -> S3Result<ListMultipartUploadsOutput> {
         let _permit = self.caller.listing_permit().await;
         self.check_bucket_accessible(&input.bucket).await?;
+        let query = list_query(&input.prefix, &input.delimiter, input.max_uploads, "")?;
         let (max_keys, encoder) =
-            (page_size(input.max_uploads)?, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
-        let query = crate::list::ListQuery {
-            prefix: input.prefix.as_deref().unwrap_or_default(),
-            delimiter: input.delimiter.as_deref().unwrap_or_default(),
-            start_after: Vec::new(),
-            max_keys,
-        };
+            (query.max_keys, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
         let marker = input.key_marker.as_deref().unwrap_or_default();
         let (mut uploads, mut common_prefixes, mut last) = (Vec::new(), Vec::new(), None);
         let mut is_truncated = false;
@@ -344,15 +345,7 @@ impl S3RequestHandler {
                 }
                 None => key.as_str() > marker || (key == marker && is_later),
             };
-            let is_allowed = async {
-                let path = self.key_to_path(&input.bucket, &key)?;
-                self.resolve_folders(
-                    path.parents_and_name().0,
-                    path.bucket_component_count,
-                    AccessRight::Read,
-                )
-                .await
-            };
+            let is_allowed = self.check_right_for_key(&input.bucket, &key, AccessRight::Read);
             if !is_new || is_allowed.await.is_err() {
                 continue;
             }

@@ -163,14 +163,7 @@ impl S3RequestHandler {
                 // and has no directory marker object (`folder/`), S3 clients can't see it. So
                 // remove it, and try again.
                 Err(ClientError::Fs(FsError::IsDirectory)) => {
-                    match self
-                        .call_leader_with_user_permit(self.fs.delete_for_s3_gateway(
-                            dir.inode,
-                            name,
-                            DeleteTarget::Implied,
-                        ))
-                        .await
-                    {
+                    match self.delete_entry(dir.inode, name, DeleteTarget::Implied).await {
                         Err(e) if !is_not_found(&e) => return Err(file_folder_conflict_error()),
                         _ => {}
                     }
@@ -267,9 +260,7 @@ impl S3RequestHandler {
         let output = PutObjectOutput {
             e_tag: Some(to_s3_etag(etag)),
             size: Some(saturating_i64(crate::read::object_size_bytes(&attr))),
-            checksum_type: sum
-                .as_ref()
-                .map(|sum| ChecksumType::from_static(sum.checksum_type_name())),
+            checksum_type: sum.as_ref().map(ObjectChecksum::checksum_type),
             ..Default::default()
         };
         Ok(with_checksum!(output, sum))

@@ -112,25 +112,13 @@ impl S3RequestHandler {
         object: &ObjectSnapshot,
         range: Range<u64>,
     ) -> ObjectByteStream {
-        match &object.file {
-            Some(file) => self.stream_file_range(file, range),
-            None => {
-                let within = |at: u64| (at as usize).min(object.special_file_content.len());
-                let prefetched_bytes =
-                    Some(object.special_file_content.slice(within(range.start)..within(range.end)));
-                let (readahead_limit_and_user_name, reads_in_flight) = (
-                    (self.gateway.readahead_memory_limit.clone(), Arc::clone(&self.caller.name)),
-                    FuturesOrdered::new(),
-                );
-                ObjectByteStream {
-                    prefetched_bytes,
-                    file: None,
-                    unrequested_range: 0..0,
-                    readahead_limit_and_user_name,
-                    reads_in_flight,
-                }
-            }
+        if let Some(file) = &object.file {
+            return self.stream_file_range(file, range);
         }
+        let content = &object.special_file_content;
+        let within = |at: u64| (at as usize).min(content.len());
+        let prefetched_bytes = Some(content.slice(within(range.start)..within(range.end)));
+        ObjectByteStream { prefetched_bytes, ..self.empty_stream() }
     }
 
     pub(crate) fn stream_file_range(
@@ -140,16 +128,18 @@ impl S3RequestHandler {
     ) -> ObjectByteStream {
         // Ignore an error: if the handle is bad, the reads report it.
         let _ = self.fs.advise(file.handle, range.clone(), Advice::Exactly);
-        let (readahead_limit_and_user_name, reads_in_flight) = (
-            (self.gateway.readahead_memory_limit.clone(), Arc::clone(&self.caller.name)),
-            FuturesOrdered::new(),
-        );
+        let file = Some(Arc::clone(file));
+        ObjectByteStream { file, unrequested_range: range, ..self.empty_stream() }
+    }
+
+    fn empty_stream(&self) -> ObjectByteStream {
         ObjectByteStream {
             prefetched_bytes: None,
-            file: Some(Arc::clone(file)),
-            unrequested_range: range,
-            readahead_limit_and_user_name,
-            reads_in_flight,
+            file: None,
+            unrequested_range: 0..0,
+            readahead_limit: self.gateway.readahead_memory_limit.clone(),
+            user_name: Arc::clone(&self.caller.name),
+            reads_in_flight: FuturesOrdered::new(),
         }
     }
 }
@@ -161,7 +151,8 @@ pub(crate) struct ObjectByteStream {
     file: Option<Arc<OpenFile>>,
     /// The range for which no read has been started yet.
     unrequested_range: Range<u64>,
-    readahead_limit_and_user_name: (FairShareLimit, Arc<str>),
+    readahead_limit: FairShareLimit,
+    user_name: Arc<str>,
     /// The reads run in the background, because the stream isn't polled while its consumer waits.
     reads_in_flight: FuturesOrdered<RemoteHandle<Result<Bytes, ClientError>>>,
 }
@@ -173,10 +164,8 @@ impl ObjectByteStream {
         {
             let Range { start, end } = self.unrequested_range;
             let piece = |most: u64| (most - start % most).min(end - start);
-            let share = self.readahead_limit_and_user_name.0.try_reserve(
-                &self.readahead_limit_and_user_name.1,
-                piece(READ_SIZE_BYTES) as usize,
-            );
+            let share =
+                self.readahead_limit.try_reserve(&self.user_name, piece(READ_SIZE_BYTES) as usize);
             let length = match &share {
                 Some(_) => piece(READ_SIZE_BYTES),
                 None if self.reads_in_flight.is_empty() => piece(UNCHARGED_READ_SIZE_BYTES),

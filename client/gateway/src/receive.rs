@@ -60,27 +60,17 @@ impl IncomingContent {
         if length.is_some_and(|length| length > BODY_BYTES_MAX) {
             return Err(body_too_large_error());
         }
-        let (
-            checksum_algorithm,
-            declared_md5,
-            declared_checksum,
-            trailers_if_announced,
-            context,
-            received_bytes,
-            md5_hasher,
-            checksum_hasher,
-        ) = Default::default();
         Ok(Self {
             byte_stream,
             declared_size_bytes: length,
-            checksum_algorithm,
-            declared_md5,
-            declared_checksum,
-            trailers_if_announced,
-            context,
-            received_bytes,
-            md5_hasher,
-            checksum_hasher,
+            checksum_algorithm: None,
+            declared_md5: None,
+            declared_checksum: None,
+            trailers_if_announced: None,
+            context: None,
+            received_bytes: 0,
+            md5_hasher: Md5::new(),
+            checksum_hasher: None,
         })
     }
 

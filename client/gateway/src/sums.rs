@@ -6,6 +6,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use crc_fast::CrcAlgorithm;
 use hyper::HeaderMap;
 use s3s::crypto::{Checksum as _, Sha1, Sha256};
+use s3s::dto::ChecksumType;
 use s3s::{S3Result, s3_error};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,6 +150,10 @@ impl ObjectChecksum {
     /// S3's name for the checksum's type.
     pub(crate) fn checksum_type_name(&self) -> &'static str {
         if self.base64_value.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" }
+    }
+
+    pub(crate) fn checksum_type(&self) -> ChecksumType {
+        ChecksumType::from_static(self.checksum_type_name())
     }
 
     /// Returns the checksum as `ALGORITHM.BASE64`, the form in which it is stored with an object's

@@ -119,6 +119,15 @@ impl S3RequestHandler {
         self.call_leader_with_user_permit(self.fs.getattr(inode)).await
     }
 
+    pub(crate) async fn delete_entry(
+        &self,
+        dir: InodeId,
+        name: &[u8],
+        what: DeleteTarget,
+    ) -> ebb_client::Result<()> {
+        self.call_leader_with_user_permit(self.fs.delete_for_s3_gateway(dir, name, what)).await
+    }
+
     /// Writes `piece` to `file` at the offset `at`, after checking that the caller still has the
     /// right to write.
     pub(crate) async fn write_to_file(
@@ -254,14 +263,7 @@ impl S3RequestHandler {
                 .await;
             let name = dirs[ancestor_inodes.len()].as_bytes();
             if !first.is_ok_and(|(entries, _)| entries.is_empty())
-                || self
-                    .call_leader_with_user_permit(self.fs.delete_for_s3_gateway(
-                        parent,
-                        name,
-                        DeleteTarget::Implied,
-                    ))
-                    .await
-                    .is_err()
+                || self.delete_entry(parent, name, DeleteTarget::Implied).await.is_err()
             {
                 return;
             }
