@@ -20,5 +20,5 @@ pub(crate) fn write_man_pages(dir: &Path) -> Result<(), CliError> {
         let helper = clap_mangen::Man::new(crate::mount::helper::MountHelperArgs::command());
         helper.section("8").generate_to(dir).map(drop)
     };
-    write().map_err(|e| CliError::new(format!("{}: {e}", dir.display())))
+    write().map_err(|e| CliError::at_path(dir, e))
 }

@@ -16,6 +16,8 @@ use ebb_controller::ControllerError;
 use ebb_dataplane_protocol::{ReplyStatus, WrongReply};
 use ebb_metaplane_protocol::FsError;
 use ebb_rpc::RpcError;
+use std::fmt::Display;
+use std::path::Path;
 use std::process::ExitCode;
 
 /// The exit code of a command that was denied, because the user's access token doesn't allow the
@@ -44,7 +46,7 @@ pub struct CliError {
     code: u8,
 }
 
-impl std::fmt::Display for CliError {
+impl Display for CliError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.message)
     }
@@ -52,26 +54,36 @@ impl std::fmt::Display for CliError {
 
 impl CliError {
     /// Creates the error for a general failure (exit code 1).
-    pub fn new(message: impl Into<String>) -> Self {
+    pub fn new(message: impl Display) -> Self {
         Self::with_code(message, 1)
     }
     /// Creates the error for a cluster that can't be found or reached (exit code 3).
-    pub fn no_cluster(message: impl Into<String>) -> Self {
+    pub fn no_cluster(message: impl Display) -> Self {
         Self::with_code(message, 3)
     }
     /// Creates the error for a request that S3 refused or didn't answer (exit code 4).
-    pub fn s3(message: impl Into<String>) -> Self {
+    pub fn s3(message: impl Display) -> Self {
         Self::with_code(message, 4)
     }
     /// Creates the error for a command that stopped because it would lose data, or because its
     /// deadline passed (exit code 5).
-    pub fn data_at_risk(message: impl Into<String>) -> Self {
+    pub fn data_at_risk(message: impl Display) -> Self {
         Self::with_code(message, 5)
     }
     /// Creates the error for wrong arguments that clap can't detect itself (exit code 2).
-    pub fn usage(message: impl Into<String>) -> Self {
+    pub fn usage(message: impl Display) -> Self {
         Self::with_code(message, 2)
     }
+    /// Creates the error for a failure with a local file (exit code 1).
+    pub fn at_path(path: &Path, why: impl Display) -> Self {
+        Self::new(why).context(path.display())
+    }
+
+    /// Creates the error for a wrong argument that names a local file (exit code 2).
+    pub fn usage_at_path(path: &Path, why: impl Display) -> Self {
+        Self::usage(why).context(path.display())
+    }
+
     /// Creates the error for a failed write to standard output. A closed pipe, as after `head`,
     /// gets exit code 0, so the command ends silently.
     pub fn from_stdout_error(e: &std::io::Error) -> Self {
@@ -87,8 +99,8 @@ impl CliError {
         [Self::no_cluster("").code, EXIT_CODE_DENIED].contains(&self.code)
     }
     /// Creates an error with any exit code, for example the code of a child process that failed.
-    pub fn with_code(message: impl Into<String>, code: u8) -> Self {
-        Self { message: replace_control_chars(&message.into()), code }
+    pub fn with_code(message: impl Display, code: u8) -> Self {
+        Self { message: replace_control_chars(&message.to_string()), code }
     }
     /// Creates an error that keeps the lines of `text`. Only for a text that no other user can
     /// influence, such as a quote from a configuration file, or another [`CliError`].
@@ -106,8 +118,13 @@ impl CliError {
     pub fn with_list(self, items: impl IntoIterator<Item = String>) -> Self {
         items.into_iter().fold(self, |error, item| error.with_line(&format!("  {item}")))
     }
+    /// Adds exactly one indented line for each path, with the reason why it is named.
+    pub fn with_paths(self, paths_and_reasons: &[(String, String)]) -> Self {
+        self.with_list(paths_and_reasons.iter().map(|(path, why)| format!("{path}: {why}")))
+    }
+
     /// Puts the name of the failed operation in front of the message.
-    pub fn context(mut self, what: impl std::fmt::Display) -> Self {
+    pub fn context(mut self, what: impl Display) -> Self {
         self.message = format!("{}: {}", replace_control_chars(&what.to_string()), self.message);
         self
     }
@@ -122,11 +139,11 @@ impl From<RpcError> for CliError {
                      `ebb up` starts a local one"
                 ))
             }
-            RpcError::Version { .. } => Self::no_cluster(e.to_string()),
+            RpcError::Version { .. } => Self::no_cluster(e),
             RpcError::Status { status: ReplyStatus::Forbidden, message, .. } => {
                 FsError::Denied(message).into()
             }
-            e => Self::new(e.to_string()),
+            e => Self::new(e),
         }
     }
 }
@@ -139,7 +156,7 @@ impl From<ClientError> for CliError {
             ClientError::Metadata(text) => {
                 Self::no_cluster(format!("{text}; is the cluster running? (`ebb status`)"))
             }
-            e => Self::new(e.to_string()),
+            e => Self::new(e),
         }
     }
 }
@@ -147,16 +164,16 @@ impl From<ClientError> for CliError {
 impl From<FsError> for CliError {
     fn from(e: FsError) -> Self {
         match e {
-            FsError::S3Unavailable(_) | FsError::S3Refused(_) => Self::s3(e.to_string()),
-            FsError::Denied(_) => Self::with_code(e.to_string(), EXIT_CODE_DENIED),
-            e => Self::new(e.to_string()),
+            FsError::S3Unavailable(_) | FsError::S3Refused(_) => Self::s3(e),
+            FsError::Denied(_) => Self::with_code(e, EXIT_CODE_DENIED),
+            e => Self::new(e),
         }
     }
 }
 
 impl From<WrongReply> for CliError {
     fn from(e: WrongReply) -> Self {
-        Self::new(e.to_string())
+        Self::new(e)
     }
 }
 
@@ -167,7 +184,7 @@ impl From<ControllerError> for CliError {
             ControllerError::Refused(e) => e.into(),
             e @ ControllerError::Tuning { .. } => Self::from_lines(&e.to_string(), 2),
             e @ ControllerError::BadConfig { .. } => Self::from_lines(&e.to_string(), 1),
-            e => Self::new(e.to_string()),
+            e => Self::new(e),
         }
     }
 }

@@ -58,8 +58,7 @@ pub fn local_cluster_dir(target: &GlobalOptions) -> Result<ClusterDir, CliError>
             .ok_or_else(|| CliError::usage("no cluster directory: use --dir DIR, or set HOME"))?
             .join(".ebb"),
     };
-    let dir = std::path::absolute(&dir)
-        .map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
+    let dir = std::path::absolute(&dir).map_err(|e| CliError::usage_at_path(&dir, e))?;
     Ok(ClusterDir::new(dir))
 }
 
@@ -109,11 +108,10 @@ pub fn meta_addresses_and_credential(
 
 /// Returns the metadata servers' addresses and the cluster key of the local cluster in `dir`.
 pub fn local_meta_addresses_and_key(dir: &Path) -> Result<(Vec<String>, Credential), CliError> {
-    let dir =
-        std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
+    let dir = std::path::absolute(dir).map_err(|e| CliError::usage_at_path(dir, e))?;
     let cluster_dir = ClusterDir::new(dir);
     let addresses = local_meta_addresses(&cluster_dir)?;
-    let key = cluster_dir.load_cluster_key().map_err(|e| CliError::no_cluster(e.to_string()))?;
+    let key = cluster_dir.load_cluster_key().map_err(CliError::no_cluster)?;
     Ok((addresses, key.into()))
 }
 
@@ -121,10 +119,9 @@ pub fn local_meta_addresses_and_key(dir: &Path) -> Result<(Vec<String>, Credenti
 fn local_meta_addresses(cluster_dir: &ClusterDir) -> Result<Vec<String>, CliError> {
     let dir = cluster_dir.dir().display();
     let exists = cluster_dir.config_path().try_exists();
-    if !exists
-        .map_err(ControllerError::wrap_io_error("look for", cluster_dir.config_path()))
-        .map_err(cluster_dir_file_error)?
-    {
+    let exists =
+        exists.map_err(ControllerError::wrap_io_error("look for", cluster_dir.config_path()));
+    if !exists.map_err(|e| as_permission_denied_error(&e).unwrap_or_else(|| e.into()))? {
         let is_denied = |file: &&str| {
             std::fs::File::open(file)
                 .is_err_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied)
@@ -147,10 +144,6 @@ fn local_meta_addresses(cluster_dir: &ClusterDir) -> Result<Vec<String>, CliErro
         })
     })?;
     Ok(endpoints.meta)
-}
-
-fn cluster_dir_file_error(e: ControllerError) -> CliError {
-    as_permission_denied_error(&e).unwrap_or_else(|| e.into())
 }
 
 /// Returns an error with advice, if `e` says that this user may not read a file in the cluster's

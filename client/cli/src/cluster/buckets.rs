@@ -112,8 +112,7 @@ pub(crate) fn config_for_this_process(
     added: &BucketStatus,
     local: Option<&ClusterDir>,
 ) -> Result<BucketConfig, CliError> {
-    let config: BucketConfig =
-        serde_json::from_str(&added.config_json).map_err(|e| CliError::new(e.to_string()))?;
+    let config: BucketConfig = serde_json::from_str(&added.config_json).map_err(CliError::new)?;
     Ok(match local {
         Some(dir) => BucketConfig { credentials_dir: Some(dir.credentials_dir()), ..config },
         None => BucketConfig { credentials_name: None, ..config },
@@ -134,7 +133,7 @@ async fn add_bucket(
         ..config
     });
     config.validate().map_err(CliError::usage)?;
-    let config_json = serde_json::to_string(&config).map_err(|e| CliError::new(e.to_string()))?;
+    let config_json = serde_json::to_string(&config).map_err(CliError::new)?;
     let (directory, steals) = (args.directory.clone(), args.steal_bucket);
     let spinner = output::spinner("testing the bucket", cli.json);
     let added = call(meta, BucketCall::Add { directory, config_json, steals }).await;
@@ -214,13 +213,8 @@ async fn remove_bucket(
 
 /// Fails unless the user consents to lose the changes that a removal waits for.
 fn confirm_giving_up(args: &RemoveArgs, status: &BucketStatus) -> Result<(), CliError> {
-    let waits = status.waits_for.iter().map(|(path, why)| format!("{path}: {why}"));
-    let directory = &args.directory;
-    let changes = format!(
-        "{} of {}",
-        output::format_count(status.dirty_inodes, "unflushed change"),
-        output::format_bytes(status.dirty_bytes)
-    );
+    let (waits, directory) = (&status.waits_for, &args.directory);
+    let changes = describe_unflushed_changes(status);
     // During a removal, a bucket has an error only if its directory can't be used.
     if !args.give_up && status.error.is_some() {
         return Err(CliError::data_at_risk(format!(
@@ -228,17 +222,17 @@ fn confirm_giving_up(args: &RemoveArgs, status: &BucketStatus) -> Result<(), Cli
              Fix the cause and run it again. Or end it with --give-up: that drops {changes}, and \
              the next cluster may need --steal-bucket. The removal has waited for:"
         ))
-        .with_list(waits));
+        .with_paths(waits));
     }
     if !args.give_up {
         return Err(CliError::data_at_risk(format!(
             "the bucket of /{directory} stays, with {changes}. Fix the cause and try again, or \
              drop the changes with --give-up. The removal has waited for:"
         ))
-        .with_list(waits));
+        .with_paths(waits));
     }
     output::print_note(&format!("Giving up drops {changes}. The removal has waited for:"));
-    waits.for_each(|wait| output::print_note(&format!("  {wait}")));
+    waits.iter().for_each(|(path, why)| output::print_note(&format!("  {path}: {why}")));
     let mut answer = String::new();
     if !args.yes && std::io::stdin().is_terminal() {
         output::print_note(&format!("Type /{directory} to go on:"));
@@ -250,6 +244,11 @@ fn confirm_giving_up(args: &RemoveArgs, status: &BucketStatus) -> Result<(), Cli
             Err(CliError::data_at_risk("nothing was dropped: --yes gives consent in a script"))
         }
     }
+}
+
+fn describe_unflushed_changes(bucket: &BucketStatus) -> String {
+    let changes = output::format_count(bucket.dirty_inodes, "unflushed change");
+    format!("{changes} of {}", output::format_bytes(bucket.dirty_bytes))
 }
 
 fn print_buckets(cli: &GlobalOptions, all: &[BucketStatus]) -> Result<(), CliError> {
@@ -266,11 +265,7 @@ fn print_buckets(cli: &GlobalOptions, all: &[BucketStatus]) -> Result<(), CliErr
             Some(at) => format!("as it was at {}", ebb_bucket::format_unix_ms(at)),
             None if bucket.read_only => "read-only".into(),
             None if bucket.dirty_inodes == 0 => "all flushed".into(),
-            None => format!(
-                "{} of {}",
-                output::format_count(bucket.dirty_inodes, "unflushed change"),
-                output::format_bytes(bucket.dirty_bytes)
-            ),
+            None => describe_unflushed_changes(bucket),
         };
         let BucketStatus { directory, url, state, .. } = bucket;
         let line = format!(

@@ -232,9 +232,7 @@ async fn block_writes_and_flush(
         flushed = no_writers.and(ensure_not_interrupted(&interrupted));
     }
     // `down_file` has no content, so that it can be created even on a full disk.
-    let create = |file: &Path| {
-        std::fs::write(file, "").map_err(|e| CliError::new(format!("{}: {e}", file.display())))
-    };
+    let create = |file| std::fs::write(file, "").map_err(|e| CliError::at_path(file, e));
     if let Err(error) = flushed.and_then(|()| down_file.map_or(Ok(()), create)) {
         if let Err(e) = send_admin_call(&meta, AdminCall::Resume).await {
             output::print_note(&format!(
@@ -320,7 +318,6 @@ pub(super) async fn flush_until_clean(
         }
         if last_progress.elapsed() >= timeout {
             let s3_errors = describe_s3_errors(meta).await;
-            let failed = report.failed_paths_and_reasons.iter();
             return Err(CliError::data_at_risk(format!(
                 "the bucket is not up to date: {} left, and no progress for {} s; the cluster \
                  still runs.",
@@ -329,7 +326,7 @@ pub(super) async fn flush_until_clean(
                 timeout.as_secs()
             ))
             .with_list(s3_errors)
-            .with_list(failed.map(|(path, why)| format!("{path}: {why}")))
+            .with_paths(&report.failed_paths_and_reasons)
             .with_line(
                 "`ebb down --keep` stops it and keeps this work for the next `ebb up`; \
                  `ebb down --abandon` drops it, with all data that is not in the bucket.",

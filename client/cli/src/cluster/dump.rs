@@ -327,7 +327,7 @@ pub(crate) async fn meta_load_command(
     let path = from.file.clone();
     let verified = tokio::task::spawn_blocking(move || verify_dump_file(&path)).await;
     spinner.finish_and_clear();
-    let counts = verified.map_err(|e| CliError::new(e.to_string()))??;
+    let counts = verified.map_err(CliError::new)??;
     if counts.reverted_to_s3_file_count + counts.lost_file_count > 0 && !from.give_up_unstored {
         return Err(CliError::new(format!(
             "the newest data of {} files was only on data nodes: {} of them go back to their last object in the bucket, \

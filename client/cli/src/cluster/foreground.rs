@@ -111,7 +111,7 @@ pub(super) async fn run_command_in_cluster(
 /// the exclusive lock, so never under another one that is still starting.
 async fn lock_for_use(cluster_dir: &ClusterDir) -> Result<File, CliError> {
     let dir = cluster_dir.dir();
-    let failed = |e: std::io::Error| CliError::new(format!("{}: {e}", dir.display()));
+    let failed = |e| CliError::at_path(dir, e);
     let file = std::fs::create_dir_all(dir).and_then(|()| File::open(dir)).map_err(failed)?;
     while matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
         tokio::time::sleep(CLUSTER_START_POLL_INTERVAL).await;

@@ -76,7 +76,7 @@ pub(super) fn request_stop_without_flush(
 ) -> Result<(), CliError> {
     let file = cluster_dir.path_in_run_dir(KEEP_REQUEST_FILE);
     // Without content, the file can be created on a full disk.
-    std::fs::write(&file, "").map_err(|e| CliError::new(format!("{}: {e}", file.display())))?;
+    std::fs::write(&file, "").map_err(|e| CliError::at_path(&file, e))?;
     kill(controller, SIGTERM)
         .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))
 }
@@ -132,7 +132,7 @@ async fn delete_data_if_bucket_was_taken(cluster_dir: &ClusterDir) -> Result<(),
     let bucket = bucket_config(&config).map_err(CliError::usage)?;
     let timeout = Duration::from_secs(S3_START_TIMEOUT_S);
     let owner = ebb_metaplane::read_last_bucket_owner(bucket, timeout).await;
-    let owner = owner.map_err(|e| CliError::s3(e.to_string()))?;
+    let owner = owner.map_err(CliError::s3)?;
     if owner != Some((config.cluster.0.to_string(), incarnation)) {
         tracing::info!("another cluster has owned the bucket: starting from the bucket");
         LocalCluster::attach_to_running_servers(cluster_dir.clone(), config, LocalServerLauncher)?

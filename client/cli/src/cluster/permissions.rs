@@ -42,7 +42,7 @@ pub(crate) fn make_dir_private(dir: &Path) -> Result<(), CliError> {
 /// or a data node. If the directory also contains files of other programs, only Ebbtide's files in
 /// it are changed.
 pub(crate) fn make_server_dir_private(dir: &Path) -> Result<(), CliError> {
-    let failed = |e: std::io::Error| CliError::new(format!("{}: {e}", dir.display()));
+    let failed = |e| CliError::at_path(dir, e);
     let entries = match std::fs::read_dir(dir) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         entries => entries.map_err(failed)?,
@@ -88,7 +88,7 @@ fn clear_mode_bits(path: &Path, bits: u32) -> Result<(), CliError> {
             tracing::warn!(error = %e, "other users can read {path}, and its mode can't be changed");
             Ok(())
         }
-        changed => changed.map_err(|e| CliError::new(format!("{}: {e}", path.display()))),
+        changed => changed.map_err(|e| CliError::at_path(path, e)),
     }
 }
 

@@ -46,7 +46,7 @@ impl SavedUpgradeState {
     }
 
     pub(super) fn save(&self, cluster_dir: &ClusterDir) -> Result<(), CliError> {
-        let text = serde_json::to_vec(self).map_err(|e| CliError::new(e.to_string()))?;
+        let text = serde_json::to_vec(self).map_err(CliError::new)?;
         Ok(write_atomically(&Self::path(cluster_dir), &text)?)
     }
 }

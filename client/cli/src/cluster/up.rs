@@ -488,15 +488,10 @@ pub(super) fn spawn_controller(
     cluster_dir: &ClusterDir,
     environment: Option<Vec<(OsString, OsString)>>,
 ) -> Result<(), CliError> {
-    let open = || {
-        std::fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(cluster_dir.log_path("controller"))
-    };
-    let (out, err) = open().and_then(|f| Ok((f.try_clone()?, f))).map_err(|e| {
-        CliError::new(format!("{}: {e}", cluster_dir.log_path("controller").display()))
-    })?;
+    let log = cluster_dir.log_path("controller");
+    let opened = std::fs::OpenOptions::new().create(true).append(true).open(&log);
+    let (out, err) =
+        opened.and_then(|f| Ok((f.try_clone()?, f))).map_err(|e| CliError::at_path(&log, e))?;
     let mut command = program::command_with_own_argv0(program::OWN_EXECUTABLE_PATH);
     if let Some(environment) = environment {
         command.env_clear().envs(environment);

@@ -156,8 +156,7 @@ impl Copier {
         let permits = Arc::clone(&self.copy_permits);
         let bar = self.progress_bar.clone();
         self.copy_tasks.spawn(async move {
-            let _permit =
-                permits.acquire_owned().await.map_err(|e| CliError::new(e.to_string()))?;
+            let _permit = permits.acquire_owned().await.map_err(CliError::new)?;
             let n = work.await?;
             bar.inc(0);
             Ok(n)
@@ -190,7 +189,7 @@ impl Copier {
         target: &[u8],
         recursive: bool,
     ) -> Result<(), CliError> {
-        let failed = |e: std::io::Error| CliError::new(format!("{}: {e}", source.display()));
+        let failed = |e| CliError::at_path(source, e);
         let meta = std::fs::symlink_metadata(source).map_err(failed)?;
         if meta.is_dir() && !recursive {
             return Err(CliError::usage(format!(
@@ -226,7 +225,7 @@ impl Copier {
                     })
                     .await;
             }
-            let failed = |e: String| CliError::new(format!("{}: {e}", source.display()));
+            let failed = |e: String| CliError::at_path(&source, e);
             let owner = FileOwner { uid: meta.uid(), gid: meta.gid() };
             if meta.is_symlink() {
                 let link = std::fs::read_link(&source).map_err(|e| failed(e.to_string()))?;
@@ -302,7 +301,7 @@ impl Copier {
         }
         if root.kind == FileKind::File && is_char_device_or_pipe(target) {
             let sink = std::fs::OpenOptions::new().write(true).open(target);
-            let sink = sink.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?;
+            let sink = sink.map_err(|e| CliError::at_path(target, e))?;
             let file = self.fs.open_listed_file(root.inode, source).await;
             let file = file.map_err(|e| failed(e.to_string()))?;
             let copied =
@@ -312,7 +311,7 @@ impl Copier {
             return Ok(());
         }
         let tree = LocalCopyTarget::open(target, self.preserves_owner);
-        let tree = Arc::new(tree.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?);
+        let tree = Arc::new(tree.map_err(|e| CliError::at_path(target, e))?);
         let mut entries = Vec::new();
         self.fs
             .walk_with_partial_attrs(source, |e| {
@@ -342,8 +341,7 @@ impl Copier {
             };
             let from = [source, b"/", &entry.path[..]].concat();
             if entry.attr.kind == FileKind::Directory {
-                tree.create_directory(&entry.path)
-                    .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
+                tree.create_directory(&entry.path).map_err(|e| CliError::at_path(&path, e))?;
                 self.copied_totals.directory_count += 1;
                 directories.push((path, entry));
                 continue;
@@ -357,7 +355,7 @@ impl Copier {
         self.wait_for_copies(0).await?;
         for (path, entry) in directories.iter().rev() {
             tree.set_directory_attributes(&entry.path, &entry.attr)
-                .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
+                .map_err(|e| CliError::at_path(path, e))?;
         }
         Ok(())
     }
@@ -387,7 +385,7 @@ async fn copy_entry_out_of_cluster(
     from: &[u8],
     path: &Path,
 ) -> Result<Option<u64>, CliError> {
-    let with_path = |e: std::io::Error| CliError::new(format!("{}: {e}", path.display()));
+    let with_path = |e: std::io::Error| CliError::at_path(path, e);
     let source_error = |e| CliError::from(e).context(format!("the source of {}", path.display()));
     let mut opened = None;
     if !entry.is_complete {
@@ -504,7 +502,7 @@ async fn copy_file_into_cluster(
     keep_owner: bool,
 ) -> Result<u64, CliError> {
     use tokio::io::AsyncReadExt;
-    let unreadable = |e: std::io::Error| CliError::new(format!("{}: {e}", source.display()));
+    let unreadable = |e| CliError::at_path(source, e);
     let with_path = |e: ebb_client::ClientError| CliError::from(e).context(source.display());
     let mut local = tokio::fs::File::open(source).await.map_err(unreadable)?;
     let owner = FileOwner { uid: meta.uid(), gid: meta.gid() };
@@ -604,7 +602,7 @@ async fn copy_file_out_of_cluster(
     local: std::fs::File,
 ) -> Result<(u64, std::fs::File), CliError> {
     use tokio::io::AsyncWriteExt;
-    let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", path.display()));
+    let with_path = |e: &dyn std::fmt::Display| CliError::at_path(path, e);
     let source_error = |e| CliError::from(e).context(format!("the source of {}", path.display()));
     let result: Result<_, CliError> = async {
         if path.symlink_metadata().is_ok_and(|target| is_same_file(&target, &file.attr)) {

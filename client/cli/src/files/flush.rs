@@ -121,8 +121,8 @@ pub(crate) async fn flush_everything(
     if failures.is_empty() {
         return Ok(());
     }
-    let lines = failures.iter().map(|(path, why)| format!("{path}: {why}"));
-    Err(CliError::data_at_risk("the bucket lacks these files:").with_list(lines))
+
+    Err(CliError::data_at_risk("the bucket lacks these files:").with_paths(&failures))
 }
 
 pub(crate) async fn flush_subtrees(
@@ -275,10 +275,10 @@ fn print_report_of_mounts(
     } else if failures.is_empty() {
         output::print_line(if args.wait { "in the bucket" } else { "on its way to the bucket" })?;
     }
-    let lines = failures.iter().map(|(path, why)| format!("{path}: {why}"));
+
     match failures.is_empty() {
         true => Ok(()),
-        false => Err(CliError::s3("the bucket has not taken all changes:").with_list(lines)),
+        false => Err(CliError::s3("the bucket has not taken all changes:").with_paths(failures)),
     }
 }
 
@@ -347,12 +347,11 @@ pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(),
     if report.dirty_inode_count == 0 {
         return Ok(());
     }
-    let failed = report.failed_paths_and_reasons.iter().map(|(path, why)| format!("{path}: {why}"));
     Err(CliError::data_at_risk(format!(
         "{} changes are not in the bucket; the cluster still runs.",
         report.dirty_inode_count
     ))
-    .with_list(failed)
+    .with_paths(&report.failed_paths_and_reasons)
     .with_line(
         "`ebb down --keep` stops it and keeps them for the next `ebb up`; `ebb down --abandon` \
          drops them.",

@@ -249,5 +249,5 @@ fn list_local_files(
 }
 
 fn error_at(path: &Path) -> impl Fn(io::Error) -> CliError + '_ {
-    move |e| CliError::new(format!("{}: {e}", path.display()))
+    move |e| CliError::at_path(path, e)
 }

@@ -108,8 +108,8 @@ pub(crate) struct UmountArgs {
 /// Checks that `dir` can be a mount point, and unmounts a stale mount there whose process has died.
 pub(crate) fn prepare_mount_point(dir: &Path) -> Result<PathBuf, CliError> {
     ebb_fuse::prepare_mount_point(dir).map_err(|e| match e {
-        MountError::Missing(_) | MountError::NotDirectory(_) => CliError::usage(e.to_string()),
-        e => CliError::new(e.to_string()),
+        MountError::Missing(_) | MountError::NotDirectory(_) => CliError::usage(e),
+        e => CliError::new(e),
     })
 }
 
@@ -216,7 +216,7 @@ async fn spawn_mount_process(
     let open = || std::fs::OpenOptions::new().create(true).append(true).mode(0o600).open(&log_path);
     let (out, err) = open()
         .and_then(|f| Ok((f.try_clone()?, f)))
-        .map_err(|e| CliError::new(format!("{}: {e}", log_path.display())))?;
+        .map_err(|e| CliError::at_path(&log_path, e))?;
     let mut command = Command::new(program);
     command.arg("mount").arg("--foreground").arg("--dir").arg(cluster_dir.dir());
     if let Some(cluster) = &cli.cluster {
@@ -375,8 +375,7 @@ pub(crate) async fn umount_command(args: &UmountArgs) -> Result<(), CliError> {
 
 /// Unmounts: as root directly, otherwise with fusermount3.
 pub(crate) fn unmount(dir: &Path, lazy: bool) -> Result<(), CliError> {
-    let dir =
-        std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
+    let dir = std::path::absolute(dir).map_err(|e| CliError::usage_at_path(dir, e))?;
     // A program that only looks at a mount, as `df` does, makes it busy for a moment.
     for _ in 0..BUSY_UNMOUNT_ATTEMPTS_MAX {
         if unmount_unless_busy(&dir, lazy)? {

@@ -70,8 +70,7 @@ fn remount(dir: &Path, options: &MountOptions) -> Result<(), CliError> {
             dir.display()
         )));
     }
-    ebb_fuse::remount(dir, options.read_only, options.generic.flags)
-        .map_err(|e| CliError::new(e.to_string()))
+    ebb_fuse::remount(dir, options.read_only, options.generic.flags).map_err(CliError::new)
 }
 
 /// Translates the arguments from mount(8) into a command line of `ebb mount`. Returns `None` if

@@ -103,7 +103,7 @@ pub(crate) fn supervise_mount() -> ExitCode {
     match ebb_fuse::run_mount_supervisor() {
         // Only pass on the FUSE server's exit code: that server has already printed its error.
         Ok(code) => code.into(),
-        Err(e) => ebb_cli::exit::report_result(Err(CliError::new(e.to_string()))),
+        Err(e) => ebb_cli::exit::report_result(Err(CliError::new(e))),
     }
 }
 
@@ -115,7 +115,7 @@ pub(crate) async fn run_fuse_server(
     subdirectory: Option<String>,
     options: MountOptions,
 ) -> Result<(), CliError> {
-    let failed = |e: std::io::Error| CliError::new(e.to_string());
+    let failed = |e: std::io::Error| CliError::new(e);
     let (stop, supervisor) =
         (StopSignals::catch().map_err(failed)?, SupervisorLink::new().map_err(failed)?);
     if MountProcessRole::of_current_process() == MountProcessRole::Upgrade {
@@ -164,7 +164,7 @@ pub(crate) async fn run_fuse_server(
         // The previous FUSE server may keep the metrics port until its last thread has ended. That
         // is no error: `serve_metrics` opens the port later.
         Err(_) if saved.is_some() => None,
-        opened => Some(opened.map_err(|e| CliError::usage(e.to_string()))?),
+        opened => Some(opened.map_err(CliError::usage)?),
     };
     let key = match &credential {
         Credential::Key(key) => Some(key.to_hex()),
@@ -233,9 +233,9 @@ pub(crate) async fn run_fuse_server(
     supervisor.serve(handover, config, saved, connect, stop).await.map_err(|e| match e {
         MountError::Client(e) => e.into(),
         MountError::MissingSubdirectory(_) | MountError::SubdirectoryIsFile(_) => {
-            CliError::usage(e.to_string())
+            CliError::usage(e)
         }
-        e => CliError::new(e.to_string()),
+        e => CliError::new(e),
     })
 }
 

@@ -4,7 +4,6 @@
 //! mount (R261), and an attribute that the cluster refuses is only left out.
 
 use super::files::Restorer;
-use super::s3_error;
 use ebb_bucket::Metadata;
 use ebb_cli::exit::CliError;
 use ebb_client::{
@@ -51,7 +50,7 @@ fn format_settings(settings: &Metadata) -> String {
 
 impl Restorer {
     pub(super) async fn read_former(&self, key: &str) -> Result<FormerObject, CliError> {
-        let mut info = self.view.head(key).await.map_err(s3_error)?;
+        let mut info = self.view.head(key).await.map_err(CliError::s3)?;
         let has_unsigned_policies = ebb_metaplane::drop_unsigned_policies(
             self.cluster_key.as_ref(),
             &self.source_bucket.qualify_key(key),
@@ -80,7 +79,7 @@ impl Restorer {
         let Some(defaults) = &self.default_headers else { return Ok(String::new()) };
         let mut settings = former.headers.clone();
         if former.attrs.has_foreign_metadata {
-            settings.extend(self.view.tags_and_acl_as_headers(key).await.map_err(s3_error)?);
+            settings.extend(self.view.tags_and_acl_as_headers(key).await.map_err(CliError::s3)?);
         }
         settings.retain(|name, _| is_object_setting(name));
         if settings.iter().all(|(name, value)| defaults.get(name) == Some(value)) {

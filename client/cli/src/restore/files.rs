@@ -3,8 +3,8 @@
 //! A file is replaced only if S3 has its present content, and no program has it open for writing
 //! (R261). So a bucket with versions keeps all that a restore replaces.
 
+use super::PathNotes;
 use super::attrs::FormerObject;
-use super::{PathNotes, s3_error};
 use ebb_bucket::{BUCKET_OWNER_OBJECT_KEY, Bucket, Etag, ListedObject, Metadata};
 use ebb_cli::exit::CliError;
 use ebb_cli::output::ProgressBar;
@@ -334,7 +334,7 @@ impl Restorer {
         let info = match self.present.head(key).await {
             Ok(info) => info,
             Err(e) if e.is_not_found() => return Ok(false),
-            Err(e) => return Err(s3_error(e)),
+            Err(e) => return Err(CliError::s3(e)),
         };
         if info.size != object.size || info.etag == object.etag.without_version_id() {
             return Ok(info.size == object.size);
@@ -473,7 +473,7 @@ async fn read_piece(
     };
     let read =
         bucket.read_verified_range(key, Some(etag), offset..offset + length, Some(size), take);
-    if Box::pin(read).await.map_err(s3_error)? != length {
+    if Box::pin(read).await.map_err(CliError::s3)? != length {
         return Err(CliError::s3("the object is shorter than its listing says"));
     }
     Ok(bytes)

@@ -17,7 +17,7 @@ use crate::cluster::launch::bucket_config;
 use crate::cluster::local::cluster_dir_if_local;
 use crate::files::session::{strip_ebb_prefix, with_session};
 use clap::Args;
-use ebb_bucket::{Bucket, BucketConfig, ErrorKind, ListedObject, S3Error, format_unix_ms};
+use ebb_bucket::{Bucket, BucketConfig, ErrorKind, ListedObject, format_unix_ms};
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
@@ -105,10 +105,6 @@ fn normalize_path(path: &str) -> Result<String, CliError> {
     Ok(String::from_utf8_lossy(&names.join(&b'/')).into_owned())
 }
 
-fn s3_error(e: S3Error) -> CliError {
-    CliError::s3(e.to_string())
-}
-
 /// Connects to the bucket as it was at `at_unix_ms`, and checks that it has such a past.
 async fn open_view(config: BucketConfig, at_unix_ms: i64) -> Result<Bucket, CliError> {
     let is_gateway_key = |key: String| ebb_gateway::is_gateway_access_key(&key);
@@ -146,7 +142,7 @@ async fn find_source(view: &Bucket, key: String) -> Result<Source, CliError> {
             last_modified: info.last_modified,
         })),
         Err(e) if e.is_not_found() => Ok(Source::Prefix(format!("{key}/"))),
-        Err(e) => Err(s3_error(e)),
+        Err(e) => Err(CliError::s3(e)),
     }
 }
 

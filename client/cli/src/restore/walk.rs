@@ -4,11 +4,11 @@
 //! directories from the root to the present key. It looks up one name at a time, and never follows
 //! a symbolic link.
 
+use super::PathNotes;
 use super::attrs::FormerObject;
 use super::files::{
     FileToRestore, HARD_LINKED_FILES_MAX, Restorer, UNFLUSHED_MESSAGE, WriteStamp, write_stamp,
 };
-use super::{PathNotes, s3_error};
 use ebb_bucket::{KEY_BYTES_MAX, ListRequest, ListedObject, UNKNOWN_DIRECTORY_MODE};
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
@@ -118,7 +118,7 @@ pub(super) fn walk_view<'a>(
             Source::Prefix(prefix) => {
                 let mut request = ListRequest { prefix: prefix.clone(), ..ListRequest::default() };
                 loop {
-                    let page = restorer.view.list(&request).await.map_err(s3_error)?;
+                    let page = restorer.view.list(&request).await.map_err(CliError::s3)?;
                     walk.visit_page(page.objects).await?;
                     request.continuation_token = page.next_continuation_token;
                     if request.continuation_token.is_none() {
@@ -264,7 +264,7 @@ impl Walk<'_> {
             (None, Some(key)) => {
                 self.report.directories_without_past += 1;
                 let owner = view.owner_of_unknown_directory(&key, ENTRIES_READ_FOR_OWNER_MAX).await;
-                (UNKNOWN_DIRECTORY_MODE, owner.map_err(s3_error)?)
+                (UNKNOWN_DIRECTORY_MODE, owner.map_err(CliError::s3)?)
             }
             (None, None) => {
                 self.report.directories_with_defaults += 1;

@@ -112,7 +112,7 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
             if let Some(Err(e)) =
                 cgroup_memory_limit_bytes().map(|limit| config.shrink_to_memory_limit(limit))
             {
-                return write_start_error_file_if_failed(ready, Err(CliError::new(e.to_string())));
+                return write_start_error_file_if_failed(ready, Err(CliError::new(e)));
             }
             let result = ebb_dataplane::run(config, wait_for_graceful_stop_signal(file)?).await;
             if let Err(NodeError::Heartbeat(why @ HeartbeatError::Superseded)) = result {
@@ -121,10 +121,7 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
                 tracing::info!(%why, "another process has replaced this node, which ends now");
                 return Ok(());
             }
-            write_start_error_file_if_failed(
-                ready,
-                result.map_err(|e| CliError::new(e.to_string())),
-            )
+            write_start_error_file_if_failed(ready, result.map_err(CliError::new))
         }
         ServerKind::Gateway(file) => {
             let config: ebb_gateway::GatewayConfig = read_config(file)?;
@@ -146,22 +143,20 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
 /// Converts a metadata server's error to a [`CliError`] with the matching exit code.
 fn meta_server_error(e: ebb_metaplane::MetaError) -> CliError {
     use ebb_metaplane::MetaError;
-    let text = e.to_string();
     match e {
         MetaError::NoBucket { .. }
         | MetaError::Denied { .. }
         | MetaError::Refused { .. }
-        | MetaError::S3Down { .. } => CliError::s3(text),
-        MetaError::Owned { .. } => CliError::data_at_risk(text),
-        _ => CliError::new(text),
+        | MetaError::S3Down { .. } => CliError::s3(e),
+        MetaError::Owned { .. } => CliError::data_at_risk(e),
+        _ => CliError::new(e),
     }
 }
 
 fn read_config<T: serde::de::DeserializeOwned>(file: &ConfigFile) -> Result<T, CliError> {
-    let text = ebb_values::read_small_file(&file.config)
-        .map_err(|e| CliError::usage(format!("{}: {e}", file.config.display())))?;
+    let wrong = |why: String| CliError::usage_at_path(&file.config, why);
+    let text = ebb_values::read_small_file(&file.config).map_err(|e| wrong(e.to_string()))?;
     permissions::hide_secret_file_from_others(&file.config)?;
-    let wrong = |why: String| CliError::usage(format!("{}: {why}", file.config.display()));
     let text = substitute_variables(&text, |name| std::env::var(name).ok()).map_err(wrong)?;
     toml::from_str(&text).map_err(|e| match misplaced_keys::<T>(&text) {
         Some(keys) => wrong(format!(
@@ -231,11 +226,9 @@ fn wait_for_graceful_stop_signal(
 }
 
 async fn run_embedded_s3_server(config: S3Config, file: &ConfigFile) -> Result<(), CliError> {
-    let failed = |e: ebb_local_s3::ServerError| CliError::s3(e.to_string());
     let stopped = wait_for_server_stop_signal(&file.config)?;
-    let metrics_server = MetricsServer::start("s3", config.metrics).await;
-    let metrics_server = metrics_server.map_err(|e| CliError::new(e.to_string()))?;
-    let server = ebb_local_s3::EmbeddedServer::start(config.server).await.map_err(failed)?;
+    let metrics_server = MetricsServer::start("s3", config.metrics).await.map_err(CliError::new)?;
+    let server = ebb_local_s3::EmbeddedServer::start(config.server).await.map_err(CliError::s3)?;
     metrics_server.set_metrics_source(metrics::S3Metrics(server.reply_counters()));
     if let Some(path) = &config.ready_file {
         write_ready_file(path, server.local_addr(), metrics_server.address(), None)?;
@@ -252,9 +245,9 @@ async fn run_gateway(
 ) -> Result<(), CliError> {
     let (stopped, ready) = (wait_for_graceful_stop_signal(file)?, config.ready_file.clone());
     let hand_over_time = Duration::from_secs(config.hand_over_s);
-    let failed = |e: ebb_gateway::StartError| CliError::new(e.to_string());
-    let mut server = ebb_gateway::GatewayServer::start(config.clone()).await.map_err(failed)?;
-    let page = crate::page::start_web_page_server(&mut server, config).map_err(failed)?;
+    let mut server =
+        ebb_gateway::GatewayServer::start(config.clone()).await.map_err(CliError::new)?;
+    let page = crate::page::start_web_page_server(&mut server, config).map_err(CliError::new)?;
     if let Some(path) = &ready {
         write_ready_file(path, server.address(), server.metrics_address(), page)?;
     }

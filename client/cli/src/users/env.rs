@@ -141,7 +141,7 @@ pub(crate) async fn login_command(cli: &GlobalOptions, args: &LoginArgs) -> Resu
         CliError::usage("say where the token goes: --token-file, or EBB_TOKEN_FILE")
     })?;
     let jwt = ebb_values::read_small_file(jwt_file);
-    let jwt = jwt.map_err(|e| CliError::usage(format!("{}: {e}", jwt_file.display())))?;
+    let jwt = jwt.map_err(|e| CliError::usage_at_path(jwt_file, e))?;
     let token = ebb_gateway::log_in(url, &jwt).await;
     let token = token.map_err(|why| CliError::new(format!("{url}: {why}")))?;
     write_atomically(&file, format!("{}\n", token.to_text()).as_bytes())?;

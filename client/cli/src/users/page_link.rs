@@ -41,7 +41,7 @@ fn operator_web_page_token(key: &ClusterKey) -> Token {
 
 fn link_with_expiring_token(url: &str, token: Token, seconds: u64) -> Result<String, CliError> {
     let token = token.with_caveat(Caveat::Until(now_s().saturating_add(seconds)));
-    let token = token.map_err(|e| CliError::usage(e.to_string()))?;
+    let token = token.map_err(CliError::usage)?;
     Ok(format!("{}/#token={}", url.trim_end_matches('/'), token.to_text()))
 }
 

@@ -144,7 +144,7 @@ fn restrict_token(token: Token, caveats: &TokenRestrictionArgs) -> Result<Token,
     let until = caveats.seconds.map(|seconds| Caveat::Until(now_s().saturating_add(seconds)));
     let mut all =
         [volumes, caveats.read_only.then_some(Caveat::ReadOnly), until].into_iter().flatten();
-    all.try_fold(token, Token::with_caveat).map_err(|e| CliError::usage(e.to_string()))
+    all.try_fold(token, Token::with_caveat).map_err(CliError::usage)
 }
 
 fn read_callers_token(cli: &GlobalOptions) -> Result<Token, CliError> {

@@ -153,7 +153,7 @@ fn meta_client_and_user(
         return Ok((find::admin_meta_client(cli)?, user));
     };
     let key = ebb_rpc::read_key_file(file);
-    let key = key.map_err(|e| CliError::new(format!("{}: {e}", file.display())))?;
+    let key = key.map_err(|e| CliError::at_path(file, e))?;
     Ok((
         MetaClient::new(
             targets.meta_addresses.clone(),

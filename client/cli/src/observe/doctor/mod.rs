@@ -328,7 +328,7 @@ pub(crate) async fn doctor_command(cli: &GlobalOptions, args: &DoctorArgs) -> Re
         bucket_findings
             .add_ok("bucket", "not checked from here: this shell lacks the servers' credentials");
     }
-    findings.0.extend(machine.await.map_err(|e| CliError::new(e.to_string()))?.0);
+    findings.0.extend(machine.await.map_err(CliError::new)?.0);
     if status.is_none() {
         machine::check_ports_are_free(&targets, &mut findings);
     }

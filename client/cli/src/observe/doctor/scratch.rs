@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -46,14 +46,6 @@ pub(super) fn random_bytes(count: usize) -> Result<Vec<u8>, CliError> {
     Ok(bytes)
 }
 
-pub(super) fn bucket_error(error: S3Error) -> CliError {
-    CliError::s3(error.to_string())
-}
-
-fn file_error(path: &Path, error: std::io::Error) -> CliError {
-    CliError::new(format!("{}: {error}", path.display()))
-}
-
 impl ScratchCluster {
     /// Makes the directory. Sends no request, and starts no server.
     pub(super) async fn create(parent: &BucketConfig) -> Result<Self, CliError> {
@@ -63,10 +55,12 @@ impl ScratchCluster {
         let bucket = Bucket::connect(BucketConfig { prefix, ..parent.clone() }).await;
         let temporary = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty());
         let temporary = PathBuf::from(temporary.unwrap_or_else(|| TEMPORARY_DIR_DEFAULT.into()));
-        let temporary = std::path::absolute(&temporary).map_err(|e| file_error(&temporary, e))?;
+        let temporary =
+            std::path::absolute(&temporary).map_err(|e| CliError::at_path(&temporary, e))?;
         let base_dir = temporary.join(format!("ebb-{name}"));
-        std::fs::create_dir(&base_dir)
-            .map_err(|e| file_error(&base_dir, e).context("set TMPDIR to a directory on a disk"))?;
+        std::fs::create_dir(&base_dir).map_err(|e| {
+            CliError::at_path(&base_dir, e).context("set TMPDIR to a directory on a disk")
+        })?;
         Ok(Self { base_dir, bucket })
     }
 
@@ -107,7 +101,7 @@ impl ScratchCluster {
     /// Starts a new cluster, which knows only what the bucket has.
     pub(super) async fn up(&self) -> Result<(), CliError> {
         let tuning = self.base_dir.join("tuning.toml");
-        std::fs::write(&tuning, TUNING).map_err(|e| file_error(&tuning, e))?;
+        std::fs::write(&tuning, TUNING).map_err(|e| CliError::at_path(&tuning, e))?;
         let config = self.bucket.config();
         let (tuning, url) = (tuning.display().to_string(), config.url());
         let mut arguments = vec!["up", "--detach", "--nodes", "1", "--size", "512MiB"];
@@ -132,7 +126,7 @@ impl ScratchCluster {
     pub(super) async fn down(&self) -> Result<(), CliError> {
         self.run(&["down"]).await?;
         let dir = self.cluster_dir();
-        std::fs::remove_dir_all(&dir).map_err(|e| file_error(&dir, e))
+        std::fs::remove_dir_all(&dir).map_err(|e| CliError::at_path(&dir, e))
     }
 
     /// Opens a session with the cluster's own key, also if this shell has a token.
@@ -188,7 +182,7 @@ impl ScratchCluster {
             }
             tokio::time::sleep(KILL_POLL_INTERVAL).await;
         }
-        std::fs::remove_dir_all(&self.base_dir).map_err(|e| file_error(&self.base_dir, e))
+        std::fs::remove_dir_all(&self.base_dir).map_err(|e| CliError::at_path(&self.base_dir, e))
     }
 
     /// Deletes all objects in the prefix, and aborts its uploads. `large_keys` are the keys that
@@ -200,7 +194,7 @@ impl ScratchCluster {
             match self.delete_listed(large_keys).await {
                 Ok(0) => return Ok(()),
                 Ok(_) => {}
-                Err(error) => failure = bucket_error(error),
+                Err(error) => failure = CliError::s3(error),
             }
         }
         Err(failure)

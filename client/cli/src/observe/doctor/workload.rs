@@ -3,7 +3,7 @@
 //! [`Workload`] remembers each file that it has made. After each flush it compares the bucket's
 //! keys and sizes with these. At the end it compares all bytes, of the files and of the objects.
 
-use super::scratch::{ScratchCluster, bucket_error, random_bytes};
+use super::scratch::{ScratchCluster, random_bytes};
 use ebb_bucket::{ListRequest, Metadata, WritePrecondition};
 use ebb_cli::exit::CliError;
 use ebb_client::{ClientError, FileKind, FileOwner, FileSystem, InodeId, OpenFlags, SetAttr};
@@ -194,7 +194,7 @@ impl<'a> Workload<'a> {
     async fn put_as_other_writer(&mut self, key: &str) -> Result<Option<ExpectedFile>, CliError> {
         let (bytes, metadata) = (random_bytes(777)?, Metadata::new());
         let (bucket, always) = (&self.cluster.bucket, WritePrecondition::None);
-        bucket.put(key, bytes.clone(), &metadata, &always).await.map_err(bucket_error)?;
+        bucket.put(key, bytes.clone(), &metadata, &always).await.map_err(CliError::s3)?;
         Ok(self.files.insert(key.to_owned(), ExpectedFile { bytes, mode: FILE_MODE }))
     }
 
@@ -237,7 +237,7 @@ impl<'a> Workload<'a> {
         let mut request = ListRequest { max_keys: Some(10), ..ListRequest::default() };
         let mut sizes = Sizes::new();
         loop {
-            let page = self.cluster.bucket.list(&request).await.map_err(bucket_error)?;
+            let page = self.cluster.bucket.list(&request).await.map_err(CliError::s3)?;
             sizes.extend(page.objects.into_iter().map(|object| (object.key, object.size)));
             request.continuation_token = page.next_continuation_token;
             if request.continuation_token.is_none() {
@@ -283,8 +283,8 @@ impl<'a> Workload<'a> {
     async fn compare_objects(&self) -> Result<(), CliError> {
         self.compare_keys().await?;
         for (key, file) in &self.files {
-            let body = self.cluster.bucket.get(key, None, None).await.map_err(bucket_error)?;
-            let bytes = body.collect().await.map_err(bucket_error)?;
+            let body = self.cluster.bucket.get(key, None, None).await.map_err(CliError::s3)?;
+            let bytes = body.collect().await.map_err(CliError::s3)?;
             if file.bytes[..] != bytes[..] {
                 let text = format!("the object {key:?} has other bytes than were written");
                 return Err(CliError::new(text));

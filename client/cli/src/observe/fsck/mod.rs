@@ -54,7 +54,7 @@ async fn fsck_devices(cli: &GlobalOptions, devices: &[std::path::PathBuf]) -> Re
         let checked =
             tokio::task::spawn_blocking(move || ebb_dataplane::verify_checksums(&device)).await;
         spinner.finish_and_clear();
-        let report = match checked.map_err(|e| CliError::new(e.to_string()))? {
+        let report = match checked.map_err(CliError::new)? {
             Ok(report) => report,
             Err(e) => {
                 broken.push(path.display().to_string());

@@ -95,7 +95,7 @@ impl FileBrowserEntry {
 
 /// Returns the components of `path`, and the path without a leading or trailing slash.
 pub(super) fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
-    let names = components(path.as_bytes()).map_err(|e| CliError::usage(e.to_string()))?;
+    let names = components(path.as_bytes()).map_err(CliError::usage)?;
     let text = String::from_utf8_lossy(&names.join(&b'/')).into_owned();
     Ok((names, text))
 }
@@ -303,7 +303,7 @@ impl ClusterWatcher {
             }
         });
         let outcome = match tokio::time::timeout(CACHE_OPERATION_WAIT_MAX, work).await {
-            Ok(done) => done.map_err(|e| CliError::new(e.to_string()))??,
+            Ok(done) => done.map_err(CliError::new)??,
             Err(_) => in_background,
         };
         Ok(match skipped.is_empty() {
