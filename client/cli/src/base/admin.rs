@@ -2,8 +2,10 @@
 //! replies `Again` (try again later).
 
 use super::exit::CliError;
+use ebb_controller::ControllerError;
+use ebb_metaplane_protocol::admin::ClusterStatus;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
-use ebb_rpc::{LeaderClient, MetaClient};
+use ebb_rpc::MetaClient;
 use std::time::Duration;
 
 /// Timeout of a request for the cluster's status. It is long enough to outlast a leader election.
@@ -37,14 +39,21 @@ pub async fn send_long_admin_call(
     admin_reply(meta.call_long(&Request::Admin(call), timeout).await?)
 }
 
-/// Sends an administrative call to the leader of the metadata shard that `leader` is the client
-/// for. Retries while the reply is `Again` (try again later), for at most `timeout`.
-pub async fn send_admin_call_to_leader(
-    leader: &LeaderClient,
+/// Sends an administrative call to the leader of one metadata shard. Retries while the reply is
+/// `Again` (try again later), for at most `timeout`.
+pub async fn send_admin_call_to_shard(
+    meta: &MetaClient,
+    shard: u8,
     call: AdminCall,
     timeout: Duration,
 ) -> Result<AdminReply, CliError> {
+    let leader = meta.client_for_shard(shard);
     admin_reply(leader.call_until_decided(&Request::Admin(call), timeout).await?)
+}
+
+/// Reads the cluster's status, within [`STATUS_TIMEOUT`].
+pub async fn fetch_status(meta: &MetaClient) -> Result<ClusterStatus, ControllerError> {
+    ebb_controller::run::fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT).await
 }
 
 fn admin_reply(response: Response) -> Result<AdminReply, CliError> {

@@ -1,8 +1,9 @@
 //! `ebb meta dump` saves a cluster's namespace to a file. `ebb meta load` loads such a file into a
 //! new cluster.
 
-use super::meta::{fetch_sharding_stats, send_admin_call_to_shard};
+use super::meta::fetch_sharding_stats;
 use clap::Args;
+use ebb_cli::admin::send_admin_call_to_shard;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};

@@ -8,14 +8,14 @@
 use super::dump;
 use super::ports::find_free_ports;
 use clap::{Args, Subcommand};
-use ebb_cli::admin::send_admin_call_to_leader;
+use ebb_cli::admin::send_admin_call_to_shard;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::ClusterDir;
 use ebb_controller::voters::{LocalVoters, process_name};
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request};
+use ebb_metaplane_protocol::{AdminCall, FsError, Request};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use serde::Serialize;
@@ -102,7 +102,7 @@ pub(crate) async fn meta_command(cli: &GlobalOptions, args: &MetaArgs) -> Result
         MetaCommand::Remove(VoterIdArg { voter }) => {
             remove_voter(cli, *voter).await?;
             print_voter_added_or_removed(cli, "removed", *voter)?;
-            let left = fetch_voters_of_first_shard(&find::admin_meta_client(cli)?).await;
+            let left = fetch_voters_of_shard(&find::admin_meta_client(cli)?, 0).await;
             if left.is_ok_and(|voters| voters.len() == 2) {
                 output::print_note(
                     "ebb: warning: two voters are left, and the cluster needs both: add a third \
@@ -134,7 +134,7 @@ fn print_voter_added_or_removed(cli: &GlobalOptions, what: &str, id: u64) -> Res
 
 /// Returns the number of metadata shards, and the number of renames between them so far.
 pub(crate) async fn fetch_sharding_stats(meta: &MetaClient) -> Result<(u8, u64), CliError> {
-    let reply = send_admin_call_to_first_shard(meta, AdminCall::Shards, META_LEADER_CALL_TIMEOUT);
+    let reply = send_admin_call_to_shard(meta, 0, AdminCall::Shards, META_LEADER_CALL_TIMEOUT);
     Ok(reply.await?.into_shards()?)
 }
 
@@ -175,34 +175,7 @@ pub(crate) async fn fetch_shard_leaders_if_sharded(
     Ok(Some(ShardSummary { leaders, renames }))
 }
 
-/// Sends an administrative call to the leader of metadata shard 0. Retries while the reply is
-/// `Again` (try again later), for at most `timeout`.
-pub(crate) async fn send_admin_call_to_first_shard(
-    meta: &MetaClient,
-    call: AdminCall,
-    timeout: Duration,
-) -> Result<AdminReply, CliError> {
-    send_admin_call_to_shard(meta, 0, call, timeout).await
-}
-
-/// Sends an administrative call to the leader of one metadata shard. Retries while the reply is
-/// `Again` (try again later), for at most `timeout`.
-pub(crate) async fn send_admin_call_to_shard(
-    meta: &MetaClient,
-    shard: u8,
-    call: AdminCall,
-    timeout: Duration,
-) -> Result<AdminReply, CliError> {
-    send_admin_call_to_leader(&meta.client_for_shard(shard), call, timeout).await
-}
-
-/// Returns the Raft voters of metadata shard 0, as that shard's leader reports them.
-pub(crate) async fn fetch_voters_of_first_shard(
-    meta: &MetaClient,
-) -> Result<Vec<VoterStatus>, CliError> {
-    fetch_voters_of_shard(meta, 0).await
-}
-
+/// Returns the Raft voters of one metadata shard, as that shard's leader reports them.
 pub(crate) async fn fetch_voters_of_shard(
     meta: &MetaClient,
     shard: u8,
@@ -326,7 +299,7 @@ async fn print_voters(cli: &GlobalOptions) -> Result<(), CliError> {
 
 async fn add_voter(meta: &MetaClient, id: u64, address: &str) -> Result<(), CliError> {
     let add = AdminCall::AddVoter { id, address: address.to_owned() };
-    send_admin_call_to_first_shard(meta, add, VOTER_CATCH_UP_TIMEOUT).await.map(drop)
+    send_admin_call_to_shard(meta, 0, add, VOTER_CATCH_UP_TIMEOUT).await.map(drop)
 }
 
 /// Adds a server that the operator has started. Says at once why the leader waits, and gives up
@@ -451,7 +424,7 @@ fn remove_from_voters_file(cluster_dir: &ClusterDir, id: u64) -> Result<(), CliE
 
 async fn remove_voter(cli: &GlobalOptions, id: u64) -> Result<(), CliError> {
     let meta = find::admin_meta_client(cli)?;
-    send_admin_call_to_first_shard(&meta, AdminCall::RemoveVoter { id }, META_LEADER_CALL_TIMEOUT)
+    send_admin_call_to_shard(&meta, 0, AdminCall::RemoveVoter { id }, META_LEADER_CALL_TIMEOUT)
         .await?;
     if cli.cluster.is_none() {
         let cluster_dir = find::local_cluster_dir(cli)?;

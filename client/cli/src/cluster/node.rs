@@ -2,7 +2,7 @@
 //! which loses the data that only this node had (PROTOCOL R24).
 
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{STATUS_TIMEOUT, send_admin_call, send_long_admin_call};
+use ebb_cli::admin::{fetch_status, send_admin_call, send_long_admin_call};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
@@ -112,9 +112,7 @@ fn node_rows(s: &ClusterStatus) -> Vec<NodeRow> {
 }
 
 async fn print_nodes(cli: &GlobalOptions) -> Result<(), CliError> {
-    let nodes = node_rows(
-        &fetch_cluster_status_with_timeout(&find::admin_meta_client(cli)?, STATUS_TIMEOUT).await?,
-    );
+    let nodes = node_rows(&fetch_status(&find::admin_meta_client(cli)?).await?);
     if cli.json {
         return output::print_json(&nodes);
     }
@@ -165,7 +163,7 @@ pub(super) async fn remove_stopped_node(meta: &MetaClient, node: NodeId) {
 
 async fn drain_node(cli: &GlobalOptions, name: &str, wait: bool) -> Result<(), CliError> {
     let meta = find::admin_meta_client(cli)?;
-    let mut status = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
+    let mut status = fetch_status(&meta).await?;
     let node = find_node(&status, name)?;
     let spinner = output::spinner("draining", cli.json);
     while let Some(row) = node_rows(&status).into_iter().find(|n| n.node == node.0) {

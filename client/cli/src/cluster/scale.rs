@@ -2,14 +2,14 @@
 
 use super::local::{check_machine_capacity_if_local, cluster_dir_if_local};
 use super::node::remove_stopped_node;
-use crate::files::flush::flush_subtrees;
+use crate::files::flush::whole_cluster;
 use clap::Args;
-use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::admin::{STATUS_TIMEOUT, fetch_status};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_controller::run::{admin_call_with_timeout, fetch_cluster_status_with_timeout};
-use ebb_dataplane_protocol::{InodeId, NodeInfo, NodeState};
+use ebb_controller::run::admin_call_with_timeout;
+use ebb_dataplane_protocol::{NodeInfo, NodeState};
 use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::MetaClient;
@@ -78,6 +78,7 @@ pub(crate) fn admin_call_for_node_count(status: &ClusterStatus, nodes: u32) -> A
 /// Runs the command `ebb scale`.
 pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Result<(), CliError> {
     let meta = find::admin_meta_client(cli)?;
+    let send = |call| admin_call_with_timeout(&meta, call, STATUS_TIMEOUT);
     let local = cluster_dir_if_local(cli);
     let min = args.min.unwrap_or(0);
     let nodes = match args.nodes {
@@ -96,8 +97,7 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
                 dry_run: args.dry_run,
                 is_zero_requested: args.min == Some(0),
             };
-            admin_call_with_timeout(&meta, AdminCall::EnableAutoSizing(sizing), STATUS_TIMEOUT)
-                .await?;
+            send(AdminCall::EnableAutoSizing(sizing)).await?;
             return match cli.json {
                 true => Ok(()),
                 false => output::print_line("the load decides from now on: see `ebb status`"),
@@ -105,11 +105,11 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
         }
     };
     check_machine_capacity_if_local(local.as_ref(), nodes)?;
-    let before = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
+    let before = fetch_status(&meta).await?;
     let sizing = before.sizing.as_ref().map(|(sizing, _)| *sizing);
     let call = admin_call_for_node_count(&before, nodes);
     let autoscale_stays_on = matches!(call, AdminCall::Resize { .. });
-    admin_call_with_timeout(&meta, call.clone(), STATUS_TIMEOUT).await?;
+    send(call.clone()).await?;
     match (sizing, autoscale_stays_on) {
         (None, _) => {}
         (_, true) => output::print_note(
@@ -129,7 +129,7 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
     let started = Instant::now();
     let spinner = output::spinner("scaling", cli.json);
     loop {
-        let s = match fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await {
+        let s = match fetch_status(&meta).await {
             Ok(s) => s,
             Err(e) if started.elapsed() < Duration::from_secs(args.deadline) => {
                 tracing::debug!(error = %e, "asking again");
@@ -145,7 +145,7 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
             // The node count was just set to zero, and is already above zero again. Probably the
             // controller's autoscaling has overwritten the count, based on an outdated status. Set
             // the count again.
-            admin_call_with_timeout(&meta, call.clone(), STATUS_TIMEOUT).await?;
+            send(call.clone()).await?;
         } else if nodes == 0 && s.desired_nodes > 0 {
             let why = "data nodes are wanted again, as when a client reads or writes; stop its \
                        programs, and repeat the command";
@@ -183,15 +183,9 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
             s.dirty_inodes
         ));
         if started.elapsed() > Duration::from_secs(args.deadline) {
-            admin_call_with_timeout(
-                &meta,
-                AdminCall::SetDesiredNodes { nodes: before.desired_nodes },
-                STATUS_TIMEOUT,
-            )
-            .await?;
+            send(AdminCall::SetDesiredNodes { nodes: before.desired_nodes }).await?;
             if let Some(sizing) = sizing {
-                admin_call_with_timeout(&meta, AdminCall::EnableAutoSizing(sizing), STATUS_TIMEOUT)
-                    .await?;
+                send(AdminCall::EnableAutoSizing(sizing)).await?;
             }
             let why =
                 s.s3_error.map(|(e, _)| format!("; the bucket says: {e}")).unwrap_or_default();
@@ -204,7 +198,7 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
     }
 }
 
-pub(super) fn count_active_nodes(status: &ClusterStatus) -> usize {
+pub(crate) fn count_active_nodes(status: &ClusterStatus) -> usize {
     let serves = |n: &&NodeInfo| n.state == NodeState::Active && !status.map.is_memory_node(n.id);
     status.map.nodes.iter().filter(serves).count()
 }
@@ -224,6 +218,7 @@ async fn remove_stopped_nodes_if_surplus(meta: &MetaClient, status: &ClusterStat
 /// After `ebb scale 0 --wait`, all data should be in S3. Draining the data nodes is not enough for
 /// that, because the metadata servers keep the content of small new files as inline data (R142).
 async fn try_flush_all_within(meta: &MetaClient, limit: Duration) -> bool {
-    let flush = tokio::time::timeout(limit, flush_subtrees(meta, &[InodeId::ROOT], true));
-    matches!(flush.await, Ok(Ok(report)) if report.dirty_inode_count == 0)
+    let everything = [whole_cluster(meta)];
+    let flush = tokio::time::timeout(limit, ebb_client::flush_subtrees(&everything, true));
+    matches!(flush.await, Ok(Ok((report, _))) if report.dirty_inode_count == 0)
 }

@@ -2,12 +2,11 @@
 //! (docs/run/UPGRADE.md).
 
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{STATUS_TIMEOUT, send_admin_call};
+use ebb_cli::admin::{fetch_status, send_admin_call};
 use ebb_cli::exit::CliError;
 use ebb_cli::output::{format_count, format_duration_ms};
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::ProtocolVersion;
 use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::upgrade::{UpgradeCall, UpgradeStatus};
@@ -43,7 +42,7 @@ pub(crate) async fn upgrade_command(
         };
         send_admin_call(&meta, AdminCall::Upgrade(call)).await?;
     }
-    let status = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?.upgrade;
+    let status = fetch_status(&meta).await?.upgrade;
     if cli.json {
         return output::print_json(&status);
     }

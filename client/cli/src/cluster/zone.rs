@@ -2,12 +2,11 @@
 
 use super::node::find_node;
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{STATUS_TIMEOUT, send_admin_call};
+use ebb_cli::admin::{fetch_status, send_admin_call};
 use ebb_cli::exit::CliError;
 use ebb_cli::output::format_count;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_metaplane_protocol::upgrade::ServerId;
 use ebb_metaplane_protocol::zones::{ZoneAssignment, ZoneStatus, asks_for_one_copy};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
@@ -40,7 +39,7 @@ pub(crate) enum ZoneCommand {
 /// Runs the command `ebb zone`.
 pub(crate) async fn zone_command(cli: &GlobalOptions, args: &ZoneArgs) -> Result<(), CliError> {
     let client = find::admin_meta_client(cli)?;
-    let mut status = fetch_cluster_status_with_timeout(&client, STATUS_TIMEOUT).await?;
+    let mut status = fetch_status(&client).await?;
     if let Some(ZoneCommand::Set { zone, node, meta }) = &args.subcommand {
         let nodes = node.iter().map(|name| find_node(&status, name).map(ServerId::Node));
         let servers: Result<Vec<_>, _> =
@@ -49,7 +48,7 @@ pub(crate) async fn zone_command(cli: &GlobalOptions, args: &ZoneArgs) -> Result
             let assignment = ZoneAssignment { server, zone: zone.clone() };
             send_admin_call(&client, AdminCall::AssignZone(assignment)).await?;
         }
-        status = fetch_cluster_status_with_timeout(&client, STATUS_TIMEOUT).await?;
+        status = fetch_status(&client).await?;
     }
     if cli.json {
         return output::print_json(&status.zones);

@@ -3,12 +3,11 @@
 use super::paths::Route;
 use super::session::subtrees_at;
 use clap::Args;
-use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::admin::fetch_status;
 use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_client::{Subtree, SubtreeCall};
-use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict};
 use ebb_metaplane_protocol::buckets::BucketStatus;
@@ -66,15 +65,16 @@ pub(crate) async fn flush_command(
     let subtrees = subtrees_at(cli, route, &args.paths).await?;
     // Only the cluster itself shows its status, not a mount.
     let meta = (route == Route::Cluster).then(|| find::admin_meta_client(cli)).transpose()?;
-    let fetch_status = async || fetch_status(meta.as_ref()?).await;
+    // `None`: the leader doesn't answer, or the user's token may not read the status.
+    let status_if_known = async || fetch_status(meta.as_ref()?).await.ok();
     let timeout = Duration::from_secs(args.timeout);
     for subtree in subtrees.iter().filter(|_| args.deletes_first) {
         subtree.send(SubtreeCall::SendDeletes).await?;
     }
-    let old_conflicts = s3_key_conflicts(fetch_status().await);
+    let old_conflicts = s3_key_conflicts(status_if_known().await);
     let report =
         flush_unless_stalled(meta.as_ref(), &subtrees, args.wait, timeout, cli.json).await?;
-    let status = fetch_status().await;
+    let status = status_if_known().await;
     let is_stored = args.wait && report.failed_paths_and_reasons.is_empty();
     let mut clocks_ms = Vec::new();
     if let Some(status) = status.as_ref().filter(|_| is_stored) {
@@ -123,14 +123,6 @@ pub(crate) async fn flush_everything(
     }
 
     Err(CliError::data_at_risk("the bucket lacks these files:").with_paths(&failures))
-}
-
-pub(crate) async fn flush_subtrees(
-    meta: &MetaClient,
-    _: &[InodeId],
-    wait: bool,
-) -> Result<FlushReport, CliError> {
-    Ok(ebb_client::flush_subtrees(&[whole_cluster(meta)], wait).await?.0)
 }
 
 /// The subtree of the root directory.
@@ -193,11 +185,6 @@ fn clean_cut_ms_and_wait(clocks_ms: &[u64]) -> Option<(u64, Duration)> {
     Some((cut_ms, Duration::from_millis(cut_ms + 1000 - clocks_ms.iter().min()?)))
 }
 
-/// `None`: the leader doesn't answer, or the user's token may not read the status.
-async fn fetch_status(meta: &MetaClient) -> Option<ClusterStatus> {
-    fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT).await.ok()
-}
-
 /// Returns the recent conflicts between this cluster and other writers of the S3 bucket.
 fn s3_key_conflicts(status: Option<ClusterStatus>) -> Vec<S3KeyConflict> {
     status.map_or(Vec::new(), |s| s.unstored.key_conflicts)
@@ -206,7 +193,7 @@ fn s3_key_conflicts(status: Option<ClusterStatus>) -> Vec<S3KeyConflict> {
 /// Prints the status's conflicts, and the changes that were taken back. After `ebb down`, no status
 /// shows them any more.
 pub(crate) async fn print_recent_conflicts(meta: &MetaClient) -> Result<(), CliError> {
-    let conflicts = s3_key_conflicts(fetch_status(meta).await);
+    let conflicts = s3_key_conflicts(fetch_status(meta).await.ok());
     conflicts.iter().try_for_each(|conflict| output::print_line(&conflict.description))
 }
 
@@ -222,10 +209,7 @@ async fn poll_flush_and_fail_on_stall(
     let (mut last_counters, mut last_progress) = (Vec::new(), Instant::now());
     loop {
         tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
-        let mut status = match fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT)
-            .await
-            .map_err(CliError::from)
-        {
+        let mut status = match fetch_status(meta).await.map_err(CliError::from) {
             Ok(status) => status,
             // A user's token may not read the cluster's status, so progress can't be watched here:
             // wait without a timeout. The metadata leader itself fails the flush if S3 accepts no
@@ -337,7 +321,7 @@ fn print_flush_report(
 /// and fails if anything is still dirty afterwards. `ebb down` calls this function before blocking
 /// writes to the cluster.
 pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(), CliError> {
-    let status = fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT).await;
+    let status = fetch_status(meta).await;
     if !status.is_ok_and(|s| s.unstored.is_refused_by_s3) {
         return Ok(());
     }

@@ -18,11 +18,10 @@ use crate::cluster::local::cluster_dir_if_local;
 use crate::files::session::{strip_ebb_prefix, with_session};
 use clap::Args;
 use ebb_bucket::{Bucket, BucketConfig, ErrorKind, ListedObject, format_unix_ms};
-use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::admin::fetch_status;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::BucketId;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::buckets::BucketState;
@@ -155,7 +154,7 @@ pub(crate) async fn restore_command(
     let target = normalize_path(args.to.as_deref().unwrap_or(&args.path))?;
     let (report, skipped_attributes, lacks_empty_directories) = with_session(cli, async |fs| {
         let meta = find::admin_meta_client(cli)?;
-        let status = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
+        let status = fetch_status(&meta).await?;
         let (source_bucket, config, key) = bucket_and_key_of_path(cli, &status, &path)?;
         let view = open_view(config, args.at).await?;
         let source = find_source(&view, key).await?;

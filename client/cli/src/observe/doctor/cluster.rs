@@ -7,12 +7,11 @@ use crate::cluster::buckets::config_for_this_process;
 use crate::cluster::local::{cluster_dir_if_local, dead_controller_warning};
 use crate::observe::watch::{self, ClusterWatcher, DataSafetyReport};
 use ebb_bucket::{Bucket, ErrorKind, StoreKind};
-use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::admin::{STATUS_TIMEOUT, fetch_status};
 use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::ClusterDir;
-use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{ClusterMap, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
@@ -216,8 +215,8 @@ async fn check_cluster_status(
             .add_ok("cluster", format!("it takes the token of {user}; only operators see more"));
         return Ok(None);
     }
-    let status = fetch_cluster_status_with_timeout(&watcher.meta_client, STATUS_TIMEOUT).await?;
-    let voters = crate::cluster::meta::fetch_voters_of_first_shard(&watcher.meta_client)
+    let status = fetch_status(&watcher.meta_client).await?;
+    let voters = crate::cluster::meta::fetch_voters_of_shard(&watcher.meta_client, 0)
         .await
         .unwrap_or_default();
     let voters = watch::fetch_voters_of_weakest_shard(&watcher.meta_client, &voters).await;

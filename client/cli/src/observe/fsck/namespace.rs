@@ -1,9 +1,8 @@
 //! `ebb fsck` without `--device`: checks a running cluster's namespace, and compares the dirty data
 //! on the data nodes with the namespace.
 
-use crate::cluster::meta::{
-    fetch_sharding_stats, send_admin_call_to_first_shard, send_admin_call_to_shard,
-};
+use crate::cluster::meta::fetch_sharding_stats;
+use ebb_cli::admin::send_admin_call_to_shard;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
@@ -156,7 +155,7 @@ async fn find_stray_data_on_nodes(
     let spinner = output::spinner("comparing with the data nodes", cli.json);
     let mut last: Option<StrayDirtyDataReport> = None;
     for _ in 0..STRAY_DATA_SCANS_MAX {
-        let reply = send_admin_call_to_first_shard(meta, AdminCall::StrayData, LEADER_CALL_TIMEOUT);
+        let reply = send_admin_call_to_shard(meta, 0, AdminCall::StrayData, LEADER_CALL_TIMEOUT);
         let mut now = reply.await?.into_stray_data()?;
         if let Some(before) = &last {
             now.strays.retain(|s| before.strays.contains(s));

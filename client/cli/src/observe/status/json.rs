@@ -2,9 +2,8 @@
 
 use crate::cluster::meta;
 use crate::observe::watch::{describe_disk_loss_risk, fetch_voters_of_weakest_shard};
-use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::admin::fetch_status;
 use ebb_cli::exit::CliError;
-use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{BucketOrderStatus, VoterStatus};
 use ebb_metaplane_protocol::warning::Warning;
@@ -37,8 +36,8 @@ impl StatusJson {
     /// Fetches the status from the metadata leader. The caller adds the facts that come from a
     /// local cluster's directory, such as the metrics URL.
     pub(crate) async fn fetch(meta: &MetaClient) -> Result<Self, CliError> {
-        let mut status = fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT).await?;
-        let voters = meta::fetch_voters_of_first_shard(meta).await?;
+        let mut status = fetch_status(meta).await?;
+        let voters = meta::fetch_voters_of_shard(meta, 0).await?;
         let metadata_shards =
             meta::fetch_shard_leaders_if_sharded(meta, meta::META_LEADER_CALL_TIMEOUT).await?;
         let weakest = fetch_voters_of_weakest_shard(meta, &voters).await;

@@ -24,11 +24,10 @@ use crate::cluster::local::{cluster_dir_if_local, dead_controller_warning};
 use crate::cluster::{meta, ports};
 use crate::observe::watch::{ClusterOverview, ClusterWatcher, embedded_s3_disk_loss_warning};
 use clap::Args;
-use ebb_cli::admin::STATUS_TIMEOUT;
+use ebb_cli::admin::{STATUS_TIMEOUT, fetch_status};
 use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output, signals};
-use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_rpc::MetaClient;
 use frame::StatusScreen;
 use json::StatusJson;
@@ -77,7 +76,7 @@ pub(crate) async fn status_command(cli: &GlobalOptions, args: &StatusArgs) -> Re
     let fetch = async {
         // Fetch the status first: only this call has a timeout that outlasts a leader election, and
         // the later calls then find a leader.
-        let status = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
+        let status = fetch_status(&meta).await?;
         let watcher = ClusterWatcher::new(meta.clone(), None).await?;
         let overview = watcher.fetch_overview_with_status(async { Ok(status) }).await?;
         Ok(build_status_screen(cli, &meta, overview, args.verbose).await)

@@ -2,7 +2,7 @@
 //! the page before the shown one.
 
 use super::files::{ENTRIES_PER_PAGE_MAX, LIST_TIMEOUT, split_path};
-use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
+use super::{ClusterWatcher, LEADER_CALL_TIMEOUT};
 use ebb_cli::exit::CliError;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
@@ -36,7 +36,7 @@ impl ClusterWatcher {
         let (names, mut version) = (split_path(path)?.0, vec![table]);
         for depth in names.len().saturating_sub(WATCHED_DIRS_MAX - 1)..=names.len() {
             let query = Query::Resolve { path: names[..depth].to_vec() };
-            match query_meta_leader(&self.meta_client, query, LIST_TIMEOUT).await? {
+            match self.query(query, LIST_TIMEOUT).await? {
                 Err(FsError::NotFound | FsError::NotDirectory) => {}
                 reply => version.push(version_of(&reply?.into_attr()?)),
             }
@@ -48,7 +48,7 @@ impl ClusterWatcher {
         let id = InodeId(version.split_once('.')?.0.parse().ok()?);
         // `BytesOnNodes` never asks S3, but only `GetAttr` asks all shards for the root.
         let query = if id == InodeId::ROOT { Query::GetAttr(id) } else { Query::BytesOnNodes(id) };
-        let reply = query_meta_leader(&self.meta_client, query, LEADER_CALL_TIMEOUT).await;
+        let reply = self.query(query, LEADER_CALL_TIMEOUT).await;
         let dir = match reply.ok()?.ok()? {
             reply if id == InodeId::ROOT => reply.into_attr().ok()?,
             reply => reply.into_bytes_on_nodes().ok()?.0,
@@ -114,7 +114,7 @@ impl ClusterWatcher {
             return Ok((Vec::new(), true));
         }
         let query = Query::ReadNames { inode, after: after.into(), limit: DIR_PAGE_ENTRIES_MAX };
-        let reply = query_meta_leader(&self.meta_client, query, LIST_TIMEOUT).await??;
+        let reply = self.query(query, LIST_TIMEOUT).await??;
         let (entries, is_last_page) = reply.into_page()?;
         let names = entries.iter().map(|entry| String::from_utf8_lossy(&entry.name).into_owned());
         let names = Vec::from_iter(names.filter(|name| name.as_str() < before));

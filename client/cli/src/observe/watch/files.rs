@@ -4,7 +4,7 @@
 //! It also runs three operations on a directory tree: flush dirty data to S3, prefetch data into
 //! the cache ("warm"), and evict clean data from the cache.
 
-use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
+use super::{ClusterWatcher, LEADER_CALL_TIMEOUT};
 use crate::files::commands::file_attrs_json;
 use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
 use ebb_cli::output::{self, format_count};
@@ -131,7 +131,7 @@ impl ClusterWatcher {
     async fn attr_at(&self, path: &str) -> Result<Attr, CliError> {
         let (names, text) = split_path(path)?;
         let query = Query::Resolve { path: names };
-        match query_meta_leader(&self.meta_client, query, LIST_TIMEOUT).await? {
+        match self.query(query, LIST_TIMEOUT).await? {
             Ok(reply) => Ok(reply.into_attr()?),
             Err(e) => Err(CliError::from(e).context(format!("/{text}"))),
         }
@@ -144,9 +144,7 @@ impl ClusterWatcher {
         name: String,
         id: InodeId,
     ) -> Result<Option<FileBrowserEntry>, CliError> {
-        match query_meta_leader(&self.meta_client, Query::BytesOnNodes(id), LEADER_CALL_TIMEOUT)
-            .await?
-        {
+        match self.query(Query::BytesOnNodes(id), LEADER_CALL_TIMEOUT).await? {
             Ok(reply) => {
                 let (attr, cached_bytes) = reply.into_bytes_on_nodes()?;
                 Ok(Some(FileBrowserEntry { name, attr: Some(attr), cached_bytes }))
@@ -202,11 +200,10 @@ impl ClusterWatcher {
         while found.len() < ENTRIES_PER_PAGE_MAX {
             let limit = (ENTRIES_PER_PAGE_MAX - found.len()) as u32;
             let page = Query::ReadNames { inode, after: after.clone(), limit };
-            let (entries, end) =
-                match query_meta_leader(&self.meta_client, page, LIST_TIMEOUT).await? {
-                    Ok(reply) => reply.into_page()?,
-                    Err(e) => return Err(CliError::from(e).context(format!("/{text}"))),
-                };
+            let (entries, end) = match self.query(page, LIST_TIMEOUT).await? {
+                Ok(reply) => reply.into_page()?,
+                Err(e) => return Err(CliError::from(e).context(format!("/{text}"))),
+            };
             let Some(last) = entries.last() else { break };
             after.clone_from(&last.name);
             let named = entries.iter().map(|e| (String::from_utf8_lossy(&e.name), e.attr.inode));

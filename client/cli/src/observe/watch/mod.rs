@@ -65,29 +65,17 @@ pub(crate) struct ClusterWatcher {
     pub(crate) request_limit_permit: Option<std::sync::Arc<tokio::sync::OwnedSemaphorePermit>>,
 }
 
-/// Sends a query to the metadata leader without a session. Retries while the reply is `Again` (try
-/// again later), for at most `timeout`.
-async fn query_meta_leader(
-    meta: &MetaClient,
-    query: Query,
-    timeout: Duration,
-) -> Result<FsResult<QueryReply>, CliError> {
-    let request = Request::Query { session: SessionId(0), query };
-    Ok(meta.call_until_decided(&request, timeout).await?.into_query()?)
-}
-
 impl ClusterWatcher {
     /// Creates a watcher, and fetches the rights of the caller's token. `user` is the name in the
     /// token with which `meta` connects, or `None` for the cluster key. Fails if the token has
     /// expired or was revoked.
     pub(crate) async fn new(meta_client: MetaClient, user: Option<&str>) -> Result<Self, CliError> {
-        let Some(user) = user else {
-            return Ok(Self { meta_client, user_and_rights: None, request_limit_permit: None });
-        };
-        let reply =
-            query_meta_leader(&meta_client, Query::Rights(None), LEADER_CALL_TIMEOUT).await??;
-        let user_and_rights = Some((user.into(), reply.into_rights()?));
-        Ok(Self { meta_client, user_and_rights, request_limit_permit: None })
+        let mut watcher = Self { meta_client, user_and_rights: None, request_limit_permit: None };
+        if let Some(user) = user {
+            let reply = watcher.query(Query::Rights(None), LEADER_CALL_TIMEOUT).await??;
+            watcher.user_and_rights = Some((user.into(), reply.into_rights()?));
+        }
+        Ok(watcher)
     }
 
     fn token_rights(&self) -> Option<&TokenRights> {
@@ -102,8 +90,19 @@ impl ClusterWatcher {
     /// yet.
     pub(crate) async fn fetch_cluster_map(&self) -> Result<Option<ClusterMap>, CliError> {
         let query = Query::Map { known_version: MapVersion(0), wake: false };
-        let reply = query_meta_leader(&self.meta_client, query, LEADER_CALL_TIMEOUT).await??;
+        let reply = self.query(query, LEADER_CALL_TIMEOUT).await??;
         Ok(ClusterMap::default().updated(reply.into_map()?).filter(|map| !map.pgs.is_empty()))
+    }
+
+    /// Sends a query without a session. Retries while the reply is `Again` (try again later), for
+    /// at most `timeout`.
+    async fn query(
+        &self,
+        query: Query,
+        timeout: Duration,
+    ) -> Result<FsResult<QueryReply>, CliError> {
+        let request = Request::Query { session: SessionId(0), query };
+        Ok(self.meta_client.call_until_decided(&request, timeout).await?.into_query()?)
     }
 
     async fn send_admin_call(&self, call: AdminCall) -> Result<AdminReply, CliError> {

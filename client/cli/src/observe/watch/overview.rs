@@ -2,13 +2,14 @@
 //! the file browser. The overview is also the output of `ebb top --json`.
 
 use super::safety::DataSafetyReport;
-use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
+use super::{ClusterWatcher, LEADER_CALL_TIMEOUT};
+use crate::cluster::scale::count_active_nodes;
 use crate::users::user::user_json;
 use crate::users::volume::volume_json;
 use ebb_cli::admin::send_admin_call_with_timeout;
 use ebb_cli::exit::CliError;
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, StorageMedium};
+use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState};
 use ebb_metaplane_protocol::admin::{AutoscaleLimits, RequestTotals, VoterRole, VoterStatus};
 use ebb_metaplane_protocol::buckets::{BucketCall, BucketStatus};
 use ebb_metaplane_protocol::history::{
@@ -341,7 +342,7 @@ impl ClusterWatcher {
     ) -> Result<ClusterOverview, CliError> {
         let (operators_part, jobs, volumes) = tokio::join!(
             self.fetch_operator_only_data(status),
-            query_meta_leader(&self.meta_client, Query::Jobs, LEADER_CALL_TIMEOUT),
+            self.query(Query::Jobs, LEADER_CALL_TIMEOUT),
             self.send_admin_call(AdminCall::Volumes),
         );
         let (mut cluster, users) = operators_part?;
@@ -371,9 +372,7 @@ impl ClusterWatcher {
 /// Returns the word for a data node's state. A joining node is shown as "spare" if the cluster
 /// already has enough active nodes.
 pub(crate) fn node_state_label(s: &ClusterStatus, node: &NodeInfo) -> String {
-    let is_active =
-        |n: &&NodeInfo| n.state == NodeState::Active && n.storage_medium() == StorageMedium::Device;
-    let are_enough = s.map.nodes.iter().filter(is_active).count() >= s.desired_nodes as usize;
+    let are_enough = count_active_nodes(s) >= s.desired_nodes as usize;
     match node.state {
         NodeState::Joining if are_enough => "spare".into(),
         _ if s.is_node_stopped(node.id) => "stopped".into(),
