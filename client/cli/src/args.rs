@@ -8,7 +8,6 @@ use crate::users::volume::VolumeCommand;
 use crate::{bench, cluster, files, jobs, mount, observe, restore, serve, users};
 use clap::{Parser, Subcommand};
 use ebb_cli::target::{GlobalOptions, version};
-use std::ops::Deref;
 use std::path::PathBuf;
 
 /// Ebbtide: an elastic file system over S3.
@@ -20,13 +19,6 @@ pub(crate) struct Cli {
     /// What to do
     #[command(subcommand)]
     pub command: Command,
-}
-
-impl Deref for Cli {
-    type Target = GlobalOptions;
-    fn deref(&self) -> &GlobalOptions {
-        &self.target
-    }
 }
 
 impl Cli {
@@ -56,9 +48,11 @@ pub(crate) enum Command {
     /// Print a link to the cluster's web page, with a token in it
     Page(users::page_link::WebPageLinkArgs),
     /// List data nodes, or give up one that never comes back
-    Node(cluster::node::NodeArgs),
+    #[command(subcommand)]
+    Node(cluster::node::NodeCommand),
     /// List, add, remove or replace metadata servers
-    Meta(cluster::meta::MetaArgs),
+    #[command(subcommand)]
+    Meta(cluster::meta::MetaCommand),
     /// List the zones and say which may be lost, or put servers into one
     Zone(cluster::zone::ZoneArgs),
     /// Show who runs which release; hold or finish an upgrade
@@ -69,7 +63,8 @@ pub(crate) enum Command {
     /// Set the number of data nodes (0 too), or let the load decide
     Scale(cluster::scale::ScaleArgs),
     /// Run commands with a directory that is removed when they end
-    Job(jobs::commands::JobArgs),
+    #[command(subcommand)]
+    Job(jobs::commands::JobCommand),
     /// Add, list or revoke users
     #[command(subcommand)]
     User(users::user::UserCommand),
@@ -150,7 +145,8 @@ pub(crate) enum Command {
     #[command(disable_help_flag = true)]
     Bench(bench::BenchArgs),
     /// Run one server; `ebb up` does this for a local cluster
-    Serve(serve::ServeArgs),
+    #[command(subcommand)]
+    Serve(serve::ServerKind),
 }
 
 impl Command {
@@ -202,12 +198,9 @@ impl Command {
                 (Ordinary, each(paths, Needs::Nothing))
             }
             Self::Warm(args) => (AlsoThroughMount, each(&mut args.paths, Needs::Target)),
-            Self::Job(job) => match &mut job.subcommand {
-                JobCommand::Keep(args) if args.target.starts_with('.') => {
-                    (Ordinary, each([&mut args.target], Needs::Parent))
-                }
-                _ => (Ordinary, Vec::new()),
-            },
+            Self::Job(JobCommand::Keep(args)) if args.target.starts_with('.') => {
+                (Ordinary, each([&mut args.target], Needs::Parent))
+            }
             _ => (Ordinary, Vec::new()),
         }
     }

@@ -34,6 +34,7 @@ use args::{Cli, Command};
 use clap::{FromArgMatches, Parser};
 use ebb_cli::exit::{self, CliError};
 use ebb_cli::log;
+use ebb_cli::target::GlobalOptions;
 use files::paths::{Route, resolve_local_paths};
 use jobs::commands::JobCommand;
 use std::sync::Mutex;
@@ -69,7 +70,7 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
         cluster::permissions::set_private_umask();
     }
     init_logging(&cli);
-    let is_cluster_named = cli.dir.is_some() || cli.cluster.is_some();
+    let is_cluster_named = cli.target.dir.is_some() || cli.target.cluster.is_some();
     // `ebb up` makes a cluster of its own, and `ebb doctor` reads the servers' files itself. An
     // `ebb down` that is meant for a trial cluster must not stop that of the servers.
     if !matches!(
@@ -88,7 +89,7 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
         Command::Up(_) | Command::Down(_) | Command::Serve(_) | Command::Mount(_) => true,
         Command::Stats(_) | Command::Top(_) => true,
         Command::Doctor(doctor) => doctor.thorough,
-        Command::Job(job) => matches!(job.subcommand, JobCommand::Run(_)),
+        Command::Job(job) => matches!(job, JobCommand::Run(_)),
         _ => false,
     };
     let command = Box::pin(async {
@@ -106,7 +107,7 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
             Command::Flush(flush) => flush.paths.extend(second_meanings),
             _ => {}
         }
-        dispatch(&cli, route).await
+        dispatch(&cli.target, &cli.command, route).await
     });
     match handles_signals {
         true => ebb_cli::runtime::block_on(command),
@@ -150,8 +151,8 @@ fn init_logging(cli: &Cli) {
     tracing_subscriber::registry().with(lines.with_filter(filter)).with(trail).init();
 }
 
-async fn dispatch(cli: &Cli, route: Route) -> Result<(), CliError> {
-    match &cli.command {
+async fn dispatch(cli: &GlobalOptions, command: &Command, route: Route) -> Result<(), CliError> {
+    match command {
         Command::Up(a) => cluster::up::up_command(cli, a).await,
         Command::Down(a) => cluster::down::down_command(cli, a).await,
         Command::Status(a) => observe::status::status_command(cli, a).await,

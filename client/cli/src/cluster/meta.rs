@@ -35,14 +35,6 @@ const SERVER_JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// namespace.
 const VOTER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The command-line arguments of `ebb meta`.
-#[derive(Args, Debug)]
-pub(crate) struct MetaArgs {
-    /// What to do
-    #[command(subcommand)]
-    pub subcommand: MetaCommand,
-}
-
 /// The subcommands of `ebb meta`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum MetaCommand {
@@ -86,8 +78,11 @@ pub(crate) struct VoterIdArg {
 }
 
 /// Runs the command `ebb meta`.
-pub(crate) async fn meta_command(cli: &GlobalOptions, args: &MetaArgs) -> Result<(), CliError> {
-    match &args.subcommand {
+pub(crate) async fn meta_command(
+    cli: &GlobalOptions,
+    subcommand: &MetaCommand,
+) -> Result<(), CliError> {
+    match subcommand {
         MetaCommand::List => print_voters(cli).await,
         MetaCommand::Dump(to) => dump::meta_dump_command(cli, to).await,
         MetaCommand::Load(from) => dump::meta_load_command(cli, from).await,

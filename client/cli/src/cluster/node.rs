@@ -22,14 +22,6 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(120 * SHARDS_MAX as u64);
 /// Pause between two status requests while `ebb node drain --wait` waits for the node to leave.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The command-line arguments of `ebb node`.
-#[derive(Args, Debug)]
-pub(crate) struct NodeArgs {
-    /// What to do
-    #[command(subcommand)]
-    pub subcommand: NodeCommand,
-}
-
 /// The subcommands of `ebb node`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum NodeCommand {
@@ -77,8 +69,11 @@ struct NodeRow {
 }
 
 /// Runs the command `ebb node`.
-pub(crate) async fn node_command(cli: &GlobalOptions, args: &NodeArgs) -> Result<(), CliError> {
-    match &args.subcommand {
+pub(crate) async fn node_command(
+    cli: &GlobalOptions,
+    subcommand: &NodeCommand,
+) -> Result<(), CliError> {
+    match subcommand {
         NodeCommand::List => print_nodes(cli).await,
         NodeCommand::Drain { node, wait } => drain_node(cli, node, *wait).await,
         NodeCommand::Abandon(args) => abandon_node(cli, args).await,

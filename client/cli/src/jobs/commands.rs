@@ -15,14 +15,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// Timeout of the query that lists all jobs.
 const LIST_JOBS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The command-line arguments of `ebb job`.
-#[derive(Args, Debug)]
-pub(crate) struct JobArgs {
-    /// What to do
-    #[command(subcommand)]
-    pub subcommand: JobCommand,
-}
-
 /// The subcommands of `ebb job`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum JobCommand {
@@ -123,8 +115,11 @@ impl From<&JobResourceHintArgs> for JobHints {
 }
 
 /// Runs the command `ebb job`.
-pub(crate) async fn job_command(cli: &GlobalOptions, args: &JobArgs) -> Result<(), CliError> {
-    match &args.subcommand {
+pub(crate) async fn job_command(
+    cli: &GlobalOptions,
+    subcommand: &JobCommand,
+) -> Result<(), CliError> {
+    match subcommand {
         JobCommand::Run(args) => crate::jobs::run::job_run_command(cli, args).await,
         JobCommand::Begin(args) => begin_job(cli, args).await,
         JobCommand::Hold(args) => extend_job_expiry(cli, args).await,

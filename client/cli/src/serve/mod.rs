@@ -31,14 +31,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The command-line arguments of `ebb serve`.
-#[derive(Args, Debug)]
-pub(crate) struct ServeArgs {
-    /// Which server
-    #[command(subcommand)]
-    pub subcommand: ServerKind,
-}
-
 /// The subcommands of `ebb serve`: which kind of server to run.
 #[derive(Subcommand, Debug)]
 pub(crate) enum ServerKind {
@@ -66,8 +58,8 @@ pub(crate) struct ConfigFile {
 }
 
 /// Runs a server until SIGTERM or SIGINT.
-pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
-    panics::set_hook(match args.subcommand {
+pub(crate) async fn serve_command(kind: &ServerKind) -> Result<(), CliError> {
+    panics::set_hook(match kind {
         ServerKind::Controller { .. } => PanicPolicy::Restart,
         ServerKind::Gateway(_) => PanicPolicy::AbortUnlessInS3s,
         _ => PanicPolicy::Abort,
@@ -78,7 +70,7 @@ pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
     ebb_rpc::limits::raise_open_files_limit();
     let seed = getrandom::u64().map_err(|e| CliError::new(format!("no random bytes: {e}")))?;
     ebb_dataplane_protocol::hash::set_process_hash_seed(seed);
-    match &args.subcommand {
+    match kind {
         ServerKind::S3(file) => {
             let config: S3Config = read_config(file)?;
             permissions::make_dir_private(&config.server.dir)?;
