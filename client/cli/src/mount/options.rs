@@ -29,39 +29,59 @@ pub(crate) struct MountOptions {
     pub memory: Option<BufferScaleLimit>,
 }
 
-/// A mount option's name, and the function that applies the option.
-type OptionNameAndSetter = (&'static str, fn(&mut MountOptions));
-
 /// The options that `ebb mount -o` accepts beside the generic ones of mount(8).
-const MOUNT_OPTION_SETTERS: [OptionNameAndSetter; 14] = [
-    ("ro", |o| o.read_only = true),
-    ("rw", |o| o.read_only = false),
-    ("allow_other", |o| o.allow_other = true),
-    ("local_locks", |o| o.local_locks = true),
-    ("passthrough", |o| o.passthrough = true),
+const KNOWN_MOUNT_OPTIONS: [&str; 14] = [
+    "ro",
+    "rw",
+    "allow_other",
+    "local_locks",
+    "passthrough",
     // `GenericMountOptions` takes these two, and their opposites.
-    ("noperm", |_| {}),
-    ("nowsync", |_| {}),
+    "noperm",
+    "nowsync",
     // `MountArgs::normalize` has already turned `token_file` and `key_file` into global
     // options. They are listed only so that the error for an unknown option names them.
-    ("token_file=FILE", |_| {}),
-    ("key_file=FILE", |_| {}),
-    // `MountOptions::parse` handles these options, because they have values.
-    ("cache_dir=DIR", |_| {}),
-    ("cache_size=SIZE", |_| {}),
-    ("warm=PATH", |_| {}),
-    ("metrics=IP:PORT", |_| {}),
-    ("memory=SIZE", |_| {}),
+    "token_file=FILE",
+    "key_file=FILE",
+    "cache_dir=DIR",
+    "cache_size=SIZE",
+    "warm=PATH",
+    "metrics=IP:PORT",
+    "memory=SIZE",
 ];
 
 /// Returns `options` without those that `ebb mount` doesn't know.
 pub(crate) fn without_unknown_options(options: &[String]) -> Vec<String> {
     let name_of = |option: &str| option.split('=').next().unwrap_or_default().to_owned();
     let is_known = |option: &String| {
-        MOUNT_OPTION_SETTERS.iter().any(|(form, _)| name_of(form) == name_of(option))
+        KNOWN_MOUNT_OPTIONS.iter().any(|form| name_of(form) == name_of(option))
             || GenericMountOptions::default().try_apply(option)
     };
     join_quoted_values(options).into_iter().filter(is_known).collect()
+}
+
+fn explain_unknown_option(option: &str) -> String {
+    let name = option.split('=').next().unwrap_or_default();
+    let needs_value = |form: &&str| form.starts_with(&format!("{option}="));
+    if ["uid", "gid", "umask", "fmask", "dmask", "file_mode", "dir_mode"].contains(&name) {
+        format!(
+            "{name} is no mount option, because all mounts show the same owners and modes. For \
+             objects that have none, use `ebb up --uid N --gid N --file-mode MODE --dir-mode MODE`"
+        )
+    } else if ["prefix", "subdir"].contains(&name) {
+        format!(
+            "{name} is no mount option: to mount a subdirectory, give the source HOST:PORT:/PATH, \
+             or ebb:/PATH"
+        )
+    } else if let Some(form) = KNOWN_MOUNT_OPTIONS.into_iter().find(needs_value) {
+        format!("{option} needs a value: write {form}")
+    } else {
+        format!(
+            "unknown mount option {option:?}; the known options are {}, and the generic ones of \
+             mount(8), such as noexec and sync",
+            KNOWN_MOUNT_OPTIONS.join(", ")
+        )
+    }
 }
 
 impl MountOptions {
@@ -73,65 +93,34 @@ impl MountOptions {
             if all.generic.try_apply(option) {
                 continue;
             }
-            if let Some(dir) = option.strip_prefix("cache_dir=") {
-                cache_dir = Some(dir.into());
-                continue;
-            }
-            if let Some(path) = option.strip_prefix("warm=") {
-                if path.is_empty() {
+            let wrong = |why: &str| CliError::usage(format!("{option}: {why}"));
+            let bytes = |size| parse_bytes(size).map_err(|why| wrong(&why));
+            match option.split_once('=') {
+                Some(("cache_dir", dir)) => cache_dir = Some(dir.into()),
+                Some(("cache_size", size)) => cache_size = Some(bytes(size)?),
+                Some(("warm", "")) => {
                     return Err(CliError::usage("warm needs a path: write warm=/ for all files"));
                 }
-                all.warm_paths.push(path.to_owned());
-                continue;
-            }
-            if let Some(size) = option.strip_prefix("cache_size=") {
-                let wrong = |why| CliError::usage(format!("{option}: {why}"));
-                cache_size = Some(parse_bytes(size).map_err(wrong)?);
-                continue;
-            }
-            if let Some(address) = option.strip_prefix("metrics=") {
-                let address = address.parse().ok().filter(|a: &SocketAddr| a.port() != 0);
-                let wrong = || format!("{option}: give IP:PORT, such as metrics=127.0.0.1:9567");
-                all.metrics_address = Some(address.ok_or_else(|| CliError::usage(wrong()))?);
-                continue;
-            }
-            if let Some(size) = option.strip_prefix("memory=") {
-                let wrong = |why: &str| CliError::usage(format!("{option}: {why}"));
-                let bytes = parse_bytes(size).map_err(|why| wrong(&why))?;
-                all.memory = Some(BufferScaleLimit::of_memory_option(bytes).map_err(wrong)?);
-                continue;
-            }
-            let Some((_, set)) = MOUNT_OPTION_SETTERS.iter().find(|(name, _)| name == option)
-            else {
-                let name = option.split('=').next().unwrap_or_default();
-                if ["uid", "gid", "umask", "fmask", "dmask", "file_mode", "dir_mode"]
-                    .contains(&name)
-                {
-                    return Err(CliError::usage(format!(
-                        "{name} is no mount option, because all mounts show the same owners and \
-                         modes. For objects that have none, use `ebb up --uid N --gid N \
-                         --file-mode MODE --dir-mode MODE`"
-                    )));
+                Some(("warm", path)) => all.warm_paths.push(path.to_owned()),
+                Some(("metrics", address)) => {
+                    let address = address.parse().ok().filter(|a: &SocketAddr| a.port() != 0);
+                    let advice = "give IP:PORT, such as metrics=127.0.0.1:9567";
+                    all.metrics_address = Some(address.ok_or_else(|| wrong(advice))?);
                 }
-                if ["prefix", "subdir"].contains(&name) {
-                    return Err(CliError::usage(format!(
-                        "{name} is no mount option: to mount a subdirectory, give the source \
-                         HOST:PORT:/PATH, or ebb:/PATH"
-                    )));
+                Some(("memory", size)) => {
+                    let limit = BufferScaleLimit::of_memory_option(bytes(size)?);
+                    all.memory = Some(limit.map_err(wrong)?);
                 }
-                let names: Vec<&str> = MOUNT_OPTION_SETTERS.iter().map(|(name, _)| *name).collect();
-                if let Some(form) =
-                    names.iter().find(|form| form.starts_with(&format!("{option}=")))
-                {
-                    return Err(CliError::usage(format!("{option} needs a value: write {form}")));
-                }
-                let names = names.join(", ");
-                return Err(CliError::usage(format!(
-                    "unknown mount option {option:?}; the known options are {names}, and \
-                     the generic ones of mount(8), such as noexec and sync"
-                )));
-            };
-            set(&mut all);
+                _ => match option.as_str() {
+                    "ro" => all.read_only = true,
+                    "rw" => all.read_only = false,
+                    "allow_other" => all.allow_other = true,
+                    "local_locks" => all.local_locks = true,
+                    "passthrough" => all.passthrough = true,
+                    other if KNOWN_MOUNT_OPTIONS.contains(&other) => {}
+                    other => return Err(CliError::usage(explain_unknown_option(other))),
+                },
+            }
         }
         all.local_cache =
             LocalCacheConfig::from_options(cache_dir, cache_size).map_err(CliError::usage)?;
@@ -167,7 +156,7 @@ mod tests {
         let read_only = MountOptions { read_only: true, local_locks: true, ..Default::default() };
         assert_eq!(parse("noatime,rw,_netdev,local_locks,ro"), Ok(read_only));
         let error = parse("ro,sticky").expect_err("a typo");
-        for (name, _) in MOUNT_OPTION_SETTERS {
+        for name in KNOWN_MOUNT_OPTIONS {
             assert!(error.contains(name), "{name} is not in {error}");
         }
     }

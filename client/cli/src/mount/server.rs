@@ -259,10 +259,9 @@ async fn serve_metrics(
         tokio::time::sleep(Duration::from_millis(200)).await;
         metrics_server = MetricsServer::start("mount", address).await.ok();
     }
-    metrics_server
-        .iter()
-        .zip([metrics])
-        .for_each(|(metrics_server, metrics)| metrics_server.set_metrics_source(metrics));
+    if let Some(server) = &metrics_server {
+        server.set_metrics_source(metrics);
+    }
     std::future::pending().await
 }
 
