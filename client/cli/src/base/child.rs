@@ -3,7 +3,8 @@
 
 use super::exit::CliError;
 use super::target::GlobalOptions;
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
 use tokio::signal::unix::{self, SignalKind};
@@ -45,6 +46,15 @@ pub fn cluster_environment(cli: &GlobalOptions) -> Vec<(&'static str, OsString)>
         .into_iter()
         .filter_map(|(name, p)| Some((name, std::path::absolute(p.as_ref()?).ok()?.into())));
     paths.chain(cli.cluster.iter().map(|cluster| ("EBB_CLUSTER", cluster.into()))).collect()
+}
+
+/// Passes `signal` on to `child`, except SIGINT: at Ctrl-C, the terminal has already sent that to
+/// the child.
+pub fn forward_signal(child: &tokio::process::Child, signal: Signal) {
+    let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
+    if let Some(pid) = pid.filter(|_| signal != Signal::SIGINT) {
+        let _ = kill(Pid::from_raw(pid), signal);
+    }
 }
 
 /// The exit code of a child, as a shell reports it: 128 plus the number of a fatal signal.

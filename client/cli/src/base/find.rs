@@ -74,6 +74,16 @@ pub fn read_user_token(target: &GlobalOptions) -> Result<Option<Credential>, Cli
     token.map(|t| Some(t.into())).map_err(|e| CliError::no_cluster(format!("EBB_TOKEN: {e}")))
 }
 
+/// Returns the name of the user whose token [`read_user_token`] finds.
+pub fn user_of_token(target: &GlobalOptions) -> Result<Option<String>, CliError> {
+    Ok(read_user_token(target)?.and_then(|c| Some(c.token()?.claims().user.clone())))
+}
+
+/// Whether this shell's AWS variables come from `ebb env`, and so are not for a bucket.
+pub fn has_aws_key_of_gateway() -> bool {
+    std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| ebb_gateway::is_gateway_access_key(&key))
+}
+
 /// The addresses of the metadata servers, and the credential: the token if there is one, else the
 /// cluster key.
 pub fn meta_addresses_and_credential(

@@ -2,12 +2,11 @@
 //! cluster stores them, and a later `ebb up` changes only the options that it is given.
 //! `ebb bucket add` has the same options.
 
+use super::local::{is_any_voter_running, is_controller_running};
 use clap::Args;
 use ebb_bucket::BucketConfig;
 use ebb_cli::exit::CliError;
 use ebb_controller::layout::{BucketAccess, ClusterConfig, ClusterDir};
-use ebb_controller::process;
-use ebb_controller::voters::process_name;
 
 /// The value of `--sse` or `--profile` that clears the cluster's setting.
 const NONE: &str = "none";
@@ -153,11 +152,8 @@ impl BucketOptions {
     ) -> Result<(), CliError> {
         let before = config.clone();
         self.apply(config)?;
-        let servers = before.voters().into_iter().map(|voter| process_name(voter.id));
-        let is_running = || {
-            let mut names = servers.chain(["controller".to_owned()]);
-            names.any(|name| process::running_pid(cluster_dir, &name).is_some())
-        };
+        let is_running =
+            || is_any_voter_running(cluster_dir, &before) || is_controller_running(cluster_dir);
         let changed = match config.new_objects != before.new_objects {
             true => Some("encryption or storage class"),
             false => (config.access != before.access).then_some("region, profile or payer"),

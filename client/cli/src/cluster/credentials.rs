@@ -1,10 +1,11 @@
 //! Compares the credentials in the shell of `ebb up` with those that the servers need, or have.
 
+use super::local::is_controller_running;
 use ebb_cli::exit::CliError;
+use ebb_cli::find::has_aws_key_of_gateway;
 use ebb_cli::output;
 use ebb_controller::layout::{ClusterConfig, ClusterDir};
 use ebb_controller::{process, program};
-use ebb_gateway::is_gateway_access_key;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
@@ -28,10 +29,6 @@ const CREDENTIAL_VARIABLES: [&str; 16] = [
     "AZURE_FEDERATED_TOKEN_FILE",
 ];
 
-fn has_key_of_gateway() -> bool {
-    std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_access_key(&key))
-}
-
 /// Refuses to start servers in a shell whose AWS variables come from `ebb env`. Those credentials
 /// are for the gateway, but the servers would use them for the S3 bucket.
 pub(super) fn ensure_aws_env_not_for_gateway(
@@ -40,8 +37,8 @@ pub(super) fn ensure_aws_env_not_for_gateway(
 ) -> Result<(), CliError> {
     let configured = || cluster_dir.load_config().ok().filter(|c| !c.embedded_s3).map(|c| c.bucket);
     if bucket.map(str::to_owned).or_else(configured).is_some_and(|url| url.starts_with("s3://"))
-        && has_key_of_gateway()
-        && process::running_pid(cluster_dir, "controller").is_none()
+        && has_aws_key_of_gateway()
+        && !is_controller_running(cluster_dir)
     {
         return Err(CliError::usage(
             "the AWS_ variables are those of `ebb env`, but the servers need those of the bucket: run `ebb up` in another shell",
@@ -60,7 +57,7 @@ pub(super) fn warn_if_servers_have_others(cluster_dir: &ClusterDir, config: &Clu
         ours.is_some_and(|ours| theirs.get(&OsString::from(name)) != Some(&ours))
     };
     let names = Vec::from_iter(CREDENTIAL_VARIABLES.into_iter().filter(is_new));
-    if !names.is_empty() && !config.embedded_s3 && !has_key_of_gateway() {
+    if !names.is_empty() && !config.embedded_s3 && !has_aws_key_of_gateway() {
         output::print_note(&format!(
             "warning: the running servers don't have this shell's {}. To give them these, run \
              `ebb down --keep`, then `ebb up`; no data is lost",

@@ -1,6 +1,6 @@
 //! `ebb down`: flushes all data to S3, and stops a cluster.
 
-use super::local::cluster_dir_if_local;
+use super::local::{cluster_dir_if_local, is_any_voter_running, is_controller_running};
 use super::orderly;
 use crate::jobs::commands as jobs;
 use crate::mount::commands::{has_writers, local_mount_points};
@@ -12,7 +12,6 @@ use ebb_client::JobInfo;
 use ebb_controller::run::{
     SHUTDOWN_REQUEST_FILE, admin_call_with_timeout, fetch_cluster_status, send_admin_call,
 };
-use ebb_controller::voters::process_name;
 use ebb_controller::{process, program};
 use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::admin::FlushReport;
@@ -81,9 +80,9 @@ pub(crate) async fn shut_down_cluster(
         )));
     }
     let Some(pid) = process::running_pid(&cluster_dir, "controller") else {
-        let voters = cluster_dir.load_config()?.voters();
-        let servers = voters.iter().map(|v| process_name(v.id)).chain(["s3".to_owned()]);
-        if servers.into_iter().any(|n| process::running_pid(&cluster_dir, &n).is_some()) {
+        if is_any_voter_running(&cluster_dir, &cluster_dir.load_config()?)
+            || process::running_pid(&cluster_dir, "s3").is_some()
+        {
             return Err(CliError::new(
                 "the controller is dead, but servers still run: run `ebb up`, which takes them over, then `ebb down`",
             ));
@@ -126,7 +125,7 @@ pub(crate) async fn shut_down_cluster(
     // exited. Skip the check if a concurrent `ebb up` has already started a new controller.
     // An orderly shutdown that has come first keeps the directory.
     if !args.keep
-        && process::running_pid(&cluster_dir, "controller").is_none()
+        && !is_controller_running(&cluster_dir)
         && orderly::released_incarnation(&cluster_dir).is_none()
     {
         let machines = ebb_controller::exec::load_machines_file(&cluster_dir)?.names();

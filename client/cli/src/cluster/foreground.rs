@@ -1,7 +1,8 @@
 //! What `ebb up` does without `--detach`: it stays until Ctrl-C or a signal, or runs a command.
 
 use super::down::{DownArgs, shut_down_cluster};
-use super::orderly::{self, is_alive, is_controller_running, local_process_of};
+use super::local::is_controller_running;
+use super::orderly::{self, is_alive, local_process_of};
 use super::permissions::set_private_umask;
 use super::up::{CLUSTER_START_POLL_INTERVAL, UpArgs, start_cluster};
 use crate::files::flush::flush_everything;

@@ -8,10 +8,20 @@ use ebb_controller::capacity::MachineCapacity;
 use ebb_controller::layout::{ClusterConfig, ClusterDir};
 use ebb_controller::process;
 use ebb_controller::size::NodeLimitCause;
+use ebb_controller::voters::process_name;
 
 /// The cluster's directory, unless the command names a cluster by its address.
 pub(crate) fn cluster_dir_if_local(cli: &GlobalOptions) -> Option<ClusterDir> {
     find::local_cluster_dir(cli).ok().filter(|_| cli.cluster.is_none())
+}
+
+pub(crate) fn is_controller_running(cluster_dir: &ClusterDir) -> bool {
+    process::running_pid(cluster_dir, "controller").is_some()
+}
+
+/// Whether one of the metadata servers in `config` runs.
+pub(crate) fn is_any_voter_running(cluster_dir: &ClusterDir, config: &ClusterConfig) -> bool {
+    config.voters().iter().any(|v| process::running_pid(cluster_dir, &process_name(v.id)).is_some())
 }
 
 /// Returns a warning if the command is for the local cluster, and that cluster's controller process
@@ -22,7 +32,7 @@ pub(crate) fn dead_controller_warning(cli: &GlobalOptions) -> Option<String> {
 
 /// Returns a warning if the controller process of the cluster in `cluster_dir` is not running.
 pub(crate) fn dead_controller_warning_for_dir(cluster_dir: &ClusterDir) -> Option<String> {
-    process::running_pid(cluster_dir, "controller").is_none().then(|| {
+    (!is_controller_running(cluster_dir)).then(|| {
         let dir = cluster_dir.dir().display();
         format!(
             "the controller is dead: no server is restarted, and no node starts or stops; \

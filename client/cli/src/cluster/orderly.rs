@@ -9,6 +9,7 @@
 
 use super::down::flush_until_clean;
 use super::launch::{LocalServerLauncher, S3_START_TIMEOUT_S, bucket_config};
+use super::local::is_controller_running;
 use crate::files::flush::flush_everything;
 use crate::files::session::with_session;
 use crate::jobs::commands::fetch_all_jobs;
@@ -52,10 +53,6 @@ fn catch_stop_signals() -> Result<CaughtSignals, CliError> {
     let mut signals = STOP_SIGNALS.to_vec();
     signals.retain(|signal| *signal != SIGHUP || !ebb_fuse::is_signal_ignored(SIGHUP as i32));
     CaughtSignals::catch(&signals)
-}
-
-pub(super) fn is_controller_running(cluster_dir: &ClusterDir) -> bool {
-    process::running_pid(cluster_dir, "controller").is_some()
 }
 
 /// Whether an orderly shutdown runs.

@@ -1,6 +1,7 @@
 //! The part of `ebb up` that moves a running cluster to this executable: an upgrade, or a rollback.
 //! It replaces the controller, which then restarts the servers ([`ebb_controller::roll`]).
 
+use super::local::is_controller_running;
 use super::up::{CLUSTER_START_POLL_INTERVAL, CLUSTER_START_TIMEOUT, spawn_controller};
 use ebb_cli::exit::CliError;
 use ebb_cli::output::format_count;
@@ -112,11 +113,14 @@ pub(super) async fn roll_to_own_executable(
         // The servers keep the environment that the cluster was started with, because this shell
         // may lack the bucket's credentials.
         let environment = program::environment_of(controller.unwrap_or(some_pid));
-        let is_controller_running = || process::running_pid(cluster_dir, "controller").is_some();
         // At SIGTERM the controller would shut the cluster down. It has no state to lose.
         controller.map(|pid| kill(pid, Signal::SIGKILL));
-        wait_for(|| !is_controller_running(), cluster_dir, "the old controller does not end")
-            .await?;
+        wait_for(
+            || !is_controller_running(cluster_dir),
+            cluster_dir,
+            "the old controller does not end",
+        )
+        .await?;
         // The last controller may just have begun another start that will fail.
         let is_ready =
             |name: &String| cluster_dir.path_in_run_dir(&format!("{name}.ready")).exists();
@@ -127,7 +131,8 @@ pub(super) async fn roll_to_own_executable(
         }
         super::up::remove_start_error_files(cluster_dir);
         spawn_controller(cluster_dir, environment)?;
-        wait_for(is_controller_running, cluster_dir, "the controller does not start").await?;
+        let has_started = || is_controller_running(cluster_dir);
+        wait_for(has_started, cluster_dir, "the controller does not start").await?;
     } else {
         super::up::remove_start_error_files(cluster_dir);
     }

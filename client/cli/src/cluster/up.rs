@@ -2,7 +2,7 @@
 
 use super::credentials::{ensure_aws_env_not_for_gateway, warn_if_servers_have_others};
 use super::foreground;
-use super::local::check_machine_capacity;
+use super::local::{check_machine_capacity, is_controller_running};
 use super::node_size::{check_new_size, wait_for_new_size};
 use super::orderly;
 use super::ports::find_free_ports;
@@ -222,7 +222,7 @@ async fn is_mount_of_running_cluster(
     dir: &Path,
 ) -> bool {
     let Ok(dir) = dir.canonicalize() else { return false };
-    process::running_pid(cluster_dir, "controller").is_some()
+    is_controller_running(cluster_dir)
         && ebb_fuse::is_mounted(&dir)
         && local_mount_points(cli).await.contains(&dir.display().to_string())
         && (cluster_dir.load_config().is_ok_and(|config| config.read_only)
@@ -298,7 +298,7 @@ fn load_or_create_config(
             if voters == 0 { String::new() } else { format!(" of {voters} voters") },
         )));
     }
-    if process::running_pid(cluster_dir, "controller").is_none() {
+    if !is_controller_running(cluster_dir) {
         let ports: Vec<u16> = config.voters().iter().map(|voter| voter.port).collect();
         super::ports::choose_metrics_port(&mut config, &ports)?;
     }
@@ -365,11 +365,7 @@ fn create_cluster_dir(
              without a port, `ebb up` finds one"
         )));
     }
-    let random = |n: usize| -> Result<Vec<u8>, CliError> {
-        let mut bytes = vec![0u8; n];
-        getrandom::fill(&mut bytes).map_err(|e| CliError::new(format!("no randomness: {e}")))?;
-        Ok(bytes)
-    };
+
     let mut ports = find_free_ports(&host, voters + 3)?;
     let page_port = ports.pop().unwrap_or(0);
     let gateway_port = ports.pop().unwrap_or(0);
@@ -380,7 +376,7 @@ fn create_cluster_dir(
     // The embedded S3 server's credentials are random for each new cluster. They are stored beside
     // the server's data, and protect nothing that the directory's mode doesn't. So a new cluster
     // can reuse the `s3/` folder of an earlier cluster with new credentials.
-    let id: [u8; 16] = random(16)?.try_into().unwrap_or_default();
+    let id: [u8; 16] = random_bytes(16)?.try_into().unwrap_or_default();
     let nodes = args.nodes.unwrap_or(replicas.max(tuning.min_in_sync).max(1).into());
     let node_capacity_bytes = args.size.unwrap_or_else(|| match tuning.nodes_elsewhere {
         true => DEFAULT_NODE_BYTES_MIN,
@@ -393,8 +389,8 @@ fn create_cluster_dir(
         endpoint: args.s3_endpoint.clone(),
         access: Default::default(),
         embedded_s3: args.bucket.is_none(),
-        embedded_access_key: format!("EBB{}", hex::encode_upper(random(8)?)),
-        embedded_secret_key: hex::encode(random(20)?),
+        embedded_access_key: format!("EBB{}", hex::encode_upper(random_bytes(8)?)),
+        embedded_secret_key: hex::encode(random_bytes(20)?),
         nodes,
         // Autoscaling is on unless `--nodes` is given. If the data nodes run on other machines,
         // autoscaling also needs the setting `exec`: the operator's program that starts them.
@@ -438,6 +434,12 @@ fn create_cluster_dir(
     Ok(config)
 }
 
+pub(crate) fn random_bytes(count: usize) -> Result<Vec<u8>, CliError> {
+    let mut bytes = vec![0; count];
+    getrandom::fill(&mut bytes).map_err(|e| CliError::new(format!("no randomness: {e}")))?;
+    Ok(bytes)
+}
+
 /// Host and port of `--address`; port 0 means any free port.
 fn parse_address_option(args: &UpArgs) -> Result<(String, u16), CliError> {
     let address = args.address.as_deref().unwrap_or("127.0.0.1");
@@ -462,8 +464,7 @@ async fn undo_failed_start(cluster_dir: &ClusterDir, is_new: bool) {
     if let Some(pid) = process::running_pid(cluster_dir, "controller") {
         let _ = orderly::request_stop_without_flush(cluster_dir, pid);
         let deadline = Instant::now() + Duration::from_secs(30);
-        while process::running_pid(cluster_dir, "controller").is_some() && Instant::now() < deadline
-        {
+        while is_controller_running(cluster_dir) && Instant::now() < deadline {
             tokio::time::sleep(CLUSTER_START_POLL_INTERVAL).await;
         }
     }
@@ -475,7 +476,7 @@ async fn undo_failed_start(cluster_dir: &ClusterDir, is_new: bool) {
 /// Starts the controller process unless it is already running. Returns whether a process was
 /// started.
 fn start_controller_if_not_running(cluster_dir: &ClusterDir) -> Result<bool, CliError> {
-    if process::running_pid(cluster_dir, "controller").is_some() {
+    if is_controller_running(cluster_dir) {
         return Ok(false);
     }
     let _ = std::fs::remove_file(cluster_dir.endpoints_file_path());
@@ -577,7 +578,7 @@ async fn wait_until_serving(
         } else {
             progress("starting the servers");
         }
-        let alive = process::running_pid(cluster_dir, "controller").is_some();
+        let alive = is_controller_running(cluster_dir);
         if alive {
             controller_seen = Instant::now();
         } else if !*started {

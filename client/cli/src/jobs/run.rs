@@ -7,14 +7,13 @@
 use super::commands::JobResourceHintArgs;
 use crate::files::session::with_labelled_session;
 use clap::Args;
-use ebb_cli::child::{CaughtSignals, cluster_environment, exit_code};
+use ebb_cli::child::{CaughtSignals, cluster_environment, exit_code, forward_signal};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_client::{ClientError, FileSystem, JobInfo};
 use ebb_metaplane_protocol::FsError;
 use futures::FutureExt;
-use nix::sys::signal::{Signal, kill, raise};
-use nix::unistd::Pid;
+use nix::sys::signal::{Signal, raise};
 use std::ffi::OsString;
 use std::time::Duration;
 use tokio::process::Command;
@@ -93,19 +92,12 @@ async fn run_child_in_job(
         .spawn()
         .map_err(failed)?;
     loop {
-        let signal = tokio::select! {
+        tokio::select! {
             ended = child.wait() => return ended.map(exit_code).map_err(failed),
-            signal = end_signals.next() => signal,
+            signal = end_signals.next() => forward_signal(&child, signal),
             signal = stop_signals.next() => {
                 suspend_self_keeping_job_alive(fs, job, &mut stop_signals, signal == Signal::SIGTSTP).await?;
-                continue;
             }
-        };
-        // Forward the signal to the child, except SIGINT: at Ctrl-C, the terminal has already sent
-        // that to the child.
-        let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-        if let Some(pid) = pid.filter(|_| signal != Signal::SIGINT) {
-            let _ = kill(Pid::from_raw(pid), signal);
         }
     }
 }

@@ -1,13 +1,13 @@
 //! `ebb stats`: what a mount waits for, and its calls, files, requests and memory, live or for one
 //! command.
 
-use ebb_cli::child::{CaughtSignals, exit_code};
+use ebb_cli::child::{CaughtSignals, exit_code, forward_signal};
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
 use ebb_cli::target::GlobalOptions;
 use ebb_client::WaitCause;
 use ebb_fuse::{LATENCY_BUCKET_BOUNDS_US, MountActivity, MountStats, PassthroughStats};
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::io::{IsTerminal, Write};
@@ -171,15 +171,9 @@ async fn run_child_and_print_stats(
     }
     let mut child = child.args(&command[1..]).spawn().map_err(failed)?;
     let ended = loop {
-        let signal = tokio::select! {
+        tokio::select! {
             ended = child.wait() => break ended.map_err(failed)?,
-            signal = signals.next() => signal,
-        };
-        // Forward the signal to the child, except SIGINT: at Ctrl-C, the terminal has already sent
-        // that to the child.
-        let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-        if let Some(pid) = pid.filter(|_| signal != Signal::SIGINT) {
-            let _ = kill(nix::unistd::Pid::from_raw(pid), signal);
+            signal = signals.next() => forward_signal(&child, signal),
         }
     };
     let during = wait_for_stats_to_settle(mount, before).await?.delta_since(before);

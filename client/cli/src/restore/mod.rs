@@ -106,9 +106,7 @@ fn normalize_path(path: &str) -> Result<String, CliError> {
 
 /// Connects to the bucket as it was at `at_unix_ms`, and checks that it has such a past.
 async fn open_view(config: BucketConfig, at_unix_ms: i64) -> Result<Bucket, CliError> {
-    let is_gateway_key = |key: String| ebb_gateway::is_gateway_access_key(&key);
-    if config.credentials.is_none() && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(is_gateway_key)
-    {
+    if config.credentials.is_none() && find::has_aws_key_of_gateway() {
         return Err(CliError::usage(
             "the AWS_ variables are those of `ebb env`, but a restore needs those of the bucket: \
              use another shell",

@@ -178,8 +178,7 @@ pub(crate) async fn clear_cache_command(
     if let Some(dir) = local {
         return clear_local_cache(cli, dir);
     }
-    let token_user =
-        find::read_user_token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+    let token_user = find::user_of_token(cli)?;
     let user = user.clone().or(token_user).ok_or_else(|| {
         CliError::usage("give --user; `ebb evict PATH` drops the cache of any directory")
     })?;

@@ -42,7 +42,7 @@ const SECRET_HEX_DIGITS_MIN: usize = 40;
 /// assumed to be harmless whatever their variable is called, as in `TOKENIZERS_PARALLELISM=false`.
 const SECRET_VALUE_BYTES_MIN: usize = 8;
 /// The file with the environment variables of the servers' systemd units (docs/run/OPERATIONS.md).
-const SYSTEMD_ENVIRONMENT_FILE: &str = "/etc/ebb/environment";
+pub(super) const SYSTEMD_ENVIRONMENT_FILE: &str = "/etc/ebb/environment";
 
 fn is_name_of_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
@@ -219,7 +219,7 @@ pub(super) fn write_support_bundle(
             let (text, mut header) = (redact_secrets(text, &secrets), tar::Header::new_gnu());
             header.set_size(text.len() as u64);
             header.set_mode(0o600);
-            header.set_mtime(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
+            header.set_mtime(ebb_cli::clock::now_s());
             archive.append_data(&mut header, format!("ebb-bundle/{name}"), text.as_bytes())?;
         }
         archive.into_inner()?.finish()?.sync_all()

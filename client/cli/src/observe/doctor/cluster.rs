@@ -1,6 +1,7 @@
 //! The checks of `ebb doctor` for the S3 bucket and for the running cluster.
 
 use super::advice::CLOCK_SKEW_ADVICE;
+use super::bundle::SYSTEMD_ENVIRONMENT_FILE;
 use super::production::check_production_list;
 use super::{DoctorCheckTargets, Findings};
 use crate::cluster::buckets::config_for_this_process;
@@ -19,7 +20,7 @@ use ebb_metaplane_protocol::admin::UnreachableNode;
 use ebb_metaplane_protocol::buckets::{BucketState, BucketStatus};
 use ebb_metaplane_protocol::warning::WarningKind;
 use ebb_rpc::{CallerIdentity, MetaClient};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::time::timeout;
 
 /// Timeout for all requests to the bucket together.
@@ -27,8 +28,6 @@ const BUCKET_CHECKS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum difference in seconds between this machine's clock and S3's clock that causes no
 /// warning. S3 reports its time in whole seconds, and refuses a request that is 15 minutes off.
 const CLOCK_SKEW_S_MAX: u64 = 5;
-/// The file from which the systemd units read the servers' environment.
-const SERVERS_ENVIRONMENT_FILE: &str = "/etc/ebb/environment";
 
 /// What the credentials with which the bucket was checked are good for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,9 +49,8 @@ pub(super) async fn check_bucket(
         findings.add_ok("bucket", format!("not checked: {}", targets.bucket_skip_reason));
         return Credentials::Usable;
     };
-    let is_gateway_key = |key: String| ebb_gateway::is_gateway_access_key(&key);
     let uses_aws_variables = config.store == StoreKind::S3 && config.credentials.is_none();
-    if uses_aws_variables && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(is_gateway_key) {
+    if uses_aws_variables && find::has_aws_key_of_gateway() {
         let found = "the AWS_ variables are those of `ebb env`, not those of the bucket";
         findings.add_warning("credentials", found, "run `ebb doctor` in another shell");
         return Credentials::Missing;
@@ -65,8 +63,8 @@ pub(super) async fn check_bucket(
             // they come from a server's configuration file, the next match arm reports the error.
             Err(e) if e.kind == ErrorKind::Credentials && config.credentials.is_none() => {
                 let advice = match config.store {
-                    _ if std::path::Path::new(SERVERS_ENVIRONMENT_FILE).exists() => format!(
-                        "give this shell the servers' login: `set -a; . {SERVERS_ENVIRONMENT_FILE}`"
+                    _ if std::path::Path::new(SYSTEMD_ENVIRONMENT_FILE).exists() => format!(
+                        "give this shell the servers' login: `set -a; . {SYSTEMD_ENVIRONMENT_FILE}`"
                     ),
                     StoreKind::S3 => "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".to_owned(),
                     other => format!("check {}", other.sources_of_credentials()),
@@ -112,7 +110,7 @@ pub(super) async fn check_bucket(
         );
         return Credentials::Usable;
     };
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let now = ebb_cli::clock::now_s();
     if let Some(s3_time) = bucket.server_time_s() {
         let (off, side) =
             (now.abs_diff(s3_time), if now > s3_time { "ahead of" } else { "behind" });
@@ -148,18 +146,13 @@ fn meta_client_and_user(
 ) -> Result<(MetaClient, Option<String>), CliError> {
     let file = targets.cluster_key_files.last().filter(|_| cli.cluster.is_none());
     let Some(file) = file.filter(|_| !targets.meta_addresses.is_empty()) else {
-        let user = find::read_user_token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+        let user = find::user_of_token(cli)?;
         return Ok((find::admin_meta_client(cli)?, user));
     };
     let key = ebb_rpc::read_key_file(file);
     let key = key.map_err(|e| CliError::at_path(file, e))?;
-    Ok((
-        MetaClient::new(
-            targets.meta_addresses.clone(),
-            CallerIdentity::new(key, CallerRole::Client),
-        ),
-        None,
-    ))
+    let identity = CallerIdentity::new(key, CallerRole::Client);
+    Ok((MetaClient::new(targets.meta_addresses.clone(), identity), None))
 }
 
 /// Checks the running cluster. Returns the cluster's status, unless the cluster doesn't answer or

@@ -20,13 +20,13 @@ mod scratch;
 mod thorough;
 mod workload;
 
+use crate::cluster::local::{is_any_voter_running, is_controller_running};
 use clap::Args;
 use cluster::Credentials;
 use ebb_bucket::BucketConfig;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_controller::process;
 use ebb_dataplane_protocol::io::IoSetting;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -187,13 +187,8 @@ impl DoctorCheckTargets {
                         config.voters().iter().map(|voter| cluster_dir.voter_dir(voter.id)),
                     );
                     dirs.extend([cluster_dir.data_nodes_dir(), cluster_dir.embedded_s3_dir()]);
-                    let mut servers = config.voters().into_iter();
-                    let name = ebb_controller::voters::process_name;
-                    found.expects_running_cluster =
-                        process::running_pid(&cluster_dir, "controller").is_some()
-                            || servers.any(|voter| {
-                                process::running_pid(&cluster_dir, &name(voter.id)).is_some()
-                            });
+                    found.expects_running_cluster = is_controller_running(&cluster_dir)
+                        || is_any_voter_running(&cluster_dir, &config);
                     if !found.expects_running_cluster {
                         found.stopped_cluster_dir =
                             cluster_dir.has_metadata().then(|| cluster_dir.dir().to_owned());

@@ -3,6 +3,7 @@
 //! The directory and the prefix are new, and have a random name. The cluster and the client of the
 //! bucket know only that prefix, so neither can change an object outside of it (I13).
 
+use crate::cluster::up::random_bytes;
 use ebb_bucket::{Bucket, BucketConfig, ListRequest, S3Error};
 use ebb_cli::exit::CliError;
 use ebb_cli::find;
@@ -38,12 +39,6 @@ pub(super) struct ScratchCluster {
     base_dir: PathBuf,
     /// A client for the cluster's prefix.
     pub(super) bucket: Bucket,
-}
-
-pub(super) fn random_bytes(count: usize) -> Result<Vec<u8>, CliError> {
-    let mut bytes = vec![0; count];
-    getrandom::fill(&mut bytes).map_err(|e| CliError::new(format!("no randomness: {e}")))?;
-    Ok(bytes)
 }
 
 impl ScratchCluster {

@@ -3,7 +3,8 @@
 //! [`Workload`] remembers each file that it has made. After each flush it compares the bucket's
 //! keys and sizes with these. At the end it compares all bytes, of the files and of the objects.
 
-use super::scratch::{ScratchCluster, random_bytes};
+use super::scratch::ScratchCluster;
+use crate::cluster::up::random_bytes;
 use ebb_bucket::{ListRequest, Metadata, WritePrecondition};
 use ebb_cli::exit::CliError;
 use ebb_client::{ClientError, FileKind, FileOwner, FileSystem, InodeId, OpenFlags, SetAttr};

@@ -86,7 +86,7 @@ pub(crate) async fn status_command(cli: &GlobalOptions, args: &StatusArgs) -> Re
 
 /// Runs the command `ebb top`. A user who is not an admin sees only their own jobs and volumes.
 pub(crate) async fn top_command(cli: &GlobalOptions, args: &TopArgs) -> Result<(), CliError> {
-    let user = find::read_user_token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+    let user = find::user_of_token(cli)?;
     let meta = find::admin_meta_client(cli)?;
     let fetch = async || {
         let overview =
