@@ -156,27 +156,24 @@ impl ProgressBar {
 /// Creates a progress bar that counts bytes. The bar is hidden if `quiet` is set, or if standard
 /// error is not a terminal.
 pub fn byte_progress_bar(total: u64, quiet: bool) -> ProgressBar {
-    if quiet {
-        return ProgressBar::hidden();
-    }
-    let style =
-        ProgressStyle::with_template("{msg} {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta}")
-            .unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar(indicatif::ProgressBar::new(total).with_style(style))
+    progress_bar("{msg} {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta}", total, quiet)
 }
 
 /// Creates a progress bar that counts items. The bar is hidden if `quiet` is set, or if standard
 /// error is not a terminal.
 pub fn item_progress_bar(message: &str, quiet: bool) -> ProgressBar {
+    let bar = progress_bar("{msg} {bar:30} {human_pos}/{human_len} {per_sec} {eta}", 0, quiet);
+    bar.set_message(message);
+    bar
+}
+
+fn progress_bar(template: &str, total: u64, quiet: bool) -> ProgressBar {
     if quiet {
         return ProgressBar::hidden();
     }
     let style =
-        ProgressStyle::with_template("{msg} {bar:30} {human_pos}/{human_len} {per_sec} {eta}")
-            .unwrap_or_else(|_| ProgressStyle::default_bar());
-    let bar = ProgressBar(indicatif::ProgressBar::new(0).with_style(style));
-    bar.set_message(message);
-    bar
+        ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+    ProgressBar(indicatif::ProgressBar::new(total).with_style(style))
 }
 
 /// Creates a progress spinner that shows `message`, or a hidden spinner if `quiet` is set.

@@ -329,13 +329,13 @@ pub(crate) async fn meta_load_command(
     let verified = tokio::task::spawn_blocking(move || verify_dump_file(&path)).await;
     spinner.finish_and_clear();
     let counts = verified.map_err(CliError::new)??;
-    if counts.reverted_to_s3_file_count + counts.lost_file_count > 0 && !from.give_up_unstored {
+    let (records, reverted, lost) =
+        (counts.record_count, counts.reverted_to_s3_file_count, counts.lost_file_count);
+    if reverted + lost > 0 && !from.give_up_unstored {
         return Err(CliError::new(format!(
-            "the newest data of {} files was only on data nodes: {} of them go back to their last object in the bucket, \
-             and {} have none and are lost. --give-up-unstored loads the dump in spite of this",
-            counts.reverted_to_s3_file_count + counts.lost_file_count,
-            counts.reverted_to_s3_file_count,
-            counts.lost_file_count
+            "the newest data of {} files was only on data nodes: {reverted} of them go back to their last object in the bucket, \
+             and {lost} have none and are lost. --give-up-unstored loads the dump in spite of this",
+            reverted + lost
         )));
     }
     let meta = find::admin_meta_client(cli)?;
@@ -360,7 +360,7 @@ pub(crate) async fn meta_load_command(
         reply?;
     }
     let bar = output::item_progress_bar("loading", cli.json);
-    bar.set_length(counts.record_count);
+    bar.set_length(records);
     let (mut dump, _) = DumpReader::open(&from.file)?;
     let mut page = Vec::new();
     loop {
@@ -377,11 +377,6 @@ pub(crate) async fn meta_load_command(
     }
     step(DumpLoadStep::End, Vec::new()).await?;
     bar.finish_and_clear();
-    let DumpRecordCounts {
-        record_count: records,
-        reverted_to_s3_file_count: reverted,
-        lost_file_count: lost,
-    } = counts;
     if cli.json {
         return output::print_json(
             &json!({ "records": records, "reverted": reverted, "lost": lost }),

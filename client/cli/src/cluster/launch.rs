@@ -81,18 +81,14 @@ impl ServerLauncher for LocalServerLauncher {
         let bad = |reason: String| ControllerError::BadConfig { path: file.clone(), reason };
         let ready = cluster_dir.path_in_run_dir(&format!("{}.ready", role.process_name()));
         let (subcommand, text) = match role {
-            ServerRole::S3 => ("s3", s3_config_toml(cluster_dir, config, ready).map_err(bad)?),
-            ServerRole::Meta(id) => {
-                ("meta", meta_config_toml(*id, cluster_dir, config, ready).map_err(bad)?)
-            }
+            ServerRole::S3 => ("s3", s3_config_toml(cluster_dir, config, ready)),
+            ServerRole::Meta(id) => ("meta", meta_config_toml(*id, cluster_dir, config, ready)),
             ServerRole::Data(name) => {
-                ("data", data_node_config_toml(name, cluster_dir, config, ready).map_err(bad)?)
+                ("data", data_node_config_toml(name, cluster_dir, config, ready))
             }
-            ServerRole::Gateway => {
-                ("gateway", gateway_config_toml(cluster_dir, config, ready).map_err(bad)?)
-            }
+            ServerRole::Gateway => ("gateway", gateway_config_toml(cluster_dir, config, ready)),
         };
-        write_atomically(&file, text.as_bytes())?;
+        write_atomically(&file, text.map_err(bad)?.as_bytes())?;
         let credentials_dir = cluster_dir.credentials_dir().to_string_lossy().into_owned();
         Ok(CommandSpec {
             program: ebb_controller::program::OWN_EXECUTABLE_PATH.into(),

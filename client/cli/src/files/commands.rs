@@ -1,6 +1,6 @@
 //! The file commands `ebb cp`, `ls`, `cat`, `stat`, `mkdir`, `mv` and `rm`.
 
-use super::copy::{Copier, CopyLocation};
+use super::copy::{Copier, CopyLocation, needs_recursive};
 use super::session::{error_with_path, strip_ebb_prefix, with_session};
 use clap::Args;
 use ebb_cli::exit::CliError;
@@ -332,20 +332,15 @@ fn format_utc_date_time(t: UnixNanos) -> String {
 pub(crate) async fn mkdir_command(cli: &GlobalOptions, args: &MkdirArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         for path in &args.paths {
+            let (failed, owner) = (&error_with_path(path), effective_uid_and_gid());
             if !args.parents {
-                let (parent, name) = fs
-                    .resolve_parent(strip_ebb_prefix(path))
-                    .await
-                    .map_err(error_with_path(path))?;
-                fs.mkdir(parent.inode, &name, 0o755, effective_uid_and_gid())
-                    .await
-                    .map_err(error_with_path(path))?;
+                let (parent, name) =
+                    fs.resolve_parent(strip_ebb_prefix(path)).await.map_err(failed)?;
+                fs.mkdir(parent.inode, &name, 0o755, owner).await.map_err(failed)?;
                 continue;
             }
             let mut dir = fs.resolve(b"/").await.map_err(error_with_path("/"))?.inode;
-            for name in ebb_client::path::components(strip_ebb_prefix(path))
-                .map_err(error_with_path(path))?
-            {
+            for name in ebb_client::path::components(strip_ebb_prefix(path)).map_err(failed)? {
                 // The lookup comes first, because a directory may exist where mkdir is refused:
                 // `.ebb/jobs`, for example.
                 if let Ok(attr) = fs.lookup(dir, &name).await
@@ -354,16 +349,15 @@ pub(crate) async fn mkdir_command(cli: &GlobalOptions, args: &MkdirArgs) -> Resu
                     dir = attr.inode;
                     continue;
                 }
-                dir = match fs.mkdir(dir, &name, 0o755, effective_uid_and_gid()).await {
-                    Ok(attr) => attr.inode,
+                dir = match fs.mkdir(dir, &name, 0o755, owner).await {
                     Err(e) if e.errno() == nix::libc::EEXIST => {
-                        let attr = fs.lookup(dir, &name).await.map_err(error_with_path(path))?;
+                        let attr = fs.lookup(dir, &name).await.map_err(failed)?;
                         if attr.kind != FileKind::Directory {
-                            return Err(error_with_path(path)(e));
+                            return Err(failed(e));
                         }
                         attr.inode
                     }
-                    Err(e) => return Err(error_with_path(path)(e)),
+                    made => made.map_err(failed)?.inode,
                 };
             }
         }
@@ -383,13 +377,11 @@ pub(crate) async fn mv_command(cli: &GlobalOptions, args: &MvArgs) -> Result<(),
         }
         let mut moved_names = std::collections::BTreeSet::new();
         for source in &args.sources {
-            let (parent, name) = fs
-                .resolve_parent(strip_ebb_prefix(source))
-                .await
-                .map_err(error_with_path(source))?;
+            let failed = &error_with_path(source);
+            let (parent, name) =
+                fs.resolve_parent(strip_ebb_prefix(source)).await.map_err(failed)?;
             if dir.is_none() && target.ends_with(b"/") {
-                let moved =
-                    fs.lookup(parent.inode, &name).await.map_err(error_with_path(source))?;
+                let moved = fs.lookup(parent.inode, &name).await.map_err(failed)?;
                 if moved.kind != FileKind::Directory {
                     return Err(CliError::usage(format!("{} is not a directory", args.target)));
                 }
@@ -403,7 +395,7 @@ pub(crate) async fn mv_command(cli: &GlobalOptions, args: &MvArgs) -> Result<(),
                 return Err(CliError::usage(format!("{source}: {why}")));
             }
             let moved = fs.rename(parent.inode, &name, new_parent.inode, &new_name, 0).await;
-            moved.map_err(error_with_path(source))?;
+            moved.map_err(failed)?;
         }
         Ok(())
     })
@@ -446,9 +438,7 @@ async fn remove_path(fs: &FileSystem, path: &str, recursive: bool) -> Result<(),
     if attr.kind == FileKind::File && path.ends_with('/') {
         return Err(RemoveError::Other(CliError::usage(format!("{path} is not a directory"))));
     } else if attr.kind == FileKind::Directory && !recursive {
-        return Err(RemoveError::Other(CliError::usage(format!(
-            "{path} is a directory: use --recursive"
-        ))));
+        return Err(RemoveError::Other(needs_recursive(path)));
     }
     fs.remove_tree(parent.inode, &name).await.map_err(with_path)
 }

@@ -133,9 +133,7 @@ impl Copier {
                     && self.fs.resolve_following_symlinks(s).await.map_err(failed)?.kind
                         == FileKind::Directory
                 {
-                    return Err(CliError::usage(format!(
-                        "{source} is a directory: use --recursive"
-                    )));
+                    return Err(needs_recursive(source));
                 }
                 return self.fs.copy(s, t).await.map_err(failed);
             }
@@ -192,10 +190,7 @@ impl Copier {
         let failed = |e| CliError::at_path(source, e);
         let meta = std::fs::symlink_metadata(source).map_err(failed)?;
         if meta.is_dir() && !recursive {
-            return Err(CliError::usage(format!(
-                "{} is a directory: use --recursive",
-                source.display()
-            )));
+            return Err(needs_recursive(source.display()));
         }
         let total = local_tree_size_bytes(source).map_err(failed)?;
         self.progress_bar.set_length(total);
@@ -229,14 +224,16 @@ impl Copier {
             let owner = FileOwner { uid: meta.uid(), gid: meta.gid() };
             if meta.is_symlink() {
                 let link = std::fs::read_link(&source).map_err(|e| failed(e.to_string()))?;
-                replace_with_symlink(&fs, parent, &name, link.into_os_string().into_vec(), owner)
+                let make = || fs.symlink(parent, &name, link.as_os_str().as_bytes(), owner);
+                make_or_replace(&fs, parent, &name, make)
                     .await
                     .map_err(|e| failed(e.to_string()))?;
                 self.copied_totals.file_count += 1;
                 return Ok(());
             }
             if let Some((kind, device)) = special_file_kind_and_device(&meta) {
-                let made = replace_with_special_file(&fs, parent, &name, kind, device, &meta).await;
+                let make = || fs.mknod(parent, &name, kind, device, meta.mode(), owner);
+                let made = make_or_replace(&fs, parent, &name, make).await;
                 let made = made.map_err(|e| failed(e.to_string()))?;
                 let set = attributes_to_copy(&meta, keep_owner);
                 fs.setattr(made.inode, set).await.map_err(|e| failed(e.to_string()))?;
@@ -295,9 +292,7 @@ impl Copier {
         let failed = |e: String| CliError::new(format!("ebb:{source_text}: {e}"));
         let root = self.fs.resolve(source).await.map_err(|e| failed(e.to_string()))?;
         if root.kind == FileKind::Directory && !recursive {
-            return Err(CliError::usage(format!(
-                "ebb:{source_text} is a directory: use --recursive"
-            )));
+            return Err(needs_recursive(format!("ebb:{source_text}")));
         }
         if root.kind == FileKind::File && is_char_device_or_pipe(target) {
             let sink = std::fs::OpenOptions::new().write(true).open(target);
@@ -359,6 +354,11 @@ impl Copier {
         }
         Ok(())
     }
+}
+
+/// The error for a directory that was named without `--recursive`.
+pub(super) fn needs_recursive(path: impl std::fmt::Display) -> CliError {
+    CliError::usage(format!("{path} is a directory: use --recursive"))
 }
 
 /// Returns all attributes of an entry that a listing has shown at `path`. `None`: it is gone. The
@@ -543,17 +543,17 @@ async fn copy_file_into_cluster(
     Ok(bytes)
 }
 
-async fn replace_with_symlink(
+/// Runs `make`, which makes the entry `name`. If that exists, removes it, and runs `make` again.
+async fn make_or_replace<F: Future<Output = ebb_client::Result<Attr>>>(
     fs: &FileSystem,
     parent: InodeId,
     name: &[u8],
-    target: Vec<u8>,
-    owner: FileOwner,
+    make: impl Fn() -> F,
 ) -> ebb_client::Result<Attr> {
-    match fs.symlink(parent, name, &target, owner).await {
+    match make().await {
         Err(e) if e.errno() == nix::libc::EEXIST => {
             fs.unlink(parent, name).await?;
-            fs.symlink(parent, name, &target, owner).await
+            make().await
         }
         other => other,
     }
@@ -571,24 +571,6 @@ fn special_file_kind_and_device(meta: &std::fs::Metadata) -> Option<(FileKind, u
         () if kind.is_char_device() => Some((FileKind::CharDevice, device)),
         () if kind.is_block_device() => Some((FileKind::BlockDevice, device)),
         () => None,
-    }
-}
-
-async fn replace_with_special_file(
-    fs: &FileSystem,
-    parent: InodeId,
-    name: &[u8],
-    kind: FileKind,
-    device: u32,
-    meta: &std::fs::Metadata,
-) -> ebb_client::Result<Attr> {
-    let owner = FileOwner { uid: meta.uid(), gid: meta.gid() };
-    match fs.mknod(parent, name, kind, device, meta.mode(), owner).await {
-        Err(e) if e.errno() == nix::libc::EEXIST => {
-            fs.unlink(parent, name).await?;
-            fs.mknod(parent, name, kind, device, meta.mode(), owner).await
-        }
-        other => other,
     }
 }
 

@@ -228,23 +228,16 @@ async fn print_job_details(cli: &GlobalOptions, name: &str) -> Result<(), CliErr
             output::format_bytes(bytes)
         ))?;
         let hints = &job.hints;
+        let [hinted, peak, capacity] =
+            [hints.capacity_bytes, hints.peak_bytes_per_s, capacity].map(output::format_bytes);
         let text = [
-            (hints.latency_sensitive, "latency-sensitive".to_owned()),
-            (hints.concurrency > 0, format!("{} workers", hints.concurrency)),
-            (
-                hints.capacity_bytes > 0,
-                format!(
-                    "{} (the data nodes have {})",
-                    output::format_bytes(hints.capacity_bytes),
-                    output::format_bytes(capacity)
-                ),
-            ),
-            (
-                hints.peak_bytes_per_s > 0,
-                format!("{}/s", output::format_bytes(hints.peak_bytes_per_s)),
-            ),
+            hints.latency_sensitive.then(|| "latency-sensitive".to_owned()),
+            (hints.concurrency > 0).then(|| format!("{} workers", hints.concurrency)),
+            (hints.capacity_bytes > 0)
+                .then(|| format!("{hinted} (the data nodes have {capacity})")),
+            (hints.peak_bytes_per_s > 0).then(|| format!("{peak}/s")),
         ];
-        let text: Vec<String> = text.into_iter().filter(|h| h.0).map(|h| h.1).collect();
+        let text = Vec::from_iter(text.into_iter().flatten());
         if text.is_empty() {
             Ok(())
         } else {

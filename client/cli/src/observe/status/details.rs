@@ -13,11 +13,6 @@ use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::prefetch::PrefetchTotals;
 use serde_json::Value;
 
-/// Adds one indented paragraph of a section.
-fn render_section_item(text: &mut StyledText, item: &str) {
-    text.add_paragraph("  ", item, Style::Plain);
-}
-
 /// Writes the line of details below a data node's usage bar: address, number of placement groups,
 /// cache hit rate and last heartbeat.
 pub(super) fn render_node_details(text: &mut StyledText, status: &ClusterStatus, id: NodeId) {
@@ -58,22 +53,22 @@ pub(super) fn render_verbose_sections(
     let (inodes, directories) = (format_count(status.inodes, "inode"), status.directories);
     text.add_heading("Metadata", &format!("{voters}, {inodes} known (directories: {directories})"));
     for voter in &cluster.voter_statuses {
-        render_section_item(text, &meta::describe_voter(voter));
+        text.add_item(&meta::describe_voter(voter));
     }
     if let Some(shards) = shards {
-        render_section_item(text, &shards.to_string());
+        text.add_item(&shards.to_string());
     }
     if status.map.pgs_in_use().any(|(_, pg)| pg.members.len() > 1) {
         render_replication_section(text, status);
     }
     text.add_heading("Releases", "");
     for line in describe_programs(&status.upgrade) {
-        render_section_item(text, &line);
+        text.add_item(&line);
     }
     render_s3_section(text, cluster);
     text.add_heading("Sessions", &format_count(status.session_count, "client"));
     for session in &status.sessions {
-        render_section_item(text, session);
+        text.add_item(session);
     }
 }
 
@@ -85,16 +80,10 @@ fn render_replication_section(text: &mut StyledText, status: &ClusterStatus) {
     let (sent, received) = (sum(|core| core.replicated), sum(|core| core.followed));
     let waits = sum(|core| core.replication_waits);
     text.add_heading("Replication", "");
-    render_section_item(
-        text,
-        &format!("{syncing} backups syncing, {} copied", format_bytes(copied)),
-    );
-    render_section_item(
-        text,
-        &format!(
-            "{sent} changes sent to backups, {received} received, {waits} replies waited for backups"
-        ),
-    );
+    text.add_item(&format!("{syncing} backups syncing, {} copied", format_bytes(copied)));
+    text.add_item(&format!(
+        "{sent} changes sent to backups, {received} received, {waits} replies waited for backups"
+    ));
 }
 
 /// Writes the section about S3: the number of requests of each kind, and each server's last S3
@@ -113,23 +102,23 @@ fn render_s3_section(text: &mut StyledText, cluster: &OperatorOverview) {
         traffic.s3.iter().map(|r| (r.kind, r.requests)),
         traffic.s3_errors,
     );
-    render_section_item(
-        text,
-        &format!("in the last {}: {recent}", format_duration_ms(traffic.span_ms.max(1_000))),
-    );
+    text.add_item(&format!(
+        "in the last {}: {recent}",
+        format_duration_ms(traffic.span_ms.max(1_000))
+    ));
     let all =
         format_s3_request_counts(status.totals.s3.by_kind().into_iter(), status.totals.s3.errors);
-    render_section_item(text, &format!("since the leader was elected: {all}"));
+    text.add_item(&format!("since the leader was elected: {all}"));
     if let Some(totals) = format_prefetch(PrefetchTotals::from_counters(&status.counters)) {
-        render_section_item(text, &format!("prefetched: {totals}"));
+        text.add_item(&format!("prefetched: {totals}"));
     }
     let of_nodes = status.nodes.iter().map(|node| (format!("node {}", node.node), &node.s3_error));
     for (server, last) in [("the leader".into(), &status.s3_error)].into_iter().chain(of_nodes) {
         if let Some((error, age_ms)) = last {
-            render_section_item(
-                text,
-                &format!("last error of {server}, {} ago: {error}", format_duration_ms(*age_ms)),
-            );
+            text.add_item(&format!(
+                "last error of {server}, {} ago: {error}",
+                format_duration_ms(*age_ms)
+            ));
         }
     }
 }

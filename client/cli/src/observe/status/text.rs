@@ -76,6 +76,11 @@ impl StyledText {
         }
     }
 
+    /// Adds one indented paragraph of a section.
+    pub(super) fn add_item(&mut self, item: &str) {
+        self.add_paragraph("  ", item, Style::Plain);
+    }
+
     /// Adds a value behind its label. The values of all rows begin in the same column.
     pub(super) fn add_labelled_row(&mut self, label: &str, value: &str) {
         self.add_paragraph(&format!("{label:LABEL_COLUMNS$}"), value, Style::Plain);
