@@ -202,10 +202,9 @@ impl StatefulSetState {
     /// new claim doesn't serve, so a class that provides no volumes costs only one node.
     fn ordinal_to_replace(&self, status: &ClusterStatus, nodes: &[(u32, NodeId)]) -> Option<u32> {
         let serves = |ordinal: u32| {
+            let mut own = nodes.iter().filter(|(of_node, _)| *of_node == ordinal);
             self.pods_by_ordinal.get(&ordinal).is_some_and(|pod| !pod.is_terminating)
-                && nodes
-                    .iter()
-                    .any(|&(of_node, id)| of_node == ordinal && is_node_serving(status, id))
+                && own.any(|(_, node)| is_node_serving(status, *node))
         };
         let is_outdated = |ordinal: u32| self.outdated_pvc_ordinals.contains(&ordinal);
         let must_wait =

@@ -88,67 +88,63 @@ impl fmt::Display for AutoscaleReason {
                 write!(f, "the last stats are {} s old: nothing changes", s(age_ms))
             }
             Self::Unknown => write!(f, "some stats are missing: no node leaves"),
-            Self::Minimum { nodes } => write!(f, "the minimum is {}", DisplayNodeCount(nodes)),
+            Self::Minimum { nodes } => write!(f, "the minimum is {}", format_nodes(nodes)),
             Self::Limit { wanted, max, limit } => {
                 write!(
                     f,
                     "{} would be better, but {}",
-                    DisplayNodeCount(wanted),
+                    format_nodes(wanted),
                     limit.explain_limit(max)
                 )
             }
             Self::Job => write!(f, "a job runs"),
             Self::Copies { copies } => {
-                write!(f, "{copies} copies of dirty data need {}", DisplayNodeCount(copies))
+                write!(f, "{copies} copies of dirty data need {}", format_nodes(copies))
             }
             Self::Data { bytes, nodes } => {
                 write!(
                     f,
                     "{} that S3 doesn't have yet need {}",
-                    DisplayBytes(bytes),
-                    DisplayNodeCount(nodes)
+                    format_bytes(bytes),
+                    format_nodes(nodes)
                 )
             }
             Self::Kept { bytes, nodes } => {
-                write!(f, "{} of kept data need {}", DisplayBytes(bytes), DisplayNodeCount(nodes))
+                write!(f, "{} of kept data need {}", format_bytes(bytes), format_nodes(nodes))
             }
             Self::Wake => write!(f, "a client needs a node"),
             Self::Load { speed, nodes } => {
                 let busy = percent(speed / f64::from(nodes.max(1)));
-                write!(
-                    f,
-                    "the load needs {}, and keeps them {busy} % busy",
-                    DisplayNodeCount(nodes)
-                )
+                write!(f, "the load needs {}, and keeps them {busy} % busy", format_nodes(nodes))
             }
             Self::Hints { nodes } => {
-                write!(f, "the load and the hints of new jobs need {}", DisplayNodeCount(nodes))
+                write!(f, "the load and the hints of new jobs need {}", format_nodes(nodes))
             }
             Self::Busy { active, speed, nodes } => {
                 let busy = percent(speed / f64::from(active.max(1)));
-                let (are, active) = (is(active), DisplayNodeCount(active));
-                write!(f, "{active} {are} {busy} % busy, so {} are wanted", DisplayNodeCount(nodes))
+                let (are, active) = (is(active), format_nodes(active));
+                write!(f, "{active} {are} {busy} % busy, so {} are wanted", format_nodes(nodes))
             }
             Self::Waits { active, nodes } => {
                 write!(
                     f,
                     "requests wait for {}, so {} are wanted",
-                    DisplayNodeCount(active),
-                    DisplayNodeCount(nodes)
+                    format_nodes(active),
+                    format_nodes(nodes)
                 )
             }
             Self::Cache { bytes_per_s } => {
-                let bytes = DisplayBytes(bytes_per_s);
+                let bytes = format_bytes(bytes_per_s);
                 write!(f, "one more node would answer {bytes}/s that S3 answers now")
             }
             Self::Bursts { nodes } => {
-                write!(f, "the load comes in bursts, so {} stay", DisplayNodeCount(nodes))
+                write!(f, "the load comes in bursts, so {} stay", format_nodes(nodes))
             }
             Self::Starting { nodes } => {
-                write!(f, "{} {} starting", DisplayNodeCount(nodes), is(nodes))
+                write!(f, "{} {} starting", format_nodes(nodes), is(nodes))
             }
             Self::Leaving { nodes } => {
-                write!(f, "{} {} leaving", DisplayNodeCount(nodes), is(nodes))
+                write!(f, "{} {} leaving", format_nodes(nodes), is(nodes))
             }
             Self::Watching { window_ms } => {
                 write!(f, "no node leaves until the load has been watched for {} s", s(window_ms))
@@ -157,55 +153,42 @@ impl fmt::Display for AutoscaleReason {
                 write!(f, "requests had to wait in the last {} s: no node leaves", s(window_ms))
             }
             Self::Hits { bytes_per_s, nodes } => {
-                let lost = DisplayBytes(bytes_per_s);
-                write!(f, "with {} the cache would miss {lost}/s more", DisplayNodeCount(nodes))
+                let lost = format_bytes(bytes_per_s);
+                write!(f, "with {} the cache would miss {lost}/s more", format_nodes(nodes))
             }
             Self::Flush { dirty_bytes } => {
-                let dirty = DisplayBytes(dirty_bytes);
+                let dirty = format_bytes(dirty_bytes);
                 write!(f, "S3 is too slow for {dirty} of dirty data: no node leaves")
             }
             Self::Last { nodes } => {
-                let nodes = DisplayNodeCount(nodes);
+                let nodes = format_nodes(nodes);
                 write!(f, "the cache stays on {nodes}; `ebb scale auto --min 0` allows none")
             }
             Self::RightSize { nodes: 0 } => write!(f, "no node is needed"),
             Self::RightSize { nodes } => {
-                write!(f, "{} {} right for the load", DisplayNodeCount(nodes), is(nodes))
+                write!(f, "{} {} right for the load", format_nodes(nodes), is(nodes))
             }
             Self::Fits { window_ms, nodes: 0 } => {
                 write!(f, "no node was needed in the last {} s", s(window_ms))
             }
             Self::Fits { window_ms, nodes } => {
-                write!(
-                    f,
-                    "the load of the last {} s fits on {}",
-                    s(window_ms),
-                    DisplayNodeCount(nodes)
-                )
+                write!(f, "the load of the last {} s fits on {}", s(window_ms), format_nodes(nodes))
             }
         }
     }
 }
 
 /// Formats a number of nodes for a message, as in "1 node" or "3 nodes".
-struct DisplayNodeCount(u32);
-
-impl fmt::Display for DisplayNodeCount {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} node{}", self.0, if self.0 == 1 { "" } else { "s" })
-    }
+fn format_nodes(count: u32) -> String {
+    format!("{count} node{}", if count == 1 { "" } else { "s" })
 }
 
 /// Formats a number of bytes for a message, as in "1.5 GB".
-struct DisplayBytes(u64);
-
-impl fmt::Display for DisplayBytes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let units = [(1_000_000_000_000, "TB"), (1_000_000_000, "GB"), (1_000_000, "MB")];
-        match units.iter().find(|(size, _)| self.0 >= *size) {
-            Some((size, unit)) => write!(f, "{:.1} {unit}", self.0 as f64 / *size as f64),
-            None => write!(f, "{} KB", self.0.div_ceil(1000)),
-        }
+fn format_bytes(bytes: u64) -> String {
+    let units = [(1_000_000_000_000, "TB"), (1_000_000_000, "GB"), (1_000_000, "MB")];
+    match units.iter().find(|(size, _)| bytes >= *size) {
+        Some((size, unit)) => format!("{:.1} {unit}", bytes as f64 / *size as f64),
+        None => format!("{} KB", bytes.div_ceil(1000)),
     }
 }
 
