@@ -3,8 +3,7 @@
 
 use super::exit::CliError;
 use ebb_controller::ControllerError;
-use ebb_metaplane_protocol::admin::ClusterStatus;
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Request, Response};
 use ebb_rpc::MetaClient;
 use std::time::Duration;
 

@@ -115,12 +115,8 @@ pub(super) async fn roll_to_own_executable(
         let environment = program::environment_of(controller.unwrap_or(some_pid));
         // At SIGTERM the controller would shut the cluster down. It has no state to lose.
         controller.map(|pid| kill(pid, Signal::SIGKILL));
-        wait_for(
-            || !is_controller_running(cluster_dir),
-            cluster_dir,
-            "the old controller does not end",
-        )
-        .await?;
+        let has_ended = || !is_controller_running(cluster_dir);
+        wait_for(has_ended, cluster_dir, "the old controller does not end").await?;
         // The last controller may just have begun another start that will fail.
         let is_ready =
             |name: &String| cluster_dir.path_in_run_dir(&format!("{name}.ready")).exists();

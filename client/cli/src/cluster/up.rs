@@ -365,7 +365,6 @@ fn create_cluster_dir(
              without a port, `ebb up` finds one"
         )));
     }
-
     let mut ports = find_free_ports(&host, voters + 3)?;
     let page_port = ports.pop().unwrap_or(0);
     let gateway_port = ports.pop().unwrap_or(0);

@@ -121,7 +121,6 @@ pub(crate) async fn flush_everything(
     if failures.is_empty() {
         return Ok(());
     }
-
     Err(CliError::data_at_risk("the bucket lacks these files:").with_paths(&failures))
 }
 
@@ -259,7 +258,6 @@ fn print_report_of_mounts(
     } else if failures.is_empty() {
         output::print_line(if args.wait { "in the bucket" } else { "on its way to the bucket" })?;
     }
-
     match failures.is_empty() {
         true => Ok(()),
         false => Err(CliError::s3("the bucket has not taken all changes:").with_paths(failures)),

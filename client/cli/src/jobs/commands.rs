@@ -30,11 +30,18 @@ pub(crate) enum JobCommand {
     /// Set a job's remaining time
     Hold(JobExtendExpiryArgs),
     /// End jobs, and remove their files
-    End(JobEndArgs),
+    End {
+        /// Numbers or names of jobs in `ebb job list`, or their labels
+        #[arg(required = true, value_name = "JOB")]
+        jobs: Vec<String>,
+    },
     /// List the jobs and their holders
     List,
     /// Show a job's files, bytes, holder and hints
-    Show(JobNameArg),
+    Show {
+        /// Number or name of the job in `ebb job list`, or its label
+        job: String,
+    },
     /// Copy a file or directory of a job to an ordinary path
     Keep(JobCopyOutArgs),
 }
@@ -79,21 +86,6 @@ pub(crate) struct JobExtendExpiryArgs {
     pub hold: u64,
 }
 
-/// The command-line arguments of `ebb job end`.
-#[derive(Args, Debug)]
-pub(crate) struct JobEndArgs {
-    /// Numbers or names of jobs in `ebb job list`, or their labels
-    #[arg(required = true, value_name = "JOB")]
-    pub jobs: Vec<String>,
-}
-
-/// The argument of `ebb job show`: which job is meant.
-#[derive(Args, Debug)]
-pub(crate) struct JobNameArg {
-    /// Number or name of the job in `ebb job list`, or its label
-    pub job: String,
-}
-
 /// The command-line arguments of `ebb job keep`.
 #[derive(Args, Debug)]
 pub(crate) struct JobCopyOutArgs {
@@ -123,9 +115,9 @@ pub(crate) async fn job_command(
         JobCommand::Run(args) => crate::jobs::run::job_run_command(cli, args).await,
         JobCommand::Begin(args) => begin_job(cli, args).await,
         JobCommand::Hold(args) => extend_job_expiry(cli, args).await,
-        JobCommand::End(args) => end_jobs(cli, &args.jobs).await,
+        JobCommand::End { jobs } => end_jobs(cli, jobs).await,
         JobCommand::List => print_jobs(cli).await,
-        JobCommand::Show(args) => print_job_details(cli, &args.job).await,
+        JobCommand::Show { job } => print_job_details(cli, job).await,
         JobCommand::Keep(args) => copy_out_of_job(cli, args).await,
     }
 }

@@ -115,23 +115,24 @@ pub(crate) async fn run_fuse_server(
     subdirectory: Option<String>,
     options: MountOptions,
 ) -> Result<(), CliError> {
-    let failed = |e: std::io::Error| CliError::new(e);
-    let (stop, supervisor) =
-        (StopSignals::catch().map_err(failed)?, SupervisorLink::new().map_err(failed)?);
+    let (stop, supervisor) = (
+        StopSignals::catch().map_err(CliError::new)?,
+        SupervisorLink::new().map_err(CliError::new)?,
+    );
     if MountProcessRole::of_current_process() == MountProcessRole::Upgrade {
         let check = async {
-            let saved = supervisor.receive_saved_mount_settings().map_err(failed)?;
+            let saved = supervisor.receive_saved_mount_settings().map_err(CliError::new)?;
             check_cluster_is_reachable(cli, SavedMountSettings::parse(saved.as_deref()).as_ref())
                 .await
         };
         check.await.inspect_err(|e| supervisor.refuse_upgrade(e.to_string()))?;
     }
-    let handover = supervisor.request_handover().map_err(failed)?;
+    let handover = supervisor.request_handover().map_err(CliError::new)?;
     let saved = SavedMountSettings::parse(handover.saved_mount_settings.as_deref());
     let dir = match &saved {
         Some(saved) => saved.mount_point.clone().into(),
         None if handover.is_already_mounted() => {
-            std::path::absolute(dir).map_err(failed)?.components().collect()
+            std::path::absolute(dir).map_err(CliError::new)?.components().collect()
         }
         None => crate::mount::commands::prepare_mount_point(dir)?,
     };
@@ -177,7 +178,7 @@ pub(crate) async fn run_fuse_server(
         key,
         token,
     };
-    let mut saved = serde_json::to_string(&saved).map_err(|e| failed(e.into()))?;
+    let mut saved = serde_json::to_string(&saved).map_err(CliError::new)?;
     if let Some(root) = &subdirectory {
         saved.insert_str(0, SUBDIRECTORY_SETTINGS_PREFIX);
         for path in &mut warm_paths {
