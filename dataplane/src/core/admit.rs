@@ -51,11 +51,11 @@ impl<B: Buffer> Core<B> {
             || u64::from(header.offset_in_chunk) + u64::from(header.length_in_chunk)
                 > u64::from(CHUNK_BYTES)
         {
-            return Err(RequestRefusal::from_status(ReplyStatus::BadRequest));
+            return Err(ReplyStatus::BadRequest.into());
         }
         if context.session != peer.session {
             self.stats.refused_grants += 1;
-            return Err(RequestRefusal::from_status(ReplyStatus::Forbidden));
+            return Err(ReplyStatus::Forbidden.into());
         }
         let routing = RequestRouting {
             inode: header.inode,
@@ -66,11 +66,11 @@ impl<B: Buffer> Core<B> {
         };
         let since = self.map_view.check_routing_and_node_lease(&routing, write, self.now_ms)?;
         if self.recently_dropped_inodes.peek(&header.inode).is_some() {
-            return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
+            return Err(ReplyStatus::StaleLayout.into());
         }
         let Some((held, volume)) = self.grant_cache.find_grant(header.inode, context.session)
         else {
-            return Err(RequestRefusal::from_status(ReplyStatus::NeedGrant));
+            return Err(ReplyStatus::NeedGrant.into());
         };
         // Refuse the client's signed access grant if it was issued before this core became the
         // placement group's primary. The grant may have been revoked in between, for example by a
@@ -78,22 +78,22 @@ impl<B: Buffer> Core<B> {
         // R96).
         if held.min_map_version < since {
             self.stats.refused_grants += 1;
-            return Err(RequestRefusal::from_status(ReplyStatus::StaleEpoch));
+            return Err(ReplyStatus::StaleEpoch.into());
         }
         let Some(layout) = self.grant_cache.file_layout(header.inode) else {
-            return Err(RequestRefusal::from_status(ReplyStatus::NeedGrant));
+            return Err(ReplyStatus::NeedGrant.into());
         };
         if context.layout_version < layout.version || !self.is_layout_current(header.inode, &layout)
         {
-            return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
+            return Err(ReplyStatus::StaleLayout.into());
         }
         if context.layout_version > layout.version {
-            return Err(RequestRefusal::from_status(ReplyStatus::NeedGrant));
+            return Err(ReplyStatus::NeedGrant.into());
         }
         if write {
             self.validate_write_grant(&held, &context, end)?;
         } else if context.content_id != layout.content_id {
-            return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
+            return Err(ReplyStatus::StaleLayout.into());
         }
         Ok(ValidatedClientRequest { routing, file_layout: layout, volume })
     }
@@ -114,14 +114,14 @@ impl<B: Buffer> Core<B> {
         //   the write (I2).
         if context.write_generation < held.write_generation {
             self.stats.refused_grants += 1;
-            return Err(RequestRefusal::from_status(ReplyStatus::StaleGeneration));
+            return Err(ReplyStatus::StaleGeneration.into());
         }
         if held.mode != AccessGrantMode::Write
             || context.write_generation > held.write_generation
             || end > held.write_offset_limit
         {
             self.stats.refused_grants += 1;
-            return Err(RequestRefusal::from_status(ReplyStatus::NeedGrant));
+            return Err(ReplyStatus::NeedGrant.into());
         }
         Ok(())
     }

@@ -21,8 +21,7 @@ use super::pending::{BlockRangeReadId, DeviceReadSegment, DurabilityWaiter, Pend
 use super::placement::RequestRefusal;
 use super::readahead::ReadPattern;
 use super::{
-    BUSY_RETRY_AFTER_MS, Buffer, BufferAllocator, BufferPurpose, BufferWaiter, Core, IoCommand,
-    PayloadSegment,
+    Buffer, BufferAllocator, BufferPurpose, BufferWaiter, Core, IoCommand, PayloadSegment,
 };
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::{ChunkIndex, FileLayout, Generation, InodeId, ReplyStatus};
@@ -216,23 +215,19 @@ impl<B: Buffer> Core<B> {
         let (range_request, requester) = (a.request.clone(), a.requester);
         let current = range_request.as_of_sealed_generation.is_none() && !range_request.is_for_peer;
         if current && !self.may_read_with_layout(&range_request) {
-            self.fail_block_range_read(id, RequestRefusal::from_status(ReplyStatus::StaleLayout));
+            self.fail_block_range_read(id, ReplyStatus::StaleLayout.into());
             return true;
         }
         let Some(plan) = self.plan_block_range_read(&range_request) else {
-            self.fail_block_range_read(
-                id,
-                RequestRefusal::from_status(ReplyStatus::StaleGeneration),
-            );
+            self.fail_block_range_read(id, ReplyStatus::StaleGeneration.into());
             return true;
         };
         let may_wait = !matches!(requester, BlockRangeRequester::ReadMany(..));
-        let busy = RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS);
         if !may_wait && plan.segments.iter().any(|p| p.data_source == BlockDataSource::Miss) {
             if let Some(guard) = plan.block_read_guard {
                 self.store.release_read_guard(guard);
             }
-            self.fail_block_range_read(id, busy);
+            self.fail_block_range_read(id, RequestRefusal::BUSY);
             return true;
         }
         if let Some(a) = self.block_range_reads.get_mut(&id) {
@@ -267,7 +262,7 @@ impl<B: Buffer> Core<B> {
                     self.store.release_read_guard(guard);
                 }
                 if !may_wait {
-                    self.fail_block_range_read(id, busy);
+                    self.fail_block_range_read(id, RequestRefusal::BUSY);
                 }
                 return !may_wait;
             };
@@ -606,7 +601,7 @@ impl<B: Buffer> Core<B> {
                 }
             }
             if let Some(a) = self.block_range_reads.get_mut(&id) {
-                a.failure = Some(RequestRefusal::from_status(ReplyStatus::Io));
+                a.failure = Some(ReplyStatus::Io.into());
             }
         }
         let Some(a) = self.block_range_reads.remove(&id) else { return };
@@ -667,10 +662,7 @@ impl<B: Buffer> Core<B> {
         match self.block_range_reads.get(&id).map(|a| a.requester) {
             Some(BlockRangeRequester::Upload(..)) => false,
             Some(_) => {
-                self.fail_block_range_read(
-                    id,
-                    RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
-                );
+                self.fail_block_range_read(id, RequestRefusal::BUSY);
                 true
             }
             None => true,

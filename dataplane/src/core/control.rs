@@ -9,7 +9,7 @@ use super::pending::{BLOCKED_REQUEST_TIMEOUT_MS, ReplyTo};
 use super::placement::RequestRefusal;
 use super::upload::PutObjectsTask;
 use super::warm::WarmKind;
-use super::{BUSY_RETRY_AFTER_MS, Buffer, Core, IoCommand, PeerInfo};
+use super::{Buffer, Core, IoCommand, PeerInfo};
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, INODES_PER_REQUEST_MAX};
 use ebb_dataplane_protocol::{InodeId, MapVersion, PgEpoch, ReplyStatus, SignedGrant, codec};
 use ebb_store::FileScopeInPg;
@@ -35,7 +35,7 @@ pub(crate) fn is_stats_request(body: &[u8]) -> bool {
 impl<B: Buffer> Core<B> {
     pub(crate) fn handle_control_request(&mut self, reply_to: ReplyTo, body: &[u8]) {
         let Ok(control) = codec::decode::<ControlRequest>(body) else {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+            return self.io.refuse(reply_to, ReplyStatus::BadRequest);
         };
         let count = match &control {
             ControlRequest::Seal(_, v) => v.len(),
@@ -47,7 +47,7 @@ impl<B: Buffer> Core<B> {
             _ => 1,
         };
         if count > INODES_PER_REQUEST_MAX {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+            return self.io.refuse(reply_to, ReplyStatus::BadRequest);
         }
         let routing_version = match &control {
             ControlRequest::Seal(v, _)
@@ -244,9 +244,7 @@ impl<B: Buffer> Core<B> {
             | ControlRequest::Keep { grant, range, .. }
             | ControlRequest::Fetch { grant, range, .. } => {
                 let Some(grant) = self.verify_control_request_grant(&grant, None) else {
-                    return self
-                        .io
-                        .refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Forbidden));
+                    return self.io.refuse(reply_to, ReplyStatus::Forbidden);
                 };
                 if self.map_view.map_version() < grant.min_map_version {
                     return self.await_cluster_map(grant.min_map_version, reply_to, None, body);
@@ -292,9 +290,7 @@ impl<B: Buffer> Core<B> {
         let mut steps = Vec::with_capacity(grants.len());
         for signed in grants {
             let Some(grant) = self.verify_control_request_grant(signed, None) else {
-                return self
-                    .io
-                    .refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Forbidden));
+                return self.io.refuse(reply_to, ReplyStatus::Forbidden);
             };
             if self.map_view.map_version() < grant.min_map_version {
                 return self.await_cluster_map(grant.min_map_version, reply_to, None, body);
@@ -312,7 +308,7 @@ impl<B: Buffer> Core<B> {
     }
 
     pub(crate) fn send_control_reply(&mut self, reply_to: ReplyTo, reply: &ControlReply) {
-        self.io.reply(reply_to, ReplyStatus::Ok, codec::encode(reply, reply_to.header.version));
+        self.io.reply_ok(reply_to, codec::encode(reply, reply_to.header.version));
     }
 
     /// Refuses a request that was routed by an old cluster map. Since that map, a placement group
@@ -394,10 +390,7 @@ impl<B: Buffer> Core<B> {
         {
             let reply_to = first.reply_to;
             self.cluster_map_waiters.pop_front();
-            self.io.refuse(
-                reply_to,
-                RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
-            );
+            self.io.refuse(reply_to, RequestRefusal::BUSY);
         }
     }
 }

@@ -8,10 +8,10 @@
 //! request simply runs again.
 
 use super::pending::{ControlRequestId, DurabilityWaiter, ReplyTo};
-use super::placement::RequestRefusal;
+use super::placement::{BUSY_RETRY_AFTER_MS, RequestRefusal};
 use super::replica::waits::ReplicationBarrier;
 use super::write::can_retry_after_journal_batch;
-use super::{BUSY_RETRY_AFTER_MS, Buffer, Core};
+use super::{Buffer, Core};
 use ebb_dataplane_protocol::control::{
     ControlReply, DedupEntry, FlushCommitNotification, WriteGenerationSealReply,
     WriteGenerationSealRequest,
@@ -242,10 +242,7 @@ impl<B: Buffer> Core<B> {
                     // placement group. The file's truncates were not journaled for that new group.
                     // Reply `Busy`, so that the caller retries.
                     let Some(task) = self.pending_control_requests.remove(&id) else { return };
-                    return self.io.refuse(
-                        task.reply_to,
-                        RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
-                    );
+                    return self.io.refuse(task.reply_to, RequestRefusal::BUSY);
                 }
                 self.grant_cache.insert_file_layout(inode, layout, self.map_view.map_version());
                 self.mark_control_request_step_done(id, None);
@@ -280,18 +277,12 @@ impl<B: Buffer> Core<B> {
                     let Some(task) = self.pending_control_requests.remove(&id) else { return };
                     return match e {
                         ControlOperationError::Failed => {
-                            self.io.refuse(
-                                task.reply_to,
-                                RequestRefusal::from_status(ReplyStatus::Io),
-                            );
+                            self.io.refuse(task.reply_to, ReplyStatus::Io);
                         }
                         e => match task.reply_kind {
                             ControlReplyKind::Present(_) => {
                                 tracing::warn!(error = %e, "a layout was refused");
-                                self.io.refuse(
-                                    task.reply_to,
-                                    RequestRefusal::from_status(ReplyStatus::Internal),
-                                );
+                                self.io.refuse(task.reply_to, ReplyStatus::Internal);
                             }
                             _ => {
                                 let text = e.to_string();
@@ -463,11 +454,7 @@ impl<B: Buffer> Core<B> {
                     // This core's term as the placement group's primary has ended since the request
                     // made its changes. So it is unknown whether all members have these changes.
                     // Make the caller retry with a newer cluster map.
-                    let stale = RequestRefusal {
-                        needs_map_refresh: true,
-                        ..RequestRefusal::from_status(ReplyStatus::StaleEpoch)
-                    };
-                    return self.refuse_control_request(id, stale);
+                    return self.refuse_control_request(id, RequestRefusal::STALE_MAP);
                 }
                 if let Some(sequence) =
                     self.replication.last_mutation_blocking_barrier(pg, replication_barrier)
@@ -496,7 +483,7 @@ impl<B: Buffer> Core<B> {
             }
             ControlReplyKind::Present(grant) => {
                 self.grant_cache.insert_grant(&grant);
-                self.io.reply(task.reply_to, ReplyStatus::Ok, Vec::new());
+                self.io.reply_ok(task.reply_to, Vec::new());
             }
             ControlReplyKind::Warm(grant, range, kind) => {
                 self.handle_cache_warm_request(task.reply_to, *grant, range, kind)

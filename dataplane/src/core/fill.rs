@@ -52,10 +52,8 @@ const S3_RETRY_AFTER_MS: u32 = 500;
 /// the time that the fetch is this old. A client waits 30 s for a reply.
 const QUEUE_NOTICE_INTERVAL_MS: u64 = 8_000;
 /// The reply that makes a client repeat its read, and start its timeout over (R264).
-const QUEUED_FOR_FETCH: RequestRefusal = RequestRefusal {
-    is_queued_for_fetch: true,
-    ..RequestRefusal::with_retry_after(ReplyStatus::Busy, super::BUSY_RETRY_AFTER_MS)
-};
+const QUEUED_FOR_FETCH: RequestRefusal =
+    RequestRefusal { is_queued_for_fetch: true, ..RequestRefusal::BUSY };
 
 const _: () = assert!(
     S3_FETCH_UNITS_PER_CHUNK == 16
@@ -157,10 +155,7 @@ impl<B> CacheFillTask<B> {
         let (buf, crcs) = match &self.state {
             CacheFillState::Fetching => return None,
             CacheFillState::OnDeviceOnly => {
-                return Some(CacheFillWaiterUpdate::Failed(RequestRefusal::with_retry_after(
-                    ReplyStatus::Busy,
-                    super::BUSY_RETRY_AFTER_MS,
-                )));
+                return Some(CacheFillWaiterUpdate::Failed(RequestRefusal::BUSY));
             }
             CacheFillState::InMemory { buf, crcs } => (buf, crcs),
         };
@@ -293,10 +288,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
                 // The running fetch ends before block `at`, because the file was truncated there.
                 // The caller still expects data from S3 at `at`, so it hasn't seen that truncate.
                 // Report its view of the file as stale.
-                return self.fail_cache_fill_waiter(
-                    waiter,
-                    RequestRefusal::from_status(ReplyStatus::StaleLayout),
-                );
+                return self.fail_cache_fill_waiter(waiter, ReplyStatus::StaleLayout.into());
             }
             self.add_cache_fill_waiter(fill_id, waiter, at..end);
             at = end;
@@ -412,7 +404,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
             // file can have only holes or dirty data.
             self.unregister_s3_fetch_units(key, fill_id);
             debug_assert!(false, "a miss past the valid bytes");
-            return Err(RequestRefusal::from_status(ReplyStatus::Internal));
+            return Err(ReplyStatus::Internal.into());
         }
         let end_byte = (end * BLOCK_SIZE as u32).min(valid);
         let fill = CacheFillTask {
@@ -487,7 +479,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         let Some(fill) = self.cache_fills.tasks.get(&fill_id) else { return true };
         let layout = Arc::clone(&fill.file_layout);
         if layout.backing_object.is_none() && layout.inline_data.0.is_empty() {
-            self.fail_cache_fill(fill_id, RequestRefusal::from_status(ReplyStatus::Internal));
+            self.fail_cache_fill(fill_id, ReplyStatus::Internal.into());
             return true;
         }
         let bytes = fill.blocks_in_chunk.len() * BLOCK_SIZE;
@@ -589,13 +581,13 @@ impl<B: Buffer> CacheFiller<'_, B> {
         }
         if let Err(e) = result {
             let refusal = match e {
-                S3FetchError::Changed => RequestRefusal::from_status(ReplyStatus::BackingChanged),
+                S3FetchError::Changed => ReplyStatus::BackingChanged.into(),
                 S3FetchError::Unavailable => {
                     RequestRefusal::with_retry_after(ReplyStatus::S3Unavailable, S3_RETRY_AFTER_MS)
                 }
-                S3FetchError::Damaged => RequestRefusal::from_status(ReplyStatus::Io),
-                S3FetchError::Refused => RequestRefusal::from_status(ReplyStatus::S3Refused),
-                S3FetchError::Archived => RequestRefusal::from_status(ReplyStatus::Archived),
+                S3FetchError::Damaged => ReplyStatus::Io.into(),
+                S3FetchError::Refused => ReplyStatus::S3Refused.into(),
+                S3FetchError::Archived => ReplyStatus::Archived.into(),
             };
             return self.fail_cache_fill(fill_id, refusal);
         }

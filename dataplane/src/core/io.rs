@@ -51,13 +51,13 @@ impl<B: Buffer> IoTracker<B> {
         self.waiters_by_journal_ticket.entry(ticket).or_default().push(who);
     }
 
-    /// Answers with a status and a body.
-    pub(super) fn reply(&mut self, reply_to: ReplyTo, status: ReplyStatus, body: Vec<u8>) {
-        let header = reply_to.header.reply(status).with_body(&body);
+    pub(super) fn reply_ok(&mut self, reply_to: ReplyTo, body: Vec<u8>) {
+        let header = reply_to.header.reply(ReplyStatus::Ok).with_body(&body);
         self.send_reply(Reply { conn: reply_to.conn, header, body, payload: Vec::new() });
     }
 
-    pub(super) fn refuse(&mut self, reply_to: ReplyTo, refusal: RequestRefusal) {
+    pub(super) fn refuse(&mut self, reply_to: ReplyTo, refusal: impl Into<RequestRefusal>) {
+        let refusal: RequestRefusal = refusal.into();
         if refusal.needs_map_refresh {
             self.queued_commands.push(IoCommand::RefreshMap);
         }

@@ -112,9 +112,6 @@ const REMEMBERED_DROPPED_INODES_MAX: usize = 65_536;
 /// Default for the maximum number of concurrent S3 uploads of one core. The limit applies
 /// separately to small PUTs and to large uploads (see [`CoreLimits::uploads_in_flight_max`]).
 const UPLOADS_IN_FLIGHT_MAX: usize = 48;
-/// How long a client should wait before it retries a request that was answered `Busy`, in ms. Some
-/// causes of `Busy` have their own delay in `placement.rs`.
-const BUSY_RETRY_AFTER_MS: u32 = 20;
 
 /// The resource limits of one data node core: for uploads to S3, in-memory caches, and the
 /// background scrub.
@@ -525,14 +522,11 @@ impl<B: Buffer> Core<B> {
         let reply_to = ReplyTo { conn: r.conn, header: r.header };
         self.io.unanswered_request_count += 1;
         if r.header.is_reply() {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+            return self.io.refuse(reply_to, ReplyStatus::BadRequest);
         }
         let reserve = if r.peer.role == CallerRole::Client { 0 } else { RESERVED_REQUESTS };
         if self.io.unanswered_request_count > REQUESTS_IN_FLIGHT_PER_CORE_MAX + reserve {
-            return self.io.refuse(
-                reply_to,
-                RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
-            );
+            return self.io.refuse(reply_to, RequestRefusal::BUSY);
         }
         let allowed = match r.header.opcode {
             Opcode::Ping => true,
@@ -550,14 +544,12 @@ impl<B: Buffer> Core<B> {
             Opcode::PeerRead => r.peer.role == CallerRole::Node,
             Opcode::Replicate => r.peer.role == CallerRole::Node,
             Opcode::Hello | Opcode::Meta | Opcode::Raft => {
-                return self
-                    .io
-                    .refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+                return self.io.refuse(reply_to, ReplyStatus::BadRequest);
             }
         };
         if !allowed {
             self.stats.refused_frames += 1;
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Forbidden));
+            return self.io.refuse(reply_to, ReplyStatus::Forbidden);
         }
         match r.header.opcode {
             Opcode::PresentGrant => self.handle_grant_from_client(reply_to, r.peer, &r.body),
@@ -569,7 +561,7 @@ impl<B: Buffer> Core<B> {
             Opcode::Replicate => {
                 self.as_pg_backup().handle_replication_request(reply_to, r.peer, &r.body, r.payload)
             }
-            _ => self.io.reply(reply_to, ReplyStatus::Ok, Vec::new()),
+            _ => self.io.reply_ok(reply_to, Vec::new()),
         }
     }
 
@@ -669,9 +661,7 @@ impl<B: Buffer> Core<B> {
             DurabilityWaiter::Repair(id) => self.restart_block_range_read(id),
             DurabilityWaiter::RepairWrite(key) => self.restart_write(key),
             DurabilityWaiter::Read(id) => self.resume_read_after_replication(id),
-            DurabilityWaiter::ReplicationAck(reply_to) => {
-                self.io.reply(reply_to, ReplyStatus::Ok, Vec::new())
-            }
+            DurabilityWaiter::ReplicationAck(reply_to) => self.io.reply_ok(reply_to, Vec::new()),
         }
     }
 
@@ -732,11 +722,10 @@ impl<B: Buffer> Core<B> {
     }
 
     fn try_time_out_buffer_waiter(&mut self, waiter: BufferWaiter) -> bool {
-        let busy = RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS);
         match waiter {
             BufferWaiter::Assembly(id) => self.try_time_out_block_range_read(id),
             BufferWaiter::Edge(key, _) => {
-                self.fail_write(key, busy);
+                self.fail_write(key, RequestRefusal::BUSY);
                 true
             }
             BufferWaiter::Fill(fill_id) => {

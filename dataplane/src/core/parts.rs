@@ -17,10 +17,9 @@ use super::pending::{CacheFillTaskId, DurabilityWaiter};
 use super::placement::{ClusterMapView, RequestRefusal};
 use super::replica::{PgBackupRole, PgPrimaryRole, ReplicationOutcome};
 use super::space::SpaceReclaimState;
-use super::write::NO_SPACE_RETRY_AFTER_MS;
-use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferAllocator, BufferWaiter, Core};
+use super::{Buffer, BufferAllocator, BufferWaiter, Core};
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::{InodeId, PgId, ReplyStatus};
+use ebb_dataplane_protocol::{InodeId, PgId};
 use ebb_store::{BLOCK_SIZE, JournalTicket, Store};
 use std::collections::VecDeque;
 
@@ -181,35 +180,24 @@ impl<B: Buffer> Core<B> {
     }
 
     fn resume_after_replication(&mut self, waiter: DurabilityWaiter, outcome: ReplicationOutcome) {
-        let stale = RequestRefusal {
-            needs_map_refresh: true,
-            ..RequestRefusal::from_status(ReplyStatus::StaleEpoch)
-        };
-        let busy = RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS);
         match (waiter, outcome) {
             (DurabilityWaiter::Write(key), ReplicationOutcome::TermEnded) => {
-                self.finish_write_on_replication_error(key, Err(stale))
+                self.finish_write_on_replication_error(key, Err(RequestRefusal::STALE_MAP))
             }
             (DurabilityWaiter::Control(id), ReplicationOutcome::TermEnded) => {
-                self.refuse_control_request(id, stale)
+                self.refuse_control_request(id, RequestRefusal::STALE_MAP)
             }
             // A backup has no space for the write, so the client gets `NoSpace`, although the write
             // is already applied on this primary. The client may safely retry. The retry is
             // recognised as a duplicate, and only waits once more for the backups' acks.
             (DurabilityWaiter::Write(key), ReplicationOutcome::MemberFull) => {
-                self.finish_write_on_replication_error(
-                    key,
-                    Err(RequestRefusal::with_retry_after(
-                        ReplyStatus::NoSpace,
-                        NO_SPACE_RETRY_AFTER_MS,
-                    )),
-                );
+                self.finish_write_on_replication_error(key, Err(RequestRefusal::NO_SPACE));
             }
             (DurabilityWaiter::Control(id), ReplicationOutcome::MemberFull) => {
-                self.refuse_control_request(id, busy)
+                self.refuse_control_request(id, RequestRefusal::BUSY)
             }
             (DurabilityWaiter::Read(id), ReplicationOutcome::MemberFull) => {
-                self.refuse_read_awaiting_replication(id, busy)
+                self.refuse_read_awaiting_replication(id, RequestRefusal::BUSY)
             }
             (waiter, _) => self.resume_durability_waiter(waiter),
         }

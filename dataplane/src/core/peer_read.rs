@@ -199,7 +199,7 @@ impl<B: Buffer> Core<B> {
         let inside =
             u64::from(h.offset_in_chunk) + u64::from(h.length_in_chunk) <= u64::from(CHUNK_BYTES);
         let Some(ask) = PeerRead::decode(body).filter(|_| aligned && inside) else {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+            return self.io.refuse(reply_to, ReplyStatus::BadRequest);
         };
         let blocks = h.offset_in_chunk / block..(h.offset_in_chunk + h.length_in_chunk) / block;
         let backing = BackingObject {
@@ -245,7 +245,7 @@ impl<B: Buffer> Core<B> {
                 return self.io.refuse(reply_to, refusal);
             }
             Err(_) => {
-                return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::NotHere));
+                return self.io.refuse(reply_to, ReplyStatus::NotHere);
             }
         };
         let bytes = blocks_in_chunk.len() * BLOCK_SIZE;

@@ -23,6 +23,10 @@ pub(crate) const OLD_MAP_RETRY_AFTER_MS: u32 = 20;
 const NODE_LEASE_EXPIRED_RETRY_AFTER_MS: u32 = 100;
 pub(super) const PG_FROZEN_RETRY_AFTER_MS: u32 = 50;
 const PG_DEGRADED_RETRY_AFTER_MS: u32 = 200;
+/// For `Busy`, unless its cause has a delay of its own.
+pub(super) const BUSY_RETRY_AFTER_MS: u32 = 20;
+/// For `NoSpace`. Flushes must free space first.
+const NO_SPACE_RETRY_AFTER_MS: u32 = 200;
 
 /// Why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,11 +41,22 @@ pub(crate) struct RequestRefusal {
 }
 
 impl RequestRefusal {
-    pub(crate) const fn from_status(status: ReplyStatus) -> Self {
-        Self::with_retry_after(status, 0)
-    }
+    /// The core lacks a resource for a moment.
+    pub(crate) const BUSY: Self = Self::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS);
+    /// A write finds no space, here or at a backup.
+    pub(crate) const NO_SPACE: Self =
+        Self::with_retry_after(ReplyStatus::NoSpace, NO_SPACE_RETRY_AFTER_MS);
+    /// The request doesn't fit this core's cluster map, which may be the older one.
+    pub(crate) const STALE_MAP: Self =
+        Self { needs_map_refresh: true, ..Self::with_retry_after(ReplyStatus::StaleEpoch, 0) };
     pub(crate) const fn with_retry_after(status: ReplyStatus, retry_after_ms: u32) -> Self {
         Self { status, retry_after_ms, needs_map_refresh: false, is_queued_for_fetch: false }
+    }
+}
+
+impl From<ReplyStatus> for RequestRefusal {
+    fn from(status: ReplyStatus) -> Self {
+        Self::with_retry_after(status, 0)
     }
 }
 
@@ -255,7 +270,7 @@ impl ClusterMapView {
             return Err(RequestRefusal { needs_map_refresh: true, ..busy });
         };
         let Some((pg, entry)) = map.pg_of(routing.inode, routing.chunk) else {
-            return Err(RequestRefusal::from_status(ReplyStatus::StaleEpoch));
+            return Err(ReplyStatus::StaleEpoch.into());
         };
         let released =
             self.migrated_away_epoch_by_pg.get(&pg).is_some_and(|epoch| entry.epoch < *epoch);
@@ -263,7 +278,7 @@ impl ClusterMapView {
         if pg != routing.pg || entry.epoch != routing.pg_epoch || !own || released {
             return Err(RequestRefusal {
                 needs_map_refresh: released,
-                ..RequestRefusal::from_status(ReplyStatus::StaleEpoch)
+                ..ReplyStatus::StaleEpoch.into()
             });
         }
         if !self.is_node_lease_valid(now_ms) {

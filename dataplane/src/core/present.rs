@@ -30,10 +30,10 @@ impl<B: Buffer> Core<B> {
         body: &[u8],
     ) {
         let Ok(signed) = codec::decode::<SignedGrant>(body) else {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+            return self.io.refuse(reply_to, ReplyStatus::BadRequest);
         };
         let Some(grant) = self.verify_grant_of_client(peer, &signed) else {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Forbidden));
+            return self.io.refuse(reply_to, ReplyStatus::Forbidden);
         };
         if self.map_view.map_version() < grant.min_map_version {
             return self.await_cluster_map(grant.min_map_version, reply_to, Some(peer), body);
@@ -134,7 +134,7 @@ impl<B: Buffer> Core<B> {
     ) -> Result<Vec<ControlRequestStep>, RequestRefusal> {
         let (inode, layout) = (grant.inode, &grant.layout);
         if self.recently_dropped_inodes.peek(&inode).is_some() || layout.is_inline_data_omitted() {
-            return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
+            return Err(ReplyStatus::StaleLayout.into());
         }
         let known = self.primary_file_scopes_of_inode(inode);
         let stored = known
@@ -144,13 +144,13 @@ impl<B: Buffer> Core<B> {
             .unwrap_or_default();
         let lineage = match self.grant_cache.compare_with_cached_layout(inode, layout.version) {
             FileLayoutVersionComparison::Stale => {
-                return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
+                return Err(ReplyStatus::StaleLayout.into());
             }
             FileLayoutVersionComparison::Same => return Ok(Vec::new()),
             FileLayoutVersionComparison::Newer { lineage } => lineage,
         };
         if stored > layout.version || !self.is_layout_current(inode, layout) {
-            return Err(RequestRefusal::from_status(ReplyStatus::StaleLayout));
+            return Err(ReplyStatus::StaleLayout.into());
         }
         let mut steps = Vec::new();
         steps.extend(

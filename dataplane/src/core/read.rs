@@ -30,9 +30,7 @@ impl<B: Buffer> Core<B> {
         let context = match DataRequestContext::decode(body) {
             Some((context, [])) if header.payload_bytes == 0 => context,
             _ => {
-                return self
-                    .io
-                    .refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+                return self.io.refuse(reply_to, ReplyStatus::BadRequest);
             }
         };
         let request_id = RequestId::without_sequence(context.session);
@@ -46,7 +44,7 @@ impl<B: Buffer> Core<B> {
         let to = at + u64::from(header.length_in_chunk);
         if header.has_flag(FLAG_PREFETCH) && header.has_flag(FLAG_SEQUENTIAL_READ) {
             self.cache_fills.readahead.queue_hint(header.inode, admitted.file_layout, at);
-            return self.io.reply(reply_to, ReplyStatus::Ok, Vec::new());
+            return self.io.reply_ok(reply_to, Vec::new());
         }
         if header.has_flag(FLAG_PREFETCH) {
             let range = ByteRange { start: at, end: to };

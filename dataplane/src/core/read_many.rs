@@ -12,7 +12,7 @@ use super::assembly::{BlockRangeData, BlockRangeRequest, BlockRangeRequester};
 use super::pending::ReplyTo;
 use super::placement::{RequestRefusal, RequestRouting};
 use super::readahead::ReadPattern;
-use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferPurpose, Core, PayloadSegment, PeerInfo, Reply};
+use super::{Buffer, BufferPurpose, Core, PayloadSegment, PeerInfo, Reply};
 use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::header::FLAG_CLEAN_DATA;
 use ebb_dataplane_protocol::read_many::{
@@ -52,11 +52,10 @@ impl<B: Buffer> Core<B> {
                 && request.files.iter().all(|file| file.length > 0)
         };
         let Some(request) = codec::decode::<ReadManyRequest>(body).ok().filter(is_valid) else {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+            return self.io.refuse(reply_to, ReplyStatus::BadRequest);
         };
         let Some(payload_buf) = self.buffers.try_alloc(bytes as usize, BufferPurpose::Reply) else {
-            let busy = RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS);
-            return self.io.refuse(reply_to, busy);
+            return self.io.refuse(reply_to, RequestRefusal::BUSY);
         };
         let id = self.io.next_task_or_io_id();
         let task = ReadManyTask {

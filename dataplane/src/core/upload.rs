@@ -294,7 +294,7 @@ impl<B: Buffer> Core<B> {
 
     pub(crate) fn upload_part(&mut self, reply_to: ReplyTo, part: UploadPart) {
         if u64::from(part.part_bytes) > STRIPE_BYTES || part.part_bytes == 0 {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+            return self.io.refuse(reply_to, ReplyStatus::BadRequest);
         }
         let kind = UploadKind::Part {
             key: part.s3_key,

@@ -14,7 +14,7 @@ use super::grants::to_backing_object_layout;
 use super::pending::{CacheFillTaskId, ReplyTo};
 use super::placement::RequestRefusal;
 use super::readahead::{ReadPattern, sequential_get_range};
-use super::{BUSY_RETRY_AFTER_MS, Buffer, Core, FetchPurpose};
+use super::{Buffer, Core, FetchPurpose};
 use ebb_dataplane_protocol::control::{ControlReply, FetchOutcome, ObjectHeaders};
 use ebb_dataplane_protocol::{
     ByteRange, CHUNK_BYTES, ChunkIndex, FileAccessGrant, FileLayout, Header, InodeId, Opcode,
@@ -129,10 +129,7 @@ impl<B: Buffer> Core<B> {
         let is_of_client = |task: &&CacheWarmTask| task.reply_to.header.opcode == Opcode::Read;
         if self.cache_warm_tasks.values().filter(is_of_client).count() >= CONCURRENT_PREFETCHES_MAX
         {
-            return self.io.refuse(
-                reply_to,
-                RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
-            );
+            return self.io.refuse(reply_to, RequestRefusal::BUSY);
         }
         self.start_cache_warm_task(reply_to, inode, layout, range, WarmKind::Warm);
     }
@@ -275,7 +272,7 @@ impl<B: Buffer> Core<B> {
             }
             self.cache_warm_tasks.remove(&id);
             match reply_to.header.opcode {
-                Opcode::Read => self.io.reply(reply_to, ReplyStatus::Ok, Vec::new()),
+                Opcode::Read => self.io.reply_ok(reply_to, Vec::new()),
                 _ => self.send_control_reply(reply_to, &reply),
             }
         }

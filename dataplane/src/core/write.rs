@@ -24,7 +24,7 @@ use super::pending::{
 use super::placement::{PG_FROZEN_RETRY_AFTER_MS, RequestRefusal, RequestRouting};
 use super::readahead::ReadPattern;
 use super::user_space::Writer;
-use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferPurpose, BufferWaiter, Core, IoCommand, PeerInfo};
+use super::{Buffer, BufferPurpose, BufferWaiter, Core, IoCommand, PeerInfo};
 use ebb_dataplane_protocol::checksum::{crc32c, split_at_block_boundaries};
 use ebb_dataplane_protocol::data::{DataRequestContext, WriteReply, decode_checksums};
 use ebb_dataplane_protocol::header::FLAG_JOB_TEMP_FILE_WRITE;
@@ -35,10 +35,6 @@ use ebb_store::{
     WritePlan,
 };
 use std::sync::Arc;
-
-/// How long a client should wait before it retries after `NoSpace`, in ms. Flushes must free space
-/// first.
-pub(crate) const NO_SPACE_RETRY_AFTER_MS: u32 = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteState {
@@ -99,7 +95,7 @@ impl<B: Buffer> Core<B> {
         let parsed = DataRequestContext::decode(body)
             .and_then(|(c, rest)| Some((c, decode_checksums(rest)?)));
         let (Some((context, block_crcs)), Some(buf)) = (parsed, payload) else {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+            return self.io.refuse(reply_to, ReplyStatus::BadRequest);
         };
         let head = header.offset_in_chunk as usize % BLOCK_SIZE;
         let len = header.length_in_chunk as usize;
@@ -108,7 +104,7 @@ impl<B: Buffer> Core<B> {
             || block_crcs.len()
                 != split_at_block_boundaries(u64::from(header.offset_in_chunk), len).count()
         {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+            return self.io.refuse(reply_to, ReplyStatus::BadRequest);
         }
         let request = RequestId(context.session, context.request_sequence);
         let admitted = match self.validate_client_request(&header, peer, context, true) {
@@ -121,11 +117,7 @@ impl<B: Buffer> Core<B> {
             .all(|(piece, crc)| crc32c(&payload[piece]) == *crc);
         if !sound {
             self.stats.checksum_errors += 1;
-            return self.io.refuse_client_request(
-                reply_to,
-                request,
-                RequestRefusal::from_status(ReplyStatus::Corrupt),
-            );
+            return self.io.refuse_client_request(reply_to, request, ReplyStatus::Corrupt.into());
         }
         let op = WriteOp {
             inode: header.inode,
@@ -191,7 +183,7 @@ impl<B: Buffer> Core<B> {
         // named in the request would then supply outdated bytes for partly written blocks. Refuse
         // the write, so that the client retries with the current object.
         if self.store.newest_content_id_of_inode(inode) > layout.content_id {
-            self.finish_write(key, Err(RequestRefusal::from_status(ReplyStatus::StaleLayout)));
+            self.finish_write(key, Err(ReplyStatus::StaleLayout.into()));
             return true;
         }
         let scope = self.store.file_scope_of_chunk(inode, task.op.chunk);
@@ -215,13 +207,7 @@ impl<B: Buffer> Core<B> {
             }
             begun @ (Ok(_) | Err(WriteError::NoSpace { .. })) if is_throttled => {
                 task.plan = begun.ok();
-                self.finish_write(
-                    key,
-                    Err(RequestRefusal::with_retry_after(
-                        ReplyStatus::NoSpace,
-                        NO_SPACE_RETRY_AFTER_MS,
-                    )),
-                );
+                self.finish_write(key, Err(RequestRefusal::NO_SPACE));
                 true
             }
             Ok(plan) => {
@@ -241,13 +227,7 @@ impl<B: Buffer> Core<B> {
                     // wait for that backup's ack. So refuse the write with `NoSpace` (R56). A retry
                     // of an applied write needs no space, and was handled above.
                     self.space_reclaim.record_refused_write(self.now_ms);
-                    self.finish_write(
-                        key,
-                        Err(RequestRefusal::with_retry_after(
-                            ReplyStatus::NoSpace,
-                            NO_SPACE_RETRY_AFTER_MS,
-                        )),
-                    );
+                    self.finish_write(key, Err(RequestRefusal::NO_SPACE));
                     return true;
                 }
                 for partial_block_index in 0..partial_block_count {
@@ -272,13 +252,7 @@ impl<B: Buffer> Core<B> {
                     return false;
                 }
                 self.space_reclaim.record_refused_write(self.now_ms);
-                self.finish_write(
-                    key,
-                    Err(RequestRefusal::with_retry_after(
-                        ReplyStatus::NoSpace,
-                        NO_SPACE_RETRY_AFTER_MS,
-                    )),
-                );
+                self.finish_write(key, Err(RequestRefusal::NO_SPACE));
                 true
             }
             Err(e) => {
@@ -297,30 +271,26 @@ impl<B: Buffer> Core<B> {
     fn write_error_to_outcome(&mut self, e: WriteError) -> Result<Generation, RequestRefusal> {
         Err(match e {
             WriteError::Duplicate { generation } => return Ok(generation),
-            WriteError::Answered => RequestRefusal::from_status(ReplyStatus::Answered),
+            WriteError::Answered => ReplyStatus::Answered.into(),
             WriteError::StaleGeneration { .. } => {
                 self.stats.refused_grants += 1;
-                RequestRefusal::from_status(ReplyStatus::StaleGeneration)
+                ReplyStatus::StaleGeneration.into()
             }
             WriteError::Frozen { .. } => {
                 RequestRefusal::with_retry_after(ReplyStatus::Frozen, PG_FROZEN_RETRY_AFTER_MS)
             }
-            WriteError::NoSpace { .. } => {
-                RequestRefusal::with_retry_after(ReplyStatus::NoSpace, NO_SPACE_RETRY_AFTER_MS)
-            }
-            WriteError::Wait(_) | WriteError::WindowFull => {
-                RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS)
-            }
-            WriteError::Dropped => RequestRefusal::from_status(ReplyStatus::StaleLayout),
-            WriteError::Corrupt { .. } => RequestRefusal::from_status(ReplyStatus::Corrupt),
-            WriteError::Failed => RequestRefusal::from_status(ReplyStatus::Io),
+            WriteError::NoSpace { .. } => RequestRefusal::NO_SPACE,
+            WriteError::Wait(_) | WriteError::WindowFull => RequestRefusal::BUSY,
+            WriteError::Dropped => ReplyStatus::StaleLayout.into(),
+            WriteError::Corrupt { .. } => ReplyStatus::Corrupt.into(),
+            WriteError::Failed => ReplyStatus::Io.into(),
             WriteError::Malformed(what) => {
                 tracing::warn!(what, "the store refused a write as malformed");
-                RequestRefusal::from_status(ReplyStatus::BadRequest)
+                ReplyStatus::BadRequest.into()
             }
             WriteError::UnknownWrite(_) | WriteError::UnknownFill(_) => {
                 debug_assert!(false, "a plan was lost");
-                RequestRefusal::from_status(ReplyStatus::Internal)
+                ReplyStatus::Internal.into()
             }
         })
     }
@@ -412,7 +382,7 @@ impl<B: Buffer> Core<B> {
             // or have a wrong checksum. `write_data_blocks` sees this failure and restarts the
             // write, which reads the block again. If that read fails too, and S3 has the block, it
             // is evicted and fetched from S3.
-            task.failure = Some(RequestRefusal::from_status(ReplyStatus::Io));
+            task.failure = Some(ReplyStatus::Io.into());
         }
         self.finish_partial_block_read(key);
     }
@@ -567,8 +537,7 @@ impl<B: Buffer> Core<B> {
         // index entries that say which write generations a flush has closed, and a new epoch may
         // have dropped those entries (R96).
         if self.map_view.epoch_if_primary(task.pg) != Some(task.routing.pg_epoch) {
-            return self
-                .finish_write(key, Err(RequestRefusal::from_status(ReplyStatus::StaleEpoch)));
+            return self.finish_write(key, Err(ReplyStatus::StaleEpoch.into()));
         }
         let Some(plan) = task.plan.take() else { return };
         let in_journal = match (&task.buf, plan.is_data_in_journal) {
@@ -590,10 +559,7 @@ impl<B: Buffer> Core<B> {
                 // The store can't journal the write now, and has already aborted the write and
                 // freed its blocks. So this core can't retry the write itself. Reply `Busy`, so
                 // that the client sends the data again.
-                self.finish_write(
-                    key,
-                    Err(RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS)),
-                );
+                self.finish_write(key, Err(RequestRefusal::BUSY));
             }
             Err(e) => {
                 let outcome = self.write_error_to_outcome(e);
@@ -699,11 +665,8 @@ impl<B: Buffer> Core<B> {
                 debug_assert_eq!(task.pg, task.routing.pg);
                 self.stats.writes += 1;
                 self.stats.write_bytes += u64::from(task.op.len);
-                self.io.reply(
-                    task.reply_to,
-                    ReplyStatus::Ok,
-                    WriteReply { write_generation: generation }.encode(),
-                );
+                self.io
+                    .reply_ok(task.reply_to, WriteReply { write_generation: generation }.encode());
             }
             Err(refusal) => self.io.refuse_client_request(task.reply_to, request, refusal),
         }
@@ -742,7 +705,6 @@ impl<B: Buffer> Core<B> {
         if self.waiting_writes_by_chunk.is_empty() {
             return;
         }
-        let busy = RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS);
         let late: Vec<WriteTaskId> = self
             .waiting_writes_by_chunk
             .values()
@@ -755,7 +717,7 @@ impl<B: Buffer> Core<B> {
             .copied()
             .collect();
         for key in late {
-            self.finish_write(key, Err(busy));
+            self.finish_write(key, Err(RequestRefusal::BUSY));
         }
         self.waiting_writes_by_chunk.retain(|_, queue| {
             queue.retain(|key| self.writes.contains_key(key));
@@ -766,7 +728,7 @@ impl<B: Buffer> Core<B> {
     /// Refuses the writes that have not started or that wait for their journal record, and all
     /// control requests. Called after the store has failed.
     pub(crate) fn fail_requests_on_store_failure(&mut self) {
-        let io = RequestRefusal::from_status(ReplyStatus::Io);
+        let io = RequestRefusal::from(ReplyStatus::Io);
         let mut keys: Vec<WriteTaskId> = self.writes.keys().copied().collect();
         keys.sort_unstable();
         for key in keys {

@@ -125,14 +125,10 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         payload: Option<B>,
     ) {
         let Ok(message) = codec::decode::<ReplicationMessage>(body) else {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
+            return self.io.refuse(reply_to, ReplyStatus::BadRequest);
         };
         let pg = message.pg;
         let from = peer.node_hello.map(|n| n.caller_core);
-        let stale = RequestRefusal {
-            needs_map_refresh: true,
-            ..RequestRefusal::from_status(ReplyStatus::StaleEpoch)
-        };
         // Our cluster map may be older than the sender's. Then queue the request until a newer map
         // arrives, because the map tells whether the sender is the primary. If any request is
         // queued already, queue this one too, to keep the order.
@@ -160,7 +156,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
             Some(*primary_core) == from && message.map_version >= *since
         };
         let Some((pg_epoch, primary_core, _)) = follows.filter(serves) else {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
+            return self.io.refuse(reply_to, ReplyStatus::StaleEpoch);
         };
         if let ReplicationOp::Begin { may_take_over } = message.op {
             self.end_incoming_stream(pg);
@@ -179,7 +175,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         }
         let sound = payload_matches_checksums(&message.op, payload.as_ref());
         let Some(stream) = self.replication.incoming_streams.get_mut(&pg) else {
-            return self.io.refuse(reply_to, stale);
+            return self.io.refuse(reply_to, RequestRefusal::STALE_MAP);
         };
         if stream.conn != reply_to.conn
             || stream.stream_id != message.stream_id
@@ -187,12 +183,12 @@ impl<B: Buffer> PgBackupRole<'_, B> {
             || stream.primary != primary_core
             || stream.queue.len() >= QUEUED_MUTATIONS_MAX
         {
-            return self.io.refuse(reply_to, stale);
+            return self.io.refuse(reply_to, RequestRefusal::STALE_MAP);
         }
         if !sound {
             self.stats.checksum_errors += 1;
             self.end_incoming_stream(pg);
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Corrupt));
+            return self.io.refuse(reply_to, ReplyStatus::Corrupt);
         }
         stream.pg_epoch = pg_epoch;
         stream.next_position_in_stream += 1;
@@ -234,8 +230,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         };
         if self.replication.cluster_map_waiters.front().is_some_and(late) {
             for early in std::mem::take(&mut self.replication.cluster_map_waiters) {
-                self.io
-                    .refuse(early.reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
+                self.io.refuse(early.reply_to, ReplyStatus::StaleEpoch);
             }
         }
     }
@@ -271,7 +266,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
             copy.end_chunk(self.store);
         }
         for item in stream.queue {
-            self.io.refuse(item.reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
+            self.io.refuse(item.reply_to, ReplyStatus::StaleEpoch);
             if item.writes_in_flight > 0 {
                 self.replication.in_flight_writes_of_ended_streams.push(item);
             } else {
@@ -358,9 +353,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                     tracing::warn!(%pg, position, ?ship, "a shipped mutation was refused");
                     self.free_mutation_blocks(item);
                     self.end_incoming_stream(pg);
-                    return self
-                        .io
-                        .refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Internal));
+                    return self.io.refuse(reply_to, ReplyStatus::Internal);
                 }
             }
         }
@@ -678,14 +671,14 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         ticket: Option<JournalTicket>,
     ) {
         let Some(stream) = self.replication.incoming_streams.get_mut(&pg) else {
-            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
+            return self.io.refuse(reply_to, ReplyStatus::StaleEpoch);
         };
         stream.last_journal_ticket = stream.last_journal_ticket.max(ticket);
         match stream.last_journal_ticket {
             Some(last) if !self.store.is_durable(last) => {
                 self.io.wait_until_durable(last, DurabilityWaiter::ReplicationAck(reply_to));
             }
-            _ => self.io.reply(reply_to, ReplyStatus::Ok, Vec::new()),
+            _ => self.io.reply_ok(reply_to, Vec::new()),
         }
     }
 }

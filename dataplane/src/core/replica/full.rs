@@ -19,7 +19,6 @@
 use super::lead::BackupReplicaProgress;
 use super::{PgBackupRole, PgPrimaryRole, ReplicationOutcome, ReplicationState};
 use crate::core::buffer::Buffer;
-use crate::core::placement::RequestRefusal;
 use ebb_dataplane_protocol::{CoreRef, PgId, ReplyStatus};
 
 /// How long a backup waits for space for a replicated mutation before it answers `NoSpace`, in ms.
@@ -54,7 +53,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         self.space_reclaim.record_refused_write(self.now_ms);
         // Send `NoSpace` before the later mutations are refused: the primary takes the first
         // refusal as the reason why the stream ended.
-        self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::NoSpace));
+        self.io.refuse(reply_to, ReplyStatus::NoSpace);
         self.end_incoming_stream(pg);
         true
     }
