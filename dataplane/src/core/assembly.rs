@@ -20,9 +20,7 @@ use super::grants::to_backing_object_layout;
 use super::pending::{BlockRangeReadId, DeviceReadSegment, DurabilityWaiter, PendingIo, UploadId};
 use super::placement::RequestRefusal;
 use super::readahead::ReadPattern;
-use super::{
-    Buffer, BufferAllocator, BufferPurpose, BufferWaiter, Core, IoCommand, PayloadSegment,
-};
+use super::{Buffer, BufferAllocator, BufferPurpose, BufferWaiter, Core, PayloadSegment};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::{ChunkIndex, FileLayout, Generation, InodeId, ReplyStatus};
 use ebb_store::{BLOCK_SIZE, BlockDataSource, BlockReadGuard, ReadPlan, zero_block_crc};
@@ -497,8 +495,7 @@ impl<B: Buffer> Core<B> {
             } else {
                 PendingIo::ScratchBufferRead(id, piece)
             };
-            let token = self.io.register_pending_io(what);
-            self.io.queued_commands.push(IoCommand::Read { token, offset, buf, range });
+            self.io.read_device(what, offset, buf, range);
         }
         if a.device_reads_in_flight == 0 && a.unread_segments.is_empty() {
             if let Some(guard) = a.store_read_guard.take() {

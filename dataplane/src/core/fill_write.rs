@@ -6,7 +6,7 @@
 use super::fill::CacheFillState;
 use super::parts::CacheFiller;
 use super::pending::{CacheFillTaskId, DurabilityWaiter, PendingIo};
-use super::{Buffer, BufferWaiter, FetchPurpose, IoCommand};
+use super::{Buffer, BufferWaiter, FetchPurpose};
 use ebb_store::{BLOCK_SIZE, CacheFillOp, WriteError};
 use std::sync::Arc;
 
@@ -48,22 +48,10 @@ impl<B: Buffer> CacheFiller<'_, B> {
             Ok(plan) => {
                 fill.id_in_store = Some(plan.id);
                 fill.device_writes_in_flight = plan.device_writes.len();
-                for w in plan.device_writes {
-                    let token = self.io.register_pending_io(PendingIo::FillData(fill_id));
-                    let buf = Arc::clone(&buf);
-                    self.io.queued_commands.push(IoCommand::Write {
-                        token,
-                        offset: w.device_byte_offset,
-                        buf,
-                        range: w.buffer_byte_range,
-                    });
+                for write in &plan.device_writes {
+                    self.io.write_device(PendingIo::FillData(fill_id), &buf, write);
                 }
-                if self
-                    .cache_fills
-                    .tasks
-                    .get(&fill_id)
-                    .is_some_and(|f| f.device_writes_in_flight == 0)
-                {
+                if plan.device_writes.is_empty() {
                     self.commit_cache_fill(fill_id);
                 }
             }

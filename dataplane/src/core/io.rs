@@ -8,8 +8,10 @@ use super::pending::{DurabilityWaiter, PendingIo, ReplyTo};
 use super::placement::RequestRefusal;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ReplyStatus, RequestId};
-use ebb_store::JournalTicket;
+use ebb_store::{JournalTicket, PlannedWrite};
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
 
 pub(crate) struct IoTracker<B> {
     pub(super) queued_commands: Vec<IoCommand<B>>,
@@ -45,6 +47,25 @@ impl<B: Buffer> IoTracker<B> {
         let before = self.pending_io_by_token.insert(token, what);
         assert!(before.is_none(), "a token was used twice");
         token
+    }
+
+    /// Queues a read of the device at `offset` into `buf[range]`.
+    pub(super) fn read_device(
+        &mut self,
+        what: PendingIo,
+        offset: u64,
+        buf: B,
+        range: Range<usize>,
+    ) {
+        let token = self.register_pending_io(what);
+        self.queued_commands.push(IoCommand::Read { token, offset, buf, range });
+    }
+
+    /// Queues a write of file data from `buf` to the device.
+    pub(super) fn write_device(&mut self, what: PendingIo, buf: &Arc<B>, write: &PlannedWrite) {
+        let token = self.register_pending_io(what);
+        let (offset, range) = (write.device_byte_offset, write.buffer_byte_range.clone());
+        self.queued_commands.push(IoCommand::Write { token, offset, buf: Arc::clone(buf), range });
     }
 
     pub(super) fn wait_until_durable(&mut self, ticket: JournalTicket, who: DurabilityWaiter) {

@@ -135,8 +135,16 @@ pub(super) struct JournalWriter<'a, B> {
 }
 
 impl<B: Buffer> JournalWriter<'_, B> {
-    fn register_journal_io(&mut self, step: JournalIoKind) -> IoCommandToken {
-        self.io.register_pending_io(PendingIo::Journal(step))
+    /// Queues a write of the store's own bytes. With `durable`, the write uses RWF_DSYNC.
+    fn write(&mut self, kind: JournalIoKind, offset: u64, bytes: Arc<AlignedBuf>, durable: bool) {
+        let token = self.io.register_pending_io(PendingIo::Journal(kind));
+        self.io.queued_commands.push(IoCommand::WriteMeta { token, offset, bytes, durable });
+    }
+
+    /// Queues an fdatasync of the device.
+    fn sync(&mut self, kind: JournalIoKind) {
+        let token = self.io.register_pending_io(PendingIo::Journal(kind));
+        self.io.queued_commands.push(IoCommand::Sync { token });
     }
 
     /// If the completed write was a journal batch, starts the next batch. Returns whether a batch
@@ -185,8 +193,7 @@ impl<B: Buffer> JournalWriter<'_, B> {
             *self.should_retry_waiting_writes = true;
             if batch.needs_data_sync_first {
                 self.state.batch_awaiting_sync = Some(batch);
-                let token = self.register_journal_io(JournalIoKind::Synced);
-                self.io.queued_commands.push(IoCommand::Sync { token });
+                self.sync(JournalIoKind::Synced);
             } else {
                 self.write_batch(batch);
             }
@@ -198,13 +205,7 @@ impl<B: Buffer> JournalWriter<'_, B> {
         let bytes = Arc::new(batch.bytes);
         self.state.in_flight_batch_offset_and_bytes =
             has_file_data.then(|| (device_byte_offset, Arc::clone(&bytes)));
-        let token = self.register_journal_io(JournalIoKind::Batch(id));
-        self.io.queued_commands.push(IoCommand::WriteMeta {
-            token,
-            offset: device_byte_offset,
-            bytes,
-            durable: true,
-        });
+        self.write(JournalIoKind::Batch(id), device_byte_offset, bytes, true);
     }
 
     fn advance_checkpoint(&mut self) -> Result<()> {
@@ -241,30 +242,15 @@ impl<B: Buffer> JournalWriter<'_, B> {
             }
             CheckpointStep::Write { token, offset, bytes } => {
                 self.state.checkpoint_io_in_flight = Some(token);
-                let token = self.register_journal_io(JournalIoKind::Checkpoint(token));
-                let bytes = Arc::new(bytes);
-                self.io.queued_commands.push(IoCommand::WriteMeta {
-                    token,
-                    offset,
-                    bytes,
-                    durable: false,
-                });
+                self.write(JournalIoKind::Checkpoint(token), offset, Arc::new(bytes), false);
             }
             CheckpointStep::Sync { token } => {
                 self.state.checkpoint_io_in_flight = Some(token);
-                let token = self.register_journal_io(JournalIoKind::Checkpoint(token));
-                self.io.queued_commands.push(IoCommand::Sync { token });
+                self.sync(JournalIoKind::Checkpoint(token));
             }
             CheckpointStep::WriteDurable { token, offset, bytes } => {
                 self.state.checkpoint_io_in_flight = Some(token);
-                let token = self.register_journal_io(JournalIoKind::Checkpoint(token));
-                let bytes = Arc::new(bytes);
-                self.io.queued_commands.push(IoCommand::WriteMeta {
-                    token,
-                    offset,
-                    bytes,
-                    durable: true,
-                });
+                self.write(JournalIoKind::Checkpoint(token), offset, Arc::new(bytes), true);
             }
         }
         Ok(())
@@ -291,26 +277,14 @@ impl<B: Buffer> JournalWriter<'_, B> {
                 return;
             };
             self.state.data_relocation_reads_in_flight += 1;
-            let token = self.register_journal_io(JournalIoKind::RelocationReadDone(m));
-            let range = 0..m.size_bytes as usize;
-            self.io.queued_commands.push(IoCommand::Read {
-                token,
-                offset: m.source_device_offset,
-                buf,
-                range,
-            });
+            let what = PendingIo::Journal(JournalIoKind::RelocationReadDone(m));
+            self.io.read_device(what, m.source_device_offset, buf, 0..m.size_bytes as usize);
         }
     }
 
     fn start_data_relocation_write(&mut self, merged: DataRelocationWrite) {
-        let token = self.register_journal_io(JournalIoKind::RelocationWriteDone);
         let bytes = Arc::new(merged.bytes);
-        self.io.queued_commands.push(IoCommand::WriteMeta {
-            token,
-            offset: merged.device_offset,
-            bytes,
-            durable: false,
-        });
+        self.write(JournalIoKind::RelocationWriteDone, merged.device_offset, bytes, false);
     }
 
     /// Handles a completed read of file data that is being moved out of the journal. The data is
@@ -375,11 +349,9 @@ impl<B: Buffer> JournalWriter<'_, B> {
                     // All file data of this checkpoint step is now copied from the journal to data
                     // blocks. Sync it right away. If the sync were left to the journal batch that
                     // records the copy, all client writes in that batch would wait for the sync.
-                    let token = self.register_journal_io(JournalIoKind::RelocationSynced(step));
-                    self.io.queued_commands.push(IoCommand::Sync { token });
+                    self.sync(JournalIoKind::Checkpoint(step));
                 }
             }
-            JournalIoKind::RelocationSynced(token) => self.on_checkpoint_step_done(token)?,
             JournalIoKind::RelocationReadDone(_) => debug_assert!(false, "a read is not a write"),
         }
         Ok(Vec::new())

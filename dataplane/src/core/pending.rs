@@ -139,16 +139,13 @@ pub(crate) enum JournalIoKind {
     /// The write of the journal batch with this id has completed, so the batch's records are
     /// durable.
     Batch(JournalBatchId),
-    /// The device write or sync that the store requested under this id, for its running checkpoint,
-    /// has completed.
+    /// The step that the store requested under this id, for its running checkpoint, has completed:
+    /// a device write, a sync, or the sync after a copy of file data from the journal.
     Checkpoint(CheckpointIoId),
     /// A range of file data was read from the journal, in order to be copied to data blocks.
     RelocationReadDone(DataRelocationRead),
     /// File data from the journal was written to a contiguous run of data blocks.
     RelocationWriteDone,
-    /// An fdatasync has made durable all file data that the checkpoint step with this id copied
-    /// from the journal to data blocks.
-    RelocationSynced(CheckpointIoId),
 }
 
 /// A range of file data to read from the journal, in order to copy it to data blocks. Several

@@ -11,7 +11,7 @@
 //! If a chunk changes during a pass, the next pass checks that chunk.
 
 use super::pending::PendingIo;
-use super::{Buffer, BufferPurpose, Core, IoCommand};
+use super::{Buffer, BufferPurpose, Core};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_store::{BLOCK_SIZE, ScrubPosition, ScrubReadPlan};
 
@@ -70,8 +70,7 @@ impl<B: Buffer> Core<B> {
         };
         self.scrub_state.has_read_in_flight = true;
         let offset = piece.device_byte_offset;
-        let token = self.io.register_pending_io(PendingIo::Scrub(piece));
-        self.io.queued_commands.push(IoCommand::Read { token, offset, buf, range: 0..bytes });
+        self.io.read_device(PendingIo::Scrub(piece), offset, buf, 0..bytes);
     }
 
     fn finish_scrub_pass(&mut self) {

@@ -24,7 +24,7 @@ use super::pending::{
 use super::placement::{PG_FROZEN_RETRY_AFTER_MS, RequestRefusal, RequestRouting};
 use super::readahead::ReadPattern;
 use super::user_space::Writer;
-use super::{Buffer, BufferPurpose, BufferWaiter, Core, IoCommand, PeerInfo};
+use super::{Buffer, BufferPurpose, BufferWaiter, Core, PeerInfo};
 use ebb_dataplane_protocol::checksum::{crc32c, split_at_block_boundaries};
 use ebb_dataplane_protocol::data::{DataRequestContext, WriteReply, decode_checksums};
 use ebb_dataplane_protocol::header::FLAG_JOB_TEMP_FILE_WRITE;
@@ -325,14 +325,8 @@ impl<B: Buffer> Core<B> {
                 let Some(buf) = self.buffers.try_alloc(BLOCK_SIZE, BufferPurpose::Edge) else {
                     return false;
                 };
-                let token =
-                    self.io.register_pending_io(PendingIo::EdgeRead(key, partial_block_index));
-                self.io.queued_commands.push(IoCommand::Read {
-                    token,
-                    offset,
-                    buf,
-                    range: 0..BLOCK_SIZE,
-                });
+                let what = PendingIo::EdgeRead(key, partial_block_index);
+                self.io.read_device(what, offset, buf, 0..BLOCK_SIZE);
                 true
             }
             ReadModifyWriteSource::Miss { .. } => {
@@ -451,19 +445,10 @@ impl<B: Buffer> Core<B> {
         }
         task.state = WriteState::WritingData;
         task.ios_in_flight = plan.device_writes.len();
-        let writes = plan.device_writes.clone();
         let Some(buf) = task.buf.take() else { return };
-        let buf = Arc::new(buf);
-        task.replication_data = Some(Arc::clone(&buf));
-        for w in writes {
-            let token = self.io.register_pending_io(PendingIo::WriteData(key));
-            let buf = Arc::clone(&buf);
-            self.io.queued_commands.push(IoCommand::Write {
-                token,
-                offset: w.device_byte_offset,
-                buf,
-                range: w.buffer_byte_range,
-            });
+        let buf = task.replication_data.insert(Arc::new(buf));
+        for write in &plan.device_writes {
+            self.io.write_device(PendingIo::WriteData(key), buf, write);
         }
     }
 

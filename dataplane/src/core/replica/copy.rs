@@ -22,7 +22,7 @@
 use super::stream::Payload;
 use super::{PgPrimaryRole, ReplicationState};
 use crate::core::buffer::Buffer;
-use crate::core::event::{BufferPurpose, IoCommand};
+use crate::core::event::BufferPurpose;
 use crate::core::pending::{PendingIo, ReplicationRequestKind};
 use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::replica::{
@@ -538,9 +538,8 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
             let Some(buf) = self.buffers.try_alloc(bytes, BufferPurpose::Copy) else { break };
             let Some(block_indexes) = job.unread_block_ranges.pop_front() else { break };
             let piece = job.sent_device_read_count + job.device_reads.len();
-            let token = self.io.register_pending_io(PendingIo::BackfillRead(c.stream_id, piece));
             let offset = job.read_plan.block_offsets_and_crcs[block_indexes.start].0;
-            self.io.queued_commands.push(IoCommand::Read { token, offset, buf, range: 0..bytes });
+            self.io.read_device(PendingIo::BackfillRead(c.stream_id, piece), offset, buf, 0..bytes);
             job.reads_in_flight += 1;
             job.device_reads.push_back(BackfillDeviceRead { block_indexes, buf: None });
         }

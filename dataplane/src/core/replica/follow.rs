@@ -393,15 +393,8 @@ impl<B: Buffer> PgBackupRole<'_, B> {
             };
             let Some(buf) = &item.buf else { continue };
             item.writes_in_flight = writes.len();
-            for w in writes {
-                let token = self.io.register_pending_io(PendingIo::ReplicatedData(item.reply_to));
-                let (buf, range) = (Arc::clone(buf), w.buffer_byte_range.clone());
-                self.io.queued_commands.push(IoCommand::Write {
-                    token,
-                    offset: w.device_byte_offset,
-                    buf,
-                    range,
-                });
+            for write in writes {
+                self.io.write_device(PendingIo::ReplicatedData(item.reply_to), buf, write);
             }
         }
         let since_ms = stream.device_full_since_ms.unwrap_or(self.now_ms);
