@@ -166,33 +166,19 @@ impl<B: Buffer> Core<B> {
             read_attempt_count: 1,
         };
         self.block_range_reads.insert(id, assembly);
-        if !self.try_dispatch_block_range_read(id) {
-            self.wait_for_buffer(BufferWaiter::Assembly(id));
-        }
+        self.dispatch_block_range_read(id);
     }
 
     fn plan_block_range_read(&mut self, range_request: &BlockRangeRequest) -> Option<ReadPlan> {
+        let BlockRangeRequest { inode, chunk, .. } = *range_request;
         let base = to_backing_object_layout(&range_request.file_layout);
         let blocks = range_request.blocks_in_chunk.clone();
         if range_request.is_for_peer {
-            return self.store.plan_peer_read(
-                range_request.inode,
-                range_request.chunk,
-                blocks,
-                base,
-            );
+            return self.store.plan_peer_read(inode, chunk, blocks, base);
         }
         match range_request.as_of_sealed_generation {
-            None => {
-                Some(self.store.plan_read(range_request.inode, range_request.chunk, blocks, base))
-            }
-            Some(g) => self.store.plan_read_for_flush(
-                range_request.inode,
-                g,
-                range_request.chunk,
-                blocks,
-                base,
-            ),
+            None => Some(self.store.plan_read(inode, chunk, blocks, base)),
+            Some(g) => self.store.plan_read_for_flush(inode, g, chunk, blocks, base),
         }
     }
 
@@ -286,22 +272,17 @@ impl<B: Buffer> Core<B> {
                         &mut a.block_crcs[relative as usize..][..piece.blocks_in_chunk.len()];
                     crcs.fill(zero_block_crc());
                 }
-                BlockDataSource::Device {
-                    offset: device_offset,
-                    crcs: block_crcs,
-                    last_block_valid_bytes: tail_valid,
-                    dirty,
-                } => {
+                BlockDataSource::Device { offset, crcs, last_block_valid_bytes, dirty } => {
                     assert_eq!(
-                        block_crcs.len(),
+                        crcs.len(),
                         piece.blocks_in_chunk.len(),
                         "not one checksum per block"
                     );
                     let piece = DeviceReadSegment {
-                        device_offset,
+                        device_offset: offset,
                         first_block_index_in_result: relative,
-                        block_crcs,
-                        last_block_valid_bytes: tail_valid,
+                        block_crcs: crcs,
+                        last_block_valid_bytes,
                         is_dirty: dirty,
                     };
                     let copied = a.result_buf.as_mut().is_some_and(|target| {
@@ -476,25 +457,21 @@ impl<B: Buffer> Core<B> {
         }
         while let Some(front) = a.unread_segments.front() {
             let bytes = front.size_bytes();
-            let (buf, range, target) = if let Some(buf) = a.result_buf.take() {
-                (buf, front.byte_range_in_result(), true)
+            let (buf, range, is_scratch) = if let Some(buf) = a.result_buf.take() {
+                (buf, front.byte_range_in_result(), false)
             } else if a.scratch_buffer_count < SCRATCH_BUFFERS_PER_READ_MAX
                 && bytes <= SCRATCH_READ_BUFFER_BYTES_MAX
                 && let Some(buf) = self.buffers.try_alloc(bytes, BufferPurpose::Edge)
             {
                 a.scratch_buffer_count += 1;
-                (buf, 0..bytes, false)
+                (buf, 0..bytes, true)
             } else {
                 break;
             };
             let Some(piece) = a.unread_segments.pop_front() else { break };
             a.device_reads_in_flight += 1;
             let offset = piece.device_offset;
-            let what = if target {
-                PendingIo::ResultBufferRead(id, piece)
-            } else {
-                PendingIo::ScratchBufferRead(id, piece)
-            };
+            let what = PendingIo::SegmentRead { id, piece, is_scratch };
             self.io.read_device(what, offset, buf, range);
         }
         if a.device_reads_in_flight == 0 && a.unread_segments.is_empty() {
@@ -511,56 +488,36 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    pub(crate) fn on_result_buf_read_done(
+    pub(crate) fn on_segment_read_done(
         &mut self,
         id: BlockRangeReadId,
         piece: DeviceReadSegment,
+        is_scratch: bool,
         mut buf: B,
         ok: bool,
     ) {
         let Some(a) = self.block_range_reads.get_mut(&id) else { return };
         a.device_reads_in_flight -= 1;
-        let range = piece.byte_range_in_result();
+        let in_result = piece.byte_range_in_result();
+        let in_buf = if is_scratch { 0..piece.size_bytes() } else { in_result.clone() };
         let crcs = &mut a.block_crcs[piece.first_block_index_in_result as usize..]
             [..piece.block_crcs.len()];
-        let bytes = &mut buf.bytes_mut()[range];
+        let bytes = &mut buf.bytes_mut()[in_buf.clone()];
         let dram =
             (a.request.buffer_purpose == BufferPurpose::Reply).then_some(&mut self.dram_cache);
-        if !ok || !verify_and_cache_read_blocks(&piece, bytes, crcs, dram, &mut *self.buffers) {
-            a.crc_mismatch_is_in_dirty_data =
-                Some(a.crc_mismatch_is_in_dirty_data.unwrap_or(false) | piece.is_dirty);
+        let is_sound =
+            ok && verify_and_cache_read_blocks(&piece, bytes, crcs, dram, &mut *self.buffers);
+        if !is_sound {
+            *a.crc_mismatch_is_in_dirty_data.get_or_insert(false) |= piece.is_dirty;
             self.stats.checksum_errors += 1;
         }
-        a.result_buf = Some(buf);
-        self.advance_block_range_read(id);
-    }
-
-    pub(crate) fn on_scratch_buf_read_done(
-        &mut self,
-        id: BlockRangeReadId,
-        piece: DeviceReadSegment,
-        mut buf: B,
-        ok: bool,
-    ) {
-        let Some(a) = self.block_range_reads.get_mut(&id) else { return };
-        a.device_reads_in_flight -= 1;
-        let len = piece.size_bytes();
-        let crcs = &mut a.block_crcs[piece.first_block_index_in_result as usize..]
-            [..piece.block_crcs.len()];
-        let bytes = &mut buf.bytes_mut()[..len];
-        let dram =
-            (a.request.buffer_purpose == BufferPurpose::Reply).then_some(&mut self.dram_cache);
-        if !ok || !verify_and_cache_read_blocks(&piece, bytes, crcs, dram, &mut *self.buffers) {
-            a.crc_mismatch_is_in_dirty_data =
-                Some(a.crc_mismatch_is_in_dirty_data.unwrap_or(false) | piece.is_dirty);
-            self.stats.checksum_errors += 1;
-            a.scratch_buffer_count -= 1;
+        if !is_scratch {
+            a.result_buf = Some(buf);
+        } else if is_sound {
+            let source = PendingCopySourceBuf::Own(buf);
+            a.pending_copies_to_result_buf.push((source, in_buf, in_result.start));
         } else {
-            a.pending_copies_to_result_buf.push((
-                PendingCopySourceBuf::Own(buf),
-                0..len,
-                piece.byte_range_in_result().start,
-            ));
+            a.scratch_buffer_count -= 1;
         }
         self.advance_block_range_read(id);
     }
@@ -569,7 +526,7 @@ impl<B: Buffer> Core<B> {
         let Some(a) = self.block_range_reads.get_mut(&id) else { return };
         debug_assert!(a.pending_copies_to_result_buf.is_empty() && a.scratch_buffer_count == 0);
         if std::mem::take(&mut a.needs_restart_for_lack_of_buf) && a.failure.is_none() {
-            return self.restart_block_range_read(id);
+            return self.dispatch_block_range_read(id);
         }
         if a.failure.is_none()
             && let Some(dirty) = a.crc_mismatch_is_in_dirty_data
@@ -582,7 +539,7 @@ impl<B: Buffer> Core<B> {
             // blocks while they are being read, so a second mismatch means that the data on the
             // device is damaged.
             if attempts == 2 {
-                return self.restart_block_range_read(id);
+                return self.dispatch_block_range_read(id);
             }
             if is_for_peer {
                 // The peer asks S3. If the journal is busy, the next read or the scrub evicts.
@@ -593,7 +550,7 @@ impl<B: Buffer> Core<B> {
                         self.stats.checksum_repairs += 1;
                         return self.io.wait_until_durable(ticket, DurabilityWaiter::Repair(id));
                     }
-                    Ok(None) => return self.restart_block_range_read(id),
+                    Ok(None) => return self.dispatch_block_range_read(id),
                     Err(_) => {}
                 }
             }
@@ -604,23 +561,13 @@ impl<B: Buffer> Core<B> {
         let Some(a) = self.block_range_reads.remove(&id) else { return };
         let outcome = match a.failure {
             Some(refusal) => Err(refusal),
-            None => {
-                let BlockRangeRead {
-                    result_buf,
-                    dram_cache_blocks: cached_blocks,
-                    block_crcs,
-                    had_cache_miss: missed,
-                    is_clean,
-                    ..
-                } = a;
-                Ok(BlockRangeData {
-                    data_buf: result_buf,
-                    dram_cache_blocks: cached_blocks,
-                    block_crcs,
-                    had_cache_miss: missed,
-                    is_clean,
-                })
-            }
+            None => Ok(BlockRangeData {
+                data_buf: a.result_buf,
+                dram_cache_blocks: a.dram_cache_blocks,
+                block_crcs: a.block_crcs,
+                had_cache_miss: a.had_cache_miss,
+                is_clean: a.is_clean,
+            }),
         };
         match a.requester {
             BlockRangeRequester::Read(read) => self.reply_to_client_read(read, outcome),
@@ -634,10 +581,9 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Retries the block range read `id`, for example after a checksum mismatch: looks its blocks
-    /// up again, and reads them anew. If no buffer for the result is free, queues the read until
-    /// one is.
-    pub(crate) fn restart_block_range_read(&mut self, id: BlockRangeReadId) {
+    /// Starts the block range read `id`, or retries it, for example after a checksum mismatch. Each
+    /// attempt looks the blocks up anew. If no buffer for the result is free, the read waits.
+    pub(crate) fn dispatch_block_range_read(&mut self, id: BlockRangeReadId) {
         if !self.try_dispatch_block_range_read(id) {
             self.wait_for_buffer(BufferWaiter::Assembly(id));
         }

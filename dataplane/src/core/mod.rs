@@ -569,11 +569,8 @@ impl<B: Buffer> Core<B> {
 
     fn on_device_read_done(&mut self, token: IoCommandToken, buf: B, ok: bool) {
         match self.io.pending_io_by_token.remove(&token) {
-            Some(PendingIo::ResultBufferRead(id, piece)) => {
-                self.on_result_buf_read_done(id, piece, buf, ok)
-            }
-            Some(PendingIo::ScratchBufferRead(id, piece)) => {
-                self.on_scratch_buf_read_done(id, piece, buf, ok)
+            Some(PendingIo::SegmentRead { id, piece, is_scratch }) => {
+                self.on_segment_read_done(id, piece, is_scratch, buf, ok)
             }
             Some(PendingIo::EdgeRead(key, edge)) => {
                 self.on_partial_block_read_done(key, edge, buf, ok)
@@ -658,7 +655,7 @@ impl<B: Buffer> Core<B> {
                 self.with_cache_filler(|filler| filler.on_cache_fill_durable(fill_id))
             }
             DurabilityWaiter::Space => self.on_eviction_durable(),
-            DurabilityWaiter::Repair(id) => self.restart_block_range_read(id),
+            DurabilityWaiter::Repair(id) => self.dispatch_block_range_read(id),
             DurabilityWaiter::RepairWrite(key) => self.restart_write(key),
             DurabilityWaiter::Read(id) => self.resume_read_after_replication(id),
             DurabilityWaiter::ReplicationAck(reply_to) => self.io.reply_ok(reply_to, Vec::new()),

@@ -47,11 +47,9 @@ pub(crate) struct ReplyTo {
 #[derive(Debug)]
 pub(crate) enum PendingIo {
     /// A device read that fetches one segment of a requested block range, directly into the buffer
-    /// for the whole range.
-    ResultBufferRead(BlockRangeReadId, DeviceReadSegment),
-    /// A device read that fetches one segment of a requested block range into a scratch buffer. The
-    /// segment is copied into the buffer for the whole range later.
-    ScratchBufferRead(BlockRangeReadId, DeviceReadSegment),
+    /// for the whole range. With `is_scratch`, it fetches the segment into a scratch buffer, from
+    /// which the segment is copied later.
+    SegmentRead { id: BlockRangeReadId, piece: DeviceReadSegment, is_scratch: bool },
     /// A device read of a block's current content, for a client's write that overwrites only a part
     /// of that block. The `usize` selects which of the write's partly written blocks this is.
     EdgeRead(WriteTaskId, usize),

@@ -2,6 +2,7 @@
 //! again that the node's lease is valid and that the placement group's epoch is unchanged. The
 //! reply carries whole 4 KiB blocks.
 
+use super::admit::ValidatedClientRequest;
 use super::assembly::{BlockRangeData, BlockRangeRequest, BlockRangeRequester};
 use super::pending::{DurabilityWaiter, ReplyTo};
 use super::placement::{RequestRefusal, RequestRouting};
@@ -62,27 +63,34 @@ impl<B: Buffer> Core<B> {
         } else {
             ReadPattern::Random
         };
-        let object_bytes = admitted.file_layout.object_or_inline_valid_bytes();
-        self.record_client_read(header.inode, header.chunk, start..end, object_bytes);
+        let routing = admitted.routing;
+        let wanted = self.prepare_client_read(admitted, start..end, read_pattern);
         let id = self.io.next_task_or_io_id();
-        let task = ReadTask {
-            reply_to,
-            request_id,
-            routing: admitted.routing,
-            blocks_in_chunk: start..end,
-        };
+        let task = ReadTask { reply_to, request_id, routing, blocks_in_chunk: start..end };
         self.client_reads_by_id.insert(id, task);
-        let wanted = BlockRangeRequest {
-            inode: header.inode,
-            chunk: header.chunk,
-            blocks_in_chunk: start..end,
+        self.start_block_range_read(wanted, BlockRangeRequester::Read(id));
+    }
+
+    /// Records a client's read for the prefetcher, and returns the request for its blocks.
+    pub(super) fn prepare_client_read(
+        &mut self,
+        admitted: ValidatedClientRequest,
+        blocks_in_chunk: Range<u32>,
+        read_pattern: ReadPattern,
+    ) -> BlockRangeRequest {
+        let RequestRouting { inode, chunk, .. } = admitted.routing;
+        let object_bytes = admitted.file_layout.object_or_inline_valid_bytes();
+        self.record_client_read(inode, chunk, blocks_in_chunk.clone(), object_bytes);
+        BlockRangeRequest {
+            inode,
+            chunk,
+            blocks_in_chunk,
             file_layout: admitted.file_layout,
             as_of_sealed_generation: None,
             is_for_peer: false,
             buffer_purpose: BufferPurpose::Reply,
             read_pattern,
-        };
-        self.start_block_range_read(wanted, BlockRangeRequester::Read(id));
+        }
     }
 
     /// Resumes a read whose reply was held back until the other members of the placement group had

@@ -121,19 +121,8 @@ impl<B: Buffer> Core<B> {
         };
         let admitted = self.validate_client_request(&header, peer, context, false).ok()?;
         let blocks_in_chunk = 0..file.length.div_ceil(BLOCK_SIZE as u32);
-        let object_bytes = admitted.file_layout.object_or_inline_valid_bytes();
-        self.record_client_read(header.inode, header.chunk, blocks_in_chunk.clone(), object_bytes);
-        let wanted = BlockRangeRequest {
-            inode: header.inode,
-            chunk: header.chunk,
-            blocks_in_chunk,
-            file_layout: admitted.file_layout,
-            as_of_sealed_generation: None,
-            is_for_peer: false,
-            buffer_purpose: BufferPurpose::Reply,
-            read_pattern: ReadPattern::Random,
-        };
-        Some((admitted.routing, wanted))
+        let routing = admitted.routing;
+        Some((routing, self.prepare_client_read(admitted, blocks_in_chunk, ReadPattern::Random)))
     }
 
     /// Adds the file at `position` to the reply of the request `id`, or leaves it out.

@@ -250,21 +250,18 @@ impl<B: Buffer> Core<B> {
         task.is_requesting_blocks = false;
         if task.next_offset >= task.end_offset && task.cache_fills_in_flight == 0 {
             let reply_to = task.reply_to;
+            let has_headers = task.headers.is_some();
+            let done =
+                FetchOutcome::Done { bytes: task.fetched_bytes, headers: task.headers.take() };
             let reply = match (task.kind, task.failure) {
                 (WarmKind::Fetch(_), failure) => ControlReply::Fetched(match failure {
-                    None => FetchOutcome::Done {
-                        bytes: task.fetched_bytes,
-                        headers: task.headers.take(),
-                    },
+                    None => done,
                     Some(ReplyStatus::BackingChanged) => FetchOutcome::Changed,
                     Some(ReplyStatus::S3Refused | ReplyStatus::Archived) => FetchOutcome::Refused,
                     Some(_) => FetchOutcome::Failed,
                 }),
                 (_, Some(status)) => ControlReply::Refused(describe_fetch_failure(status).into()),
-                (_, None) if task.headers.is_some() => ControlReply::Fetched(FetchOutcome::Done {
-                    bytes: task.fetched_bytes,
-                    headers: task.headers.take(),
-                }),
+                (_, None) if has_headers => ControlReply::Fetched(done),
                 (_, None) => ControlReply::Done,
             };
             if let Some(queue) = self.warm_queues.of_kind(task.kind) {
