@@ -7,7 +7,6 @@ use super::FetchPurpose;
 use super::control_steps::{ControlReplyKind, ControlRequestStep};
 use super::pending::{BLOCKED_REQUEST_TIMEOUT_MS, ReplyTo};
 use super::placement::RequestRefusal;
-use super::upload::PutObjectsTask;
 use super::warm::WarmKind;
 use super::{Buffer, Core, IoCommand, PeerInfo};
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, INODES_PER_REQUEST_MAX};
@@ -107,56 +106,36 @@ impl<B: Buffer> Core<B> {
             ControlRequest::Fetch { .. } => WarmKind::Fetch(FetchPurpose::Open),
             _ => WarmKind::Warm,
         };
-        match control {
+        // Most requests become steps, after which the reply is `Done`.
+        let steps = match control {
             ControlRequest::Seal(_, items) => {
                 let mut steps = Vec::with_capacity(items.len());
                 for item in &items {
                     let scopes = self.file_scopes_to_fence(item.inode, item.write_offset_limit);
-                    steps.extend(
-                        scopes
-                            .into_iter()
-                            .map(|s| ControlRequestStep::Seal(s, item.generation_to_seal)),
-                    );
+                    let seal = |scope| ControlRequestStep::Seal(scope, item.generation_to_seal);
+                    steps.extend(scopes.into_iter().map(seal));
                 }
-                self.run_routed_control_request(
-                    routing_version,
-                    reply_to,
-                    steps,
-                    ControlReplyKind::Sealed(items),
-                );
+                let finish = ControlReplyKind::Sealed(items);
+                return self.run_routed_control_request(routing_version, reply_to, steps, finish);
             }
-            ControlRequest::PutObjects(items) => {
-                self.put_objects(PutObjectsTask::new(reply_to, items))
-            }
-            ControlRequest::UploadPart(part) => self.upload_part(reply_to, part),
+            ControlRequest::PutObjects(items) => return self.put_objects(reply_to, items),
+            ControlRequest::UploadPart(part) => return self.upload_part(reply_to, part),
             ControlRequest::FlushDone(_, items) => {
                 let steps = items.into_iter().flat_map(|done| {
                     let scopes = self.primary_file_scopes_of_inode(done.inode);
                     scopes.into_iter().map(move |s| ControlRequestStep::FlushDone(s.pg, done))
                 });
-                let steps = steps.collect();
-                self.run_routed_control_request(
-                    routing_version,
-                    reply_to,
-                    steps,
-                    ControlReplyKind::Done,
-                );
+                steps.collect()
             }
             ControlRequest::FlushAborted(_, items) => {
                 let steps = items.into_iter().flat_map(|(inode, g)| {
                     let scopes = self.primary_file_scopes_of_inode(inode);
                     scopes.into_iter().map(move |s| ControlRequestStep::FlushAborted(s, g))
                 });
-                let steps = steps.collect();
-                self.run_routed_control_request(
-                    routing_version,
-                    reply_to,
-                    steps,
-                    ControlReplyKind::Done,
-                );
+                steps.collect()
             }
             ControlRequest::ApplyLayouts(grants) => {
-                self.apply_file_layouts(reply_to, &grants, body)
+                return self.apply_file_layouts(reply_to, &grants, body);
             }
             ControlRequest::DropInodes(_, inodes) => {
                 let again =
@@ -187,58 +166,40 @@ impl<B: Buffer> Core<B> {
                 if again {
                     self.await_current_term_replication(id);
                 }
-                self.run_control_request_steps(id);
+                return self.run_control_request_steps(id);
             }
-            ControlRequest::EvictClean(inodes) => {
-                self.run_control_request(
-                    reply_to,
-                    vec![ControlRequestStep::EvictClean(inodes)],
-                    ControlReplyKind::Done,
-                );
-            }
-            ControlRequest::Freeze(pg, epoch) => {
-                self.run_control_request(
-                    reply_to,
-                    vec![ControlRequestStep::Freeze(pg, epoch)],
-                    ControlReplyKind::Done,
-                );
-            }
+            ControlRequest::EvictClean(inodes) => vec![ControlRequestStep::EvictClean(inodes)],
+            ControlRequest::Freeze(pg, epoch) => vec![ControlRequestStep::Freeze(pg, epoch)],
             ControlRequest::Yield(pg, epoch) => {
                 self.map_view.record_pg_migrated_away(pg, PgEpoch(epoch.0.saturating_add(1)));
-                self.send_control_reply(reply_to, &ControlReply::Done);
+                return self.send_control_reply(reply_to, &ControlReply::Done);
             }
-            ControlRequest::ReleasePg(pg, epoch) => {
-                self.run_control_request(
-                    reply_to,
-                    vec![ControlRequestStep::ReleasePg(pg, epoch)],
-                    ControlReplyKind::Done,
-                );
-            }
+            ControlRequest::ReleasePg(pg, epoch) => vec![ControlRequestStep::ReleasePg(pg, epoch)],
             ControlRequest::DiscardPg(pg, epoch, _)
                 if self.map_view.is_local_core_member_since(pg, epoch) =>
             {
                 let text = format!("this core is a member of group {pg}, by its map");
-                self.send_control_reply(reply_to, &ControlReply::Refused(text));
+                return self.send_control_reply(reply_to, &ControlReply::Refused(text));
             }
             ControlRequest::DiscardPg(pg, epoch, _) => {
-                let step = ControlRequestStep::DiscardPg(pg, epoch);
-                self.run_control_request(reply_to, vec![step], ControlReplyKind::Done);
+                vec![ControlRequestStep::DiscardPg(pg, epoch)]
             }
             ControlRequest::Windows(pg, epoch, after) => {
                 let reply = match self.store.export_pg_dedup_entries(pg, epoch, after) {
                     Ok(entries) => ControlReply::Windows(entries),
                     Err(e) => ControlReply::Refused(e.to_string()),
                 };
-                self.send_control_reply(reply_to, &reply);
+                return self.send_control_reply(reply_to, &reply);
             }
             ControlRequest::TakeWindows(pg, epoch, entries) => {
-                let step = ControlRequestStep::TakeWindows(pg, epoch, entries);
-                self.run_control_request(reply_to, vec![step], ControlReplyKind::Done);
+                vec![ControlRequestStep::TakeWindows(pg, epoch, entries)]
             }
-            ControlRequest::AwaitMap(_) => self.send_control_reply(reply_to, &ControlReply::Done),
+            ControlRequest::AwaitMap(_) => {
+                return self.send_control_reply(reply_to, &ControlReply::Done);
+            }
             ControlRequest::PgStatus(pg) => {
                 let held = self.store.pg_dirty_state(pg);
-                self.send_control_reply(reply_to, &ControlReply::Pg(held));
+                return self.send_control_reply(reply_to, &ControlReply::Pg(held));
             }
             ControlRequest::Warm(grant, range)
             | ControlRequest::Keep { grant, range, .. }
@@ -249,41 +210,33 @@ impl<B: Buffer> Core<B> {
                 if self.map_view.map_version() < grant.min_map_version {
                     return self.await_cluster_map(grant.min_map_version, reply_to, None, body);
                 }
-                match self.steps_to_apply_file_layout(&grant) {
-                    Err(refusal) => self.io.refuse(reply_to, refusal),
-                    Ok(steps) => {
-                        self.run_control_request(
-                            reply_to,
-                            steps,
-                            ControlReplyKind::Warm(Box::new(grant), range, warm_kind),
-                        );
-                    }
-                }
+                let steps = match self.steps_to_apply_file_layout(&grant) {
+                    Ok(steps) => steps,
+                    Err(refusal) => return self.io.refuse(reply_to, refusal),
+                };
+                let finish = ControlReplyKind::Warm(Box::new(grant), range, warm_kind);
+                return self.run_control_request(reply_to, steps, finish);
             }
             ControlRequest::UsageScan(at) => {
                 let page = self.store.scan_file_space_usage(at);
-                self.send_control_reply(reply_to, &ControlReply::UsageScan(page));
+                return self.send_control_reply(reply_to, &ControlReply::UsageScan(page));
             }
             ControlRequest::FileUsage(inode, content, from) => {
-                let groups = &self.map_view;
-                let leads = |at| {
-                    groups.pg_of(inode, at).is_some_and(|pg| groups.entry_if_primary(pg).is_some())
-                };
+                let leads = |at| self.map_view.is_primary_of_chunk(inode, at);
                 let (file, next) = self.store.file_usage(inode, content, from, leads);
-                self.send_control_reply(reply_to, &ControlReply::FileUsage(file, next));
+                return self.send_control_reply(reply_to, &ControlReply::FileUsage(file, next));
             }
             ControlRequest::CachedBytes(files) => {
-                let groups = &self.map_view;
-                let files = self.store.cached_bytes_of_files(&files, |inode, at| {
-                    groups.pg_of(inode, at).is_some_and(|pg| groups.entry_if_primary(pg).is_some())
-                });
-                self.send_control_reply(reply_to, &ControlReply::CachedBytes(files));
+                let leads = |inode, at| self.map_view.is_primary_of_chunk(inode, at);
+                let files = self.store.cached_bytes_of_files(&files, leads);
+                return self.send_control_reply(reply_to, &ControlReply::CachedBytes(files));
             }
             ControlRequest::Stats => {
                 let stats = self.current_stats();
-                self.send_control_reply(reply_to, &ControlReply::Stats(stats));
+                return self.send_control_reply(reply_to, &ControlReply::Stats(stats));
             }
-        }
+        };
+        self.run_routed_control_request(routing_version, reply_to, steps, ControlReplyKind::Done);
     }
 
     fn apply_file_layouts(&mut self, reply_to: ReplyTo, grants: &[SignedGrant], body: &[u8]) {

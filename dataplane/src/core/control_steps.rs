@@ -241,8 +241,7 @@ impl<B: Buffer> Core<B> {
                     // While this request was waiting, this core became the primary of one more
                     // placement group. The file's truncates were not journaled for that new group.
                     // Reply `Busy`, so that the caller retries.
-                    let Some(task) = self.pending_control_requests.remove(&id) else { return };
-                    return self.io.refuse(task.reply_to, RequestRefusal::BUSY);
+                    return self.refuse_control_request(id, RequestRefusal::BUSY);
                 }
                 self.grant_cache.insert_file_layout(inode, layout, self.map_view.map_version());
                 self.mark_control_request_step_done(id, None);
@@ -273,26 +272,17 @@ impl<B: Buffer> Core<B> {
                     self.blocked_control_requests.push_back(id);
                     return;
                 }
+                Err(ControlOperationError::Failed) => {
+                    return self.refuse_control_request(id, ReplyStatus::Io.into());
+                }
                 Err(e) => {
                     let Some(task) = self.pending_control_requests.remove(&id) else { return };
-                    return match e {
-                        ControlOperationError::Failed => {
-                            self.io.refuse(task.reply_to, ReplyStatus::Io);
-                        }
-                        e => match task.reply_kind {
-                            ControlReplyKind::Present(_) => {
-                                tracing::warn!(error = %e, "a layout was refused");
-                                self.io.refuse(task.reply_to, ReplyStatus::Internal);
-                            }
-                            _ => {
-                                let text = e.to_string();
-                                self.send_control_reply(
-                                    task.reply_to,
-                                    &ControlReply::Refused(text),
-                                );
-                            }
-                        },
-                    };
+                    if matches!(task.reply_kind, ControlReplyKind::Present(_)) {
+                        tracing::warn!(error = %e, "a layout was refused");
+                        return self.io.refuse(task.reply_to, ReplyStatus::Internal);
+                    }
+                    let reply = ControlReply::Refused(e.to_string());
+                    return self.send_control_reply(task.reply_to, &reply);
                 }
             }
         }
@@ -531,13 +521,9 @@ impl<B: Buffer> Core<B> {
         let mut ids: Vec<ControlRequestId> =
             self.pending_control_requests.keys().copied().collect();
         ids.sort_unstable();
+        let refusal = RequestRefusal::with_retry_after(ReplyStatus::Io, BUSY_RETRY_AFTER_MS);
         for id in ids {
-            if let Some(task) = self.pending_control_requests.remove(&id) {
-                self.io.refuse(
-                    task.reply_to,
-                    RequestRefusal::with_retry_after(ReplyStatus::Io, BUSY_RETRY_AFTER_MS),
-                );
-            }
+            self.refuse_control_request(id, refusal);
         }
     }
 }

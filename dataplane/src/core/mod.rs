@@ -625,7 +625,7 @@ impl<B: Buffer> Core<B> {
             }
             S3Completion::Stored { token, outcome } => {
                 match self.io.pending_io_by_token.remove(&token) {
-                    Some(PendingIo::Upload(id)) => self.on_upload_done(id, outcome),
+                    Some(PendingIo::Upload(id)) => self.end_upload(id, outcome),
                     other => debug_assert!(false, "a store completion for {other:?}"),
                 }
             }

@@ -74,14 +74,12 @@ pub(crate) struct RequestRouting {
 
 #[derive(Default)]
 pub(crate) struct ClusterMapView {
-    local_core: LocalCoreIfKnown,
+    local_core: Option<CoreRef>,
     map: Option<Arc<ClusterMap>>,
     node_lease_expires_at_ms: u64,
     migrated_away_epoch_by_pg: HashMap<PgId, PgEpoch>,
     pub(super) reported_cluster_version: ProtocolVersion,
 }
-
-type LocalCoreIfKnown = Option<CoreRef>;
 
 impl ClusterMapView {
     /// Updates the cluster map and the expiry of the node's lease. An older map or an earlier
@@ -139,10 +137,18 @@ impl ClusterMapView {
         (0..u16::try_from(count).unwrap_or(u16::MAX)).map(PgId)
     }
 
+    fn entry(&self, pg: PgId) -> Option<&PgEntry> {
+        self.map.as_ref()?.pgs.get(usize::from(pg.0))
+    }
+
     /// The placement group's cluster map entry, if this core is its primary.
     pub(crate) fn entry_if_primary(&self, pg: PgId) -> Option<&PgEntry> {
-        self.epoch_if_primary(pg)?;
-        self.map.as_ref()?.pgs.get(usize::from(pg.0))
+        self.entry(pg).filter(|entry| entry.primary().is_some_and(|core| self.is_local_core(core)))
+    }
+
+    /// Whether this core is the primary of the chunk's placement group.
+    pub(crate) fn is_primary_of_chunk(&self, inode: InodeId, chunk: ChunkIndex) -> bool {
+        self.pg_of(inode, chunk).is_some_and(|pg| self.entry_if_primary(pg).is_some())
     }
 
     /// Whether placement group `pg` would still have `min_in_sync` in-sync members after one member
@@ -187,7 +193,7 @@ impl ClusterMapView {
 
     /// The placement group's epoch in the cluster map.
     pub(crate) fn epoch(&self, pg: PgId) -> Option<PgEpoch> {
-        Some(self.map.as_ref()?.pgs.get(usize::from(pg.0))?.epoch)
+        Some(self.entry(pg)?.epoch)
     }
 
     /// If this core is a member of the placement group but not its primary, returns the group's
@@ -196,7 +202,7 @@ impl ClusterMapView {
         &self,
         pg: PgId,
     ) -> Option<(PgEpoch, CoreRef, MapVersion)> {
-        let entry = self.map.as_ref()?.pgs.get(usize::from(pg.0))?;
+        let entry = self.entry(pg)?;
         let (me, primary) = (self.local_core?, entry.primary()?);
         let member = entry.members[1..].contains(&me) || entry.syncing.contains(&me);
         member.then_some((entry.epoch, primary, entry.since_map_version))
@@ -239,14 +245,13 @@ impl ClusterMapView {
 
     /// The placement group's epoch, if this core is its primary in the cluster map.
     pub(crate) fn epoch_if_primary(&self, pg: PgId) -> Option<PgEpoch> {
-        let entry = self.map.as_ref()?.pgs.get(usize::from(pg.0))?;
-        (entry.primary().is_some() && entry.primary() == self.local_core).then_some(entry.epoch)
+        Some(self.entry_if_primary(pg)?.epoch)
     }
 
     /// Whether this core's cluster map lists the core as a member of the placement group: primary,
     /// backup or being backfilled.
     pub(crate) fn is_local_core_member(&self, pg: PgId) -> bool {
-        let entry = self.map.as_ref().and_then(|map| map.pgs.get(usize::from(pg.0)));
+        let entry = self.entry(pg);
         entry.is_some_and(|e| e.in_sync_and_syncing_members().any(|m| self.is_local_core(m)))
     }
 

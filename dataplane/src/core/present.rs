@@ -77,20 +77,23 @@ impl<B: Buffer> Core<B> {
         peer: PeerInfo,
         signed: &SignedGrant,
     ) -> Option<FileAccessGrant> {
-        let grant = self.verify_signed_grant(signed).filter(|grant| grant.session == peer.session);
-        if grant.is_none() {
-            self.stats.refused_grants += 1;
-        }
-        grant
+        self.verify_signed_grant(signed, |grant| grant.session == peer.session)
     }
 
     /// Decodes a signed grant. Returns `None` unless the signature is valid, the grant is for this
-    /// cluster, and its file layout is within the size limits.
-    pub(crate) fn verify_signed_grant(&self, signed: &SignedGrant) -> Option<FileAccessGrant> {
-        let grant = signed.verify_and_decode(&self.cluster_key).ok()?;
-        let fits = grant.layout.truncates.len() <= PENDING_TRUNCATES_MAX
-            && grant.layout.inline_data.0.len() <= InlineData::BYTES_MAX;
-        (grant.cluster == self.cluster_id && fits).then_some(grant)
+    /// cluster, its file layout is within the size limits, and `is_allowed` accepts it.
+    fn verify_signed_grant(
+        &mut self,
+        signed: &SignedGrant,
+        is_allowed: impl FnOnce(&FileAccessGrant) -> bool,
+    ) -> Option<FileAccessGrant> {
+        let grant = signed.verify_and_decode(&self.cluster_key).ok().filter(|grant| {
+            let fits = grant.layout.truncates.len() <= PENDING_TRUNCATES_MAX
+                && grant.layout.inline_data.0.len() <= InlineData::BYTES_MAX;
+            grant.cluster == self.cluster_id && fits && is_allowed(grant)
+        });
+        self.stats.refused_grants += u64::from(grant.is_none());
+        grant
     }
 
     /// Verifies a signed access grant that the metadata plane attached to one of its own requests,
@@ -101,13 +104,9 @@ impl<B: Buffer> Core<B> {
         signed: &SignedGrant,
         inode: Option<InodeId>,
     ) -> Option<FileAccessGrant> {
-        let grant = self.verify_signed_grant(signed).filter(|g| {
+        self.verify_signed_grant(signed, |g| {
             g.mode == AccessGrantMode::Read && inode.is_none_or(|wanted| wanted == g.inode)
-        });
-        if grant.is_none() {
-            self.stats.refused_grants += 1;
-        }
-        grant
+        })
     }
 
     /// Whether `layout`, which names the file's backing S3 object, is up to date: the store must
@@ -167,12 +166,7 @@ impl<B: Buffer> Core<B> {
         for file_scope in all {
             let (stored, durable) = self.store.layout_version_and_is_durable(file_scope);
             if !layout.truncates.is_empty() || stored.0 > 0 || !durable {
-                steps.push(ControlRequestStep::Layout(FileLayoutUpdate {
-                    file_scope,
-                    version: layout.version,
-                    backing_object: to_backing_object_layout(layout),
-                    truncates: layout.truncates.clone(),
-                }));
+                steps.push(step_to_journal_layout(file_scope, layout));
             }
         }
         steps.push(ControlRequestStep::Install(inode, Arc::new(layout.clone())));
@@ -192,17 +186,7 @@ impl<B: Buffer> Core<B> {
         let (inode, layout) = (grant.inode, &grant.layout);
         let mut scopes = self.file_scopes_to_fence(inode, grant.write_offset_limit);
         scopes.retain(|scope| self.store.layout_version_and_is_durable(*scope).0 >= layout.version);
-        let again = |file_scope| {
-            let (version, backing_object, truncates) =
-                (layout.version, to_backing_object_layout(layout), layout.truncates.clone());
-            ControlRequestStep::Layout(FileLayoutUpdate {
-                file_scope,
-                version,
-                backing_object,
-                truncates,
-            })
-        };
-        scopes.into_iter().map(again).collect()
+        scopes.into_iter().map(|scope| step_to_journal_layout(scope, layout)).collect()
     }
 
     /// Decides whether to drop data that is still marked dirty because this core missed the end of
@@ -241,4 +225,13 @@ impl<B: Buffer> Core<B> {
         };
         Some(ControlRequestStep::FlushDone(scope.pg, done))
     }
+}
+
+fn step_to_journal_layout(file_scope: FileScopeInPg, layout: &FileLayout) -> ControlRequestStep {
+    ControlRequestStep::Layout(FileLayoutUpdate {
+        file_scope,
+        version: layout.version,
+        backing_object: to_backing_object_layout(layout),
+        truncates: layout.truncates.clone(),
+    })
 }

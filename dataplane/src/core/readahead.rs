@@ -134,9 +134,8 @@ impl<B: Buffer> CacheFiller<'_, B> {
     pub(super) fn follow_next_readahead_hint(&mut self) {
         let readahead = &mut self.cache_fills.readahead;
         let Some((inode, ref layout, at)) = readahead.waiting_hints.pop_front() else { return };
-        let group = self.map_view.pg_of(inode, ChunkIndex::of_offset(at));
         if self.now_ms < readahead.paused_until_ms
-            || group.and_then(|pg| self.map_view.epoch_if_primary(pg)).is_none()
+            || !self.map_view.is_primary_of_chunk(inode, ChunkIndex::of_offset(at))
         {
             return;
         }

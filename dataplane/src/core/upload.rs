@@ -44,15 +44,7 @@ pub(crate) const UPLOAD_BYTES_PER_BUCKET_MIN: u64 = STRIPE_BYTES + SMALL_PUT_RES
 #[derive(Debug)]
 pub(crate) struct PutObjectsTask {
     reply_to: ReplyTo,
-    objects_to_put: Vec<PutObject>,
     results: Vec<Option<S3UploadOutcome>>,
-}
-
-impl PutObjectsTask {
-    pub(crate) fn new(reply_to: ReplyTo, objects_to_put: Vec<PutObject>) -> Self {
-        let results = objects_to_put.iter().map(|_| None).collect();
-        Self { reply_to, objects_to_put, results }
-    }
 }
 
 /// Says where to report an S3 upload's outcome. The metadata leader asked for the upload either in
@@ -253,10 +245,10 @@ impl UploadQueue {
 }
 
 impl<B: Buffer> Core<B> {
-    pub(crate) fn put_objects(&mut self, task: PutObjectsTask) {
+    pub(crate) fn put_objects(&mut self, reply_to: ReplyTo, items: Vec<PutObject>) {
         let id = self.io.next_task_or_io_id();
-        let items = task.objects_to_put.clone();
-        self.put_tasks_by_id.insert(id, task);
+        let results = items.iter().map(|_| None).collect();
+        self.put_tasks_by_id.insert(id, PutObjectsTask { reply_to, results });
         if items.is_empty() {
             return self.reply_if_put_task_complete(id);
         }
@@ -446,11 +438,7 @@ impl<B: Buffer> Core<B> {
         self.io.queued_commands.push(IoCommand::Job(S3Request { completion_token, operation }));
     }
 
-    pub(crate) fn on_upload_done(&mut self, id: UploadId, outcome: S3UploadOutcome) {
-        self.end_upload(id, outcome);
-    }
-
-    fn end_upload(&mut self, id: UploadId, outcome: S3UploadOutcome) {
+    pub(crate) fn end_upload(&mut self, id: UploadId, outcome: S3UploadOutcome) {
         let Some(upload) = self.uploads.remove(&id) else { return };
         debug_assert!(upload.has_started);
         let load =

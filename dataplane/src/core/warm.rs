@@ -283,8 +283,7 @@ impl<B: Buffer> Core<B> {
         at: u64,
         end: u64,
     ) {
-        let group = self.map_view.pg_of(inode, ChunkIndex::of_offset(at));
-        if group.and_then(|pg| self.map_view.epoch_if_primary(pg)).is_none() {
+        if !self.map_view.is_primary_of_chunk(inode, ChunkIndex::of_offset(at)) {
             if let Some(task) = self.cache_warm_tasks.get_mut(&id) {
                 task.failure = Some(ReplyStatus::StaleEpoch);
             }
