@@ -182,7 +182,7 @@ impl<B: Buffer> Core<B> {
     fn resume_after_replication(&mut self, waiter: DurabilityWaiter, outcome: ReplicationOutcome) {
         match (waiter, outcome) {
             (DurabilityWaiter::Write(key), ReplicationOutcome::TermEnded) => {
-                self.finish_write_on_replication_error(key, Err(RequestRefusal::STALE_MAP))
+                self.finish_write(key, Err(RequestRefusal::STALE_MAP))
             }
             (DurabilityWaiter::Control(id), ReplicationOutcome::TermEnded) => {
                 self.refuse_control_request(id, RequestRefusal::STALE_MAP)
@@ -191,7 +191,7 @@ impl<B: Buffer> Core<B> {
             // is already applied on this primary. The client may safely retry. The retry is
             // recognised as a duplicate, and only waits once more for the backups' acks.
             (DurabilityWaiter::Write(key), ReplicationOutcome::MemberFull) => {
-                self.finish_write_on_replication_error(key, Err(RequestRefusal::NO_SPACE));
+                self.finish_write(key, Err(RequestRefusal::NO_SPACE));
             }
             (DurabilityWaiter::Control(id), ReplicationOutcome::MemberFull) => {
                 self.refuse_control_request(id, RequestRefusal::BUSY)

@@ -177,12 +177,12 @@ impl<B: Buffer> Core<B> {
     fn try_start_write(&mut self, key: WriteTaskId) -> bool {
         let Some(task) = self.writes.get_mut(&key) else { return true };
         debug_assert!(task.plan.is_none());
-        let (inode, layout) = (task.op.inode, Arc::clone(&task.file_layout));
+        let inode = task.op.inode;
         let is_job = task.reply_to.header.flags & FLAG_JOB_TEMP_FILE_WRITE != 0;
         // While the write waited, a flush may have given the file a newer S3 object. The object
         // named in the request would then supply outdated bytes for partly written blocks. Refuse
         // the write, so that the client retries with the current object.
-        if self.store.newest_content_id_of_inode(inode) > layout.content_id {
+        if self.store.newest_content_id_of_inode(inode) > task.file_layout.content_id {
             self.finish_write(key, Err(ReplyStatus::StaleLayout.into()));
             return true;
         }
@@ -312,12 +312,7 @@ impl<B: Buffer> Core<B> {
         };
         match source.old_data_source {
             ReadModifyWriteSource::Zero => {
-                let (Some(plan), Some(buf)) = (&task.plan, task.buf.as_mut()) else { return true };
-                let e = &plan.partial_blocks[partial_block_index];
-                for r in &e.preserved_byte_ranges {
-                    buf.bytes_mut()[e.offset_in_buffer + r.start..e.offset_in_buffer + r.end]
-                        .fill(0);
-                }
+                self.merge_into_partial_block(key, partial_block_index, &[]);
                 self.finish_partial_block_read(key);
                 true
             }
@@ -540,13 +535,10 @@ impl<B: Buffer> Core<B> {
                 self.io.wait_until_durable(ticket, DurabilityWaiter::Write(key));
                 self.replicate_write(op, ticket, crcs, data);
             }
-            Err(WriteError::Wait(_)) => {
-                // The store can't journal the write now, and has already aborted the write and
-                // freed its blocks. So this core can't retry the write itself. Reply `Busy`, so
-                // that the client sends the data again.
-                self.finish_write(key, Err(RequestRefusal::BUSY));
-            }
             Err(e) => {
+                // If the store can't journal the write now, it has already aborted the write and
+                // freed its blocks. So this core can't retry the write itself. The reply is `Busy`
+                // then, so that the client sends the data again.
                 let outcome = self.write_error_to_outcome(e);
                 self.finish_write(key, outcome);
             }
@@ -601,16 +593,6 @@ impl<B: Buffer> Core<B> {
         });
     }
 
-    /// Ends a write that is durable on this core, but whose replication to the backups has failed.
-    /// Callers pass the error for the client as `outcome`, because such a write must not be acked.
-    pub(crate) fn finish_write_on_replication_error(
-        &mut self,
-        key: WriteTaskId,
-        outcome: Result<Generation, RequestRefusal>,
-    ) {
-        self.finish_write(key, outcome);
-    }
-
     /// Refuses a write that waits, or that reads the old bytes of its partly written blocks. Does
     /// nothing once the write's data is being written or journaled.
     pub(crate) fn fail_write(&mut self, key: WriteTaskId, refusal: RequestRefusal) {
@@ -629,7 +611,11 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    fn finish_write(&mut self, key: WriteTaskId, outcome: Result<Generation, RequestRefusal>) {
+    pub(crate) fn finish_write(
+        &mut self,
+        key: WriteTaskId,
+        outcome: Result<Generation, RequestRefusal>,
+    ) {
         let Some(task) = self.writes.remove(&key) else { return };
         if let Some(plan) = task.plan {
             self.store.abort_write(plan.id);
