@@ -267,9 +267,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
 
     fn is_backfill_stream_open(&self, c: &OutgoingPgBackfill<B>) -> bool {
         self.replication
-            .primary_terms_by_pg
-            .get(&c.pg)
-            .and_then(|l| l.backups.get(&c.target_member))
+            .backup(c.pg, c.target_member)
             .and_then(|m| m.replication_stream.as_ref())
             .is_some_and(|s| s.id == c.stream_id)
     }
@@ -328,14 +326,14 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
         }
     }
 
+    /// Queues a request of the backfill `c` that has no payload.
     fn send_backfill_request(
         &mut self,
         c: &OutgoingPgBackfill<B>,
         what: ReplicationRequestKind,
         op: ReplicationOp,
-        payload: Payload<B>,
     ) {
-        self.queue_replication_request(c.pg, c.target_member, what, op, payload);
+        self.queue_replication_request(c.pg, c.target_member, what, op, Vec::new());
     }
 
     /// Advances the backfill of a placement group as far as is possible now. Returns `true` once
@@ -418,7 +416,6 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
                         c,
                         ReplicationRequestKind::End(next),
                         ReplicationOp::End,
-                        Vec::new(),
                     );
                     self.replication.record_backfill_sent(c.pg, c.target_member);
                     return true;
@@ -447,11 +444,11 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
             let mut parts = unflushed_chunks.chunks(CHUNKS_PER_BACKFILL_MESSAGE_MAX).peekable();
             if parts.peek().is_none() {
                 let none = ReplicationOp::Inode(scope.inode, Vec::new(), false);
-                self.send_backfill_request(c, ReplicationRequestKind::Copy, none, Vec::new());
+                self.send_backfill_request(c, ReplicationRequestKind::Copy, none);
             }
             while let Some(part) = parts.next() {
                 let part = ReplicationOp::Inode(scope.inode, part.to_vec(), parts.peek().is_some());
-                self.send_backfill_request(c, ReplicationRequestKind::Copy, part, Vec::new());
+                self.send_backfill_request(c, ReplicationRequestKind::Copy, part);
             }
             return true;
         };
@@ -469,7 +466,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
                 scope.inode,
                 self.replication.next_mutation_sequence(c.pg),
             );
-            self.send_backfill_request(c, what, ReplicationOp::InodeState(state), Vec::new());
+            self.send_backfill_request(c, what, ReplicationOp::InodeState(state));
             return true;
         };
         let read_plan = self.store.plan_chunk_backfill(scope.inode, chunk);
@@ -495,7 +492,6 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
                 c,
                 ReplicationRequestKind::Copy,
                 ReplicationOp::Windows(page.to_vec()),
-                Vec::new(),
             );
         }
     }
@@ -586,7 +582,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
                 let entries = c.dedup_entries_by_chunk.as_mut().and_then(|w| w.remove(&key));
                 self.send_dedup_entries(c, &entries.unwrap_or_default());
             }
-            self.send_backfill_request(c, what, ReplicationOp::Chunk(list), Vec::new());
+            self.send_backfill_request(c, what, ReplicationOp::Chunk(list));
         }
         // The chunk is sent. Allow mutations of the inode again until the next chunk is read, so
         // that the backfill of a large file doesn't starve waiting writes.
@@ -608,7 +604,8 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
         }
         self.stats.copied_bytes += (block_crcs.len() * BLOCK_SIZE) as u64;
         let stage = ReplicationOp::Stage { inode: scope.inode, chunk, block_crcs };
-        self.send_backfill_request(c, ReplicationRequestKind::Copy, stage, payload);
+        let what = ReplicationRequestKind::Copy;
+        self.queue_replication_request(c.pg, c.target_member, what, stage, payload);
     }
 }
 

@@ -6,6 +6,7 @@
 //! appended strictly in order, and each mutation is acknowledged when its journal record is
 //! durable.
 
+use self::AppendError::{Later, Never};
 use super::PgBackupRole;
 use super::incoming_backfill::IncomingPgBackfill;
 use crate::core::buffer::Buffer;
@@ -112,6 +113,20 @@ enum QueuedMutationState {
     Write(WritePlan),
     Staged(StagedBackfillBlocks),
     Plain,
+}
+
+/// Why a mutation is not appended to the journal.
+enum AppendError {
+    /// The store can't take the record now.
+    Later,
+    /// The mutation can never be applied.
+    Never,
+}
+
+impl From<ControlOperationError> for AppendError {
+    fn from(error: ControlOperationError) -> Self {
+        if matches!(error, ControlOperationError::Wait(_)) { Later } else { Never }
+    }
 }
 
 impl<B: Buffer> PgBackupRole<'_, B> {
@@ -336,7 +351,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                     self.stats.followed += 1;
                     self.ack_mutation_when_durable(pg, item.reply_to, ticket);
                 }
-                Err(Some(())) => {
+                Err(Later) => {
                     // The store can't append the mutation yet. Put it back; the next turn of the
                     // event loop tries again.
                     if let Some(stream) = self.replication.incoming_streams.get_mut(&pg) {
@@ -344,7 +359,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                     }
                     return;
                 }
-                Err(None) => {
+                Err(Never) => {
                     // The mutation can't be applied, so this backup's data differs from the
                     // primary's. End the replication stream. The primary then opens a new stream,
                     // and backfills the whole placement group again.
@@ -402,19 +417,14 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         self.replication.incoming_streams.insert(pg, stream);
     }
 
-    /// Appends a replicated mutation to the journal. `Err(Some(()))`: try again later. `Err(None)`:
-    /// the mutation can never be applied.
+    /// Appends a replicated mutation to the journal.
     fn append_mutation_to_journal(
         &mut self,
         pg: PgId,
         item: &mut QueuedMutation<B>,
-    ) -> Result<Option<JournalTicket>, Option<()>> {
-        let wait = |e: ControlOperationError| match e {
-            ControlOperationError::Wait(_) => Some(()),
-            _ => None,
-        };
+    ) -> Result<Option<JournalTicket>, AppendError> {
         let scope = |inode: InodeId| FileScopeInPg { inode, pg };
-        let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.pg_epoch).ok_or(None)?;
+        let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.pg_epoch).ok_or(Never)?;
         if let Some(scope) = inode_changed_by(&item.op).map(scope)
             && let Some(copy) =
                 self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.backfill.as_mut())
@@ -433,11 +443,11 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                 self.incoming_backfill_mut(pg).and_then(|copy| copy.last_chunk_install_ticket)
             && !self.store.is_durable(chunk)
         {
-            return Err(Some(()));
+            return Err(Later);
         }
         match &item.op {
             ReplicationOp::Write(w) => {
-                let QueuedMutationState::Write(plan) = &item.state else { return Err(None) };
+                let QueuedMutationState::Write(plan) = &item.state else { return Err(Never) };
                 let in_journal = match (&item.buf, plan.is_data_in_journal) {
                     (Some(buf), true) => &buf.bytes()[..plan.block_count as usize * BLOCK_SIZE],
                     _ => &[][..],
@@ -445,7 +455,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                 let ticket = self
                     .store
                     .commit_write(plan.id, &w.block_crcs, in_journal)
-                    .map_err(|_| None)?;
+                    .map_err(|_| Never)?;
                 Ok(Some(ticket))
             }
             ReplicationOp::Begin { .. } => {
@@ -458,35 +468,35 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                     .get(&pg)
                     .is_some_and(|t| !self.store.is_durable(*t))
                 {
-                    return Err(Some(()));
+                    return Err(Later);
                 }
                 let (mut here, _) = self.store.inodes_of_pg(pg, None, usize::MAX);
                 // Parked data can't become stale, so it stays even if the primary doesn't know its
                 // file (R284). A primary that has handed over keeps its cache in this way.
-                if self.store.park_clean_data(pg).map_err(wait)?.is_some() {
+                if self.store.park_clean_data(pg)?.is_some() {
                     here.retain(|scope| !self.store.has_only_clean_data(*scope));
                 }
-                self.incoming_backfill_mut(pg).ok_or(None)?.files_not_sent_by_primary =
+                self.incoming_backfill_mut(pg).ok_or(Never)?.files_not_sent_by_primary =
                     here.into_iter().collect();
                 Ok(None)
             }
             ReplicationOp::Inode(inode, chunks, more) => {
-                let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
+                let copy = self.incoming_backfill_mut(pg).ok_or(Never)?;
                 copy.chunks_listed_by_primary.extend(chunks);
                 if *more {
                     return Ok(None);
                 }
                 let named = copy.chunks_listed_by_primary.clone();
                 let last = self.drop_chunks_missing_on_primary(scope(*inode), &named)?;
-                let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
+                let copy = self.incoming_backfill_mut(pg).ok_or(Never)?;
                 copy.chunks_listed_by_primary.clear();
                 copy.files_not_sent_by_primary.remove(&scope(*inode));
                 Ok(last)
             }
             ReplicationOp::Windows(entries) if self.incoming_backfill_mut(pg).is_some() => {
-                let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
+                let copy = self.incoming_backfill_mut(pg).ok_or(Never)?;
                 if copy.dedup_entries_by_chunk.len() + entries.len() > BUFFERED_DEDUP_CHUNKS_MAX {
-                    return Err(None);
+                    return Err(Never);
                 }
                 for e in entries {
                     copy.dedup_entries_by_chunk.entry((e.inode, e.chunk)).or_default().push(*e);
@@ -494,14 +504,14 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                 Ok(None)
             }
             ReplicationOp::Windows(entries) => {
-                self.store.import_pg_dedup_entries(pg, epoch, entries).map_err(wait)
+                Ok(self.store.import_pg_dedup_entries(pg, epoch, entries)?)
             }
             ReplicationOp::Stage { block_crcs, .. } => {
-                let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
+                let copy = self.incoming_backfill_mut(pg).ok_or(Never)?;
                 let QueuedMutationState::Staged(staged) =
                     std::mem::replace(&mut item.state, QueuedMutationState::Plain)
                 else {
-                    return Err(None);
+                    return Err(Never);
                 };
                 copy.staged_block_allocations.push(staged);
                 copy.staged_block_crcs.extend(block_crcs);
@@ -509,12 +519,12 @@ impl<B: Buffer> PgBackupRole<'_, B> {
             }
             ReplicationOp::Chunk(list) => {
                 if self.incoming_backfill_mut(pg).is_some_and(|copy| copy.may_take_over) {
-                    self.store.prepare_for_backfill_extents(list).map_err(wait)?;
+                    self.store.prepare_for_backfill_extents(list)?;
                 }
                 let Some(mut copy) =
                     self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.backfill.take())
                 else {
-                    return Err(None);
+                    return Err(Never);
                 };
                 let mut pins = copy.generations_pinned_for_flush.clone();
                 pins.extend(list.sealed_generation);
@@ -544,39 +554,36 @@ impl<B: Buffer> PgBackupRole<'_, B> {
                 if let Some(stream) = self.replication.incoming_streams.get_mut(&pg) {
                     stream.backfill = Some(copy);
                 }
-                done.map(Some).map_err(wait)
+                Ok(Some(done?))
             }
             ReplicationOp::InodeState(state) => {
-                self.store.install_backfill_inode_state(pg, state).map(Some).map_err(wait)
+                Ok(Some(self.store.install_backfill_inode_state(pg, state)?))
             }
             ReplicationOp::End => self.finish_incoming_backfill(pg),
             ReplicationOp::Seal(inode, g) => {
-                self.store.seal_write_generation(scope(*inode), *g).map_err(wait)
+                Ok(self.store.seal_write_generation(scope(*inode), *g)?)
             }
-            ReplicationOp::FlushDone(done) => self.store.record_flush_done(pg, done).map_err(wait),
+            ReplicationOp::FlushDone(done) => Ok(self.store.record_flush_done(pg, done)?),
             ReplicationOp::FlushAborted(inode, g) => {
-                self.store.record_flush_aborted(scope(*inode), *g).map_err(wait)
+                Ok(self.store.record_flush_aborted(scope(*inode), *g)?)
             }
-            ReplicationOp::Layout {
+            &ReplicationOp::Layout {
                 inode,
                 version,
-                content_id: content,
-                object_valid_bytes: valid_bytes,
-                truncates,
+                content_id,
+                object_valid_bytes,
+                ref truncates,
             } => {
-                let backing_object =
-                    BackingObjectLayout { content_id: *content, object_valid_bytes: *valid_bytes };
-                let (version, truncates) = (*version, truncates.clone());
                 let layout = FileLayoutUpdate {
-                    file_scope: scope(*inode),
+                    file_scope: scope(inode),
                     version,
-                    backing_object,
-                    truncates,
+                    backing_object: BackingObjectLayout { content_id, object_valid_bytes },
+                    truncates: truncates.clone(),
                 };
-                self.store.update_file_layout(&layout).map_err(wait)
+                Ok(self.store.update_file_layout(&layout)?)
             }
-            ReplicationOp::Drop(inode) => self.store.drop_inode_in_pg(scope(*inode)).map_err(wait),
-            ReplicationOp::Freeze(epoch) => self.store.freeze_pg_writes(pg, *epoch).map_err(wait),
+            ReplicationOp::Drop(inode) => Ok(self.store.drop_inode_in_pg(scope(*inode))?),
+            ReplicationOp::Freeze(epoch) => Ok(self.store.freeze_pg_writes(pg, *epoch)?),
         }
     }
 
@@ -587,12 +594,8 @@ impl<B: Buffer> PgBackupRole<'_, B> {
     /// Finishes the backfill of this backup. Drops the placement group's inodes that the primary
     /// did not send. Then journals the deduplication entries (records of applied writes) that were
     /// not journaled together with a chunk.
-    fn finish_incoming_backfill(&mut self, pg: PgId) -> Result<Option<JournalTicket>, Option<()>> {
-        let wait = |e: ControlOperationError| match e {
-            ControlOperationError::Wait(_) => Some(()),
-            _ => None,
-        };
-        let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
+    fn finish_incoming_backfill(&mut self, pg: PgId) -> Result<Option<JournalTicket>, AppendError> {
+        let copy = self.incoming_backfill_mut(pg).ok_or(Never)?;
         // Fail if an inode was changed during the backfill, but the primary never sent that inode's
         // existing data. The change was then applied on top of this backup's stale data. Only a new
         // backfill can make both sides agree.
@@ -601,7 +604,7 @@ impl<B: Buffer> PgBackupRole<'_, B> {
             .iter()
             .any(|scope| copy.files_mutated_during_backfill.contains(scope))
         {
-            return Err(None);
+            return Err(Never);
         }
         // Drop each inode that the primary did not send. If the store can't take one of the journal
         // records now, the whole function runs again later. That is safe, because dropping an inode
@@ -609,14 +612,14 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         let mut last = None;
         for scope in copy.files_not_sent_by_primary.clone() {
             last = last.max(self.drop_chunks_missing_on_primary(scope, &BTreeSet::new())?);
-            last = last.max(self.store.drop_inode_in_pg(scope).map_err(wait)?);
+            last = last.max(self.store.drop_inode_in_pg(scope)?);
         }
-        let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.pg_epoch).ok_or(None)?;
-        let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
+        let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.pg_epoch).ok_or(Never)?;
+        let copy = self.incoming_backfill_mut(pg).ok_or(Never)?;
         let rest: Vec<DedupEntry> =
             copy.dedup_entries_by_chunk.values().flatten().copied().collect();
         for page in rest.chunks(DEDUP_ENTRIES_PER_RECORD_MAX) {
-            last = last.max(self.store.import_pg_dedup_entries(pg, epoch, page).map_err(wait)?);
+            last = last.max(self.store.import_pg_dedup_entries(pg, epoch, page)?);
         }
         let stream = self.replication.incoming_streams.get_mut(&pg);
         if let Some(mut copy) = stream.and_then(|stream| stream.backfill.take()) {
@@ -634,21 +637,17 @@ impl<B: Buffer> PgBackupRole<'_, B> {
         &mut self,
         scope: FileScopeInPg,
         named: &BTreeSet<ChunkIndex>,
-    ) -> Result<Option<JournalTicket>, Option<()>> {
+    ) -> Result<Option<JournalTicket>, AppendError> {
         let mut last = None;
         for chunk in self.store.unflushed_chunk_indexes(scope) {
             if named.contains(&chunk) {
                 continue;
             }
             let key = (scope.inode, chunk);
-            let copy = self.incoming_backfill_mut(scope.pg).ok_or(None)?;
+            let copy = self.incoming_backfill_mut(scope.pg).ok_or(Never)?;
             let entries = copy.dedup_entries_for_record(key).to_vec();
-            let done = self.store.drop_chunk_missing_on_primary(scope.inode, chunk, entries);
-            let ticket = done.map_err(|e| match e {
-                ControlOperationError::Wait(_) => Some(()),
-                _ => None,
-            })?;
-            self.incoming_backfill_mut(scope.pg).ok_or(None)?.forget_journaled_dedup_entries(key);
+            let ticket = self.store.drop_chunk_missing_on_primary(scope.inode, chunk, entries)?;
+            self.incoming_backfill_mut(scope.pg).ok_or(Never)?.forget_journaled_dedup_entries(key);
             last = last.max(Some(ticket));
         }
         Ok(last)

@@ -65,8 +65,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
     /// wait for the backup's acks.
     pub(super) fn on_member_out_of_space(&mut self, pg: PgId, member: CoreRef) {
         let now_ms = self.now_ms;
-        let term = self.replication.primary_terms_by_pg.get_mut(&pg);
-        let Some(m) = term.and_then(|term| term.backups.get_mut(&member)) else { return };
+        let Some(m) = self.replication.backup_mut(pg, member) else { return };
         if m.out_of_space_since_ms.is_none() {
             tracing::info!(%pg, ?member, "a member of a group is full");
         }

@@ -115,6 +115,19 @@ impl<B> BackupReplicaProgress<B> {
 }
 
 impl<B> ReplicationState<B> {
+    /// Returns the progress of the backup `member`, if this core is the primary of `pg`.
+    pub(super) fn backup(&self, pg: PgId, member: CoreRef) -> Option<&BackupReplicaProgress<B>> {
+        self.primary_terms_by_pg.get(&pg)?.backups.get(&member)
+    }
+
+    pub(super) fn backup_mut(
+        &mut self,
+        pg: PgId,
+        member: CoreRef,
+    ) -> Option<&mut BackupReplicaProgress<B>> {
+        self.primary_terms_by_pg.get_mut(&pg)?.backups.get_mut(&member)
+    }
+
     /// Returns the number of backups that have not acked a complete backfill in their current
     /// replication stream, summed over the placement groups whose primary is this core.
     pub(crate) fn syncing_member_count(&self) -> u64 {

@@ -29,7 +29,7 @@ impl MutationTarget {
     /// Returns the inode that the mutation changes, and the chunk if it changes only one. The
     /// primary indexes its unreplicated mutations by this pair. When a backup acks the backfill of
     /// an inode or chunk, the index tells which mutations that backup now has.
-    fn inode_and_chunk(self) -> Option<(InodeId, Option<ChunkIndex>)> {
+    pub(super) fn inode_and_chunk(self) -> Option<(InodeId, Option<ChunkIndex>)> {
         match self {
             Self::Nothing | Self::Everything => None,
             Self::Chunk(inode, chunk) => Some((inode, Some(chunk))),

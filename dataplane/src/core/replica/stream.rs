@@ -78,21 +78,11 @@ impl<B> OutgoingReplicationStream<B> {
         let taken = sequence >= self.first_mutation_sequence
             && self.last_acked_mutation_sequence.is_some_and(|acked| sequence <= acked)
             && !self.mutations_left_to_backfill.contains(&sequence);
-        let copied = match target {
-            MutationTarget::Chunk(inode, chunk) => {
-                self.backfill_end_sequence_by_chunk
-                    .get(&(inode, chunk))
-                    .is_some_and(|next| sequence < *next)
-                    || self
-                        .backfill_end_sequence_by_file
-                        .get(&inode)
-                        .is_some_and(|next| sequence < *next)
-            }
-            MutationTarget::Scope(inode) => {
-                self.backfill_end_sequence_by_file.get(&inode).is_some_and(|next| sequence < *next)
-            }
-            MutationTarget::Nothing | MutationTarget::Everything => false,
-        };
+        let includes = |end_sequence: Option<&u64>| end_sequence.is_some_and(|end| sequence < *end);
+        let copied = target.inode_and_chunk().is_some_and(|(inode, chunk)| {
+            let of_chunk = chunk.and_then(|c| self.backfill_end_sequence_by_chunk.get(&(inode, c)));
+            includes(of_chunk) || includes(self.backfill_end_sequence_by_file.get(&inode))
+        });
         taken || copied
     }
 }
@@ -112,13 +102,8 @@ impl<B> ReplicationState<B> {
         target: MutationTarget,
         member: CoreRef,
     ) -> bool {
-        let (inode, chunk) = match target {
-            MutationTarget::Nothing | MutationTarget::Everything => return true,
-            MutationTarget::Chunk(inode, chunk) => (inode, Some(chunk)),
-            MutationTarget::Scope(inode) => (inode, None),
-        };
-        let term = self.primary_terms_by_pg.get(&pg);
-        let Some(m) = term.and_then(|l| l.backups.get(&member)) else { return true };
+        let Some((inode, chunk)) = target.inode_and_chunk() else { return true };
+        let Some(m) = self.backup(pg, member) else { return true };
         let Some(stream) = &m.replication_stream else { return false };
         let scope = FileScopeInPg { inode, pg };
         stream.is_backfill_sent
@@ -144,11 +129,7 @@ impl<B> ReplicationState<B> {
         }
         stream.mutations_left_to_backfill.insert(sequence);
         let id = stream.id;
-        let (inode, chunk) = match target {
-            MutationTarget::Chunk(inode, chunk) => (inode, Some(chunk)),
-            MutationTarget::Scope(inode) => (inode, None),
-            MutationTarget::Nothing | MutationTarget::Everything => return,
-        };
+        let Some((inode, chunk)) = target.inode_and_chunk() else { return };
         for c in self.outgoing_backfills.iter_mut().filter(|c| c.has_stream_id(id)) {
             c.prioritize(inode, chunk);
         }
@@ -183,9 +164,7 @@ impl<B> ReplicationState<B> {
     /// Returns the number of replication requests for placement group `pg` that are queued for the
     /// backup `member`, or were sent to it and are unanswered.
     pub(crate) fn backlog_count_for_backup(&self, pg: PgId, member: CoreRef) -> usize {
-        let term = self.primary_terms_by_pg.get(&pg);
-        let stream =
-            term.and_then(|l| l.backups.get(&member)).and_then(|m| m.replication_stream.as_ref());
+        let stream = self.backup(pg, member).and_then(|m| m.replication_stream.as_ref());
         stream.map_or(0, |s| s.requests_in_flight + s.queued_requests.len())
     }
 
@@ -194,8 +173,7 @@ impl<B> ReplicationState<B> {
     /// marked as in sync once it acks the backfill, and must then have every acknowledged write
     /// (R47).
     pub(crate) fn record_backfill_sent(&mut self, pg: PgId, member: CoreRef) {
-        let term = self.primary_terms_by_pg.get_mut(&pg);
-        if let Some(m) = term.and_then(|l| l.backups.get_mut(&member))
+        if let Some(m) = self.backup_mut(pg, member)
             && let Some(stream) = &mut m.replication_stream
         {
             stream.is_backfill_sent = true;
@@ -268,12 +246,8 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
         op: ReplicationOp,
         payload: Payload<B>,
     ) {
-        let stream = self
-            .replication
-            .primary_terms_by_pg
-            .get_mut(&pg)
-            .and_then(|term| term.backups.get_mut(&member))
-            .and_then(|m| m.replication_stream.as_mut());
+        let stream =
+            self.replication.backup_mut(pg, member).and_then(|m| m.replication_stream.as_mut());
         let Some(stream) =
             stream.filter(|s| s.is_established || what == ReplicationRequestKind::Begin)
         else {
@@ -298,8 +272,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
         waiting.sort_unstable();
         for (pg, member) in waiting {
             self.send_queued_requests(pg, member);
-            let m =
-                self.replication.primary_terms_by_pg.get(&pg).and_then(|l| l.backups.get(&member));
+            let m = self.replication.backup(pg, member);
             let long = |m: &BackupReplicaProgress<B>| {
                 m.replication_stream
                     .as_ref()
@@ -479,8 +452,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
         retry_delay_ms: u64,
     ) {
         let now_ms = self.now_ms;
-        let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
-        let Some(m) = term.backups.get_mut(&member) else { return };
+        let Some(m) = self.replication.backup_mut(pg, member) else { return };
         if m.replication_stream.take().is_some_and(|s| s.is_backfill_acked) {
             m.last_stream_break_at_ms = now_ms;
         } else {
@@ -511,8 +483,7 @@ impl<B: Buffer> PgPrimaryRole<'_, B> {
         due.sort_unstable();
         for (pg, member) in due {
             let id = self.io.next_task_or_io_id();
-            let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { continue };
-            let Some(m) = term.backups.get_mut(&member) else { continue };
+            let Some(m) = self.replication.backup_mut(pg, member) else { continue };
             let may_take_over = m.is_ack_required;
             m.replication_stream = Some(OutgoingReplicationStream {
                 id,
