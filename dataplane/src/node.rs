@@ -17,7 +17,7 @@ use crate::device_files::{DeviceFileError, PreparedDeviceFile};
 use crate::environment::{BoxedFuture, NodeEnvironment};
 use crate::first_reads::FirstReadReports;
 use crate::heartbeat::{self, HeartbeatError, HeartbeatTask, NodeRegistrationRequest};
-use crate::mail::{CoreMailboxes, CoreMessage};
+use crate::mail::{CoreMailboxes, CoreMessage, request_queue};
 use crate::metrics::NodeMetrics;
 use crate::mover;
 use crate::reactor_glue::{CoreError, CoreEventLoopParams, CoreIdentity};
@@ -178,8 +178,8 @@ pub async fn run_in<E: NodeEnvironment>(
         serde_json::from_str(&registered.bucket_config_json).map_err(NodeError::Bucket)?;
     tracing::info!(%node, ?ports, pg_count = pg_count.default_pool_size(), "registered");
 
-    let (job_senders, job_queue) = mover::create_s3_request_queue(files.len());
-    let (resolvers, resolve_queue) = resolve::new_dns_lookup_channel(files.len());
+    let (job_senders, job_queue) = request_queue(files.len(), mover::QUEUED_S3_REQUESTS_MAX);
+    let (resolvers, resolve_queue) = request_queue(files.len(), resolve::QUEUED_LOOKUPS_MAX);
     let mailboxes: CoreMailboxes = Arc::new(OnceLock::new());
     let refresh = Arc::new(Notify::new());
     let first_reads = Arc::<FirstReadReports>::default();

@@ -3,7 +3,7 @@
 //!
 //! A fetch takes this path:
 //!
-//! 1. The core emits an [`S3Request`], and its [`S3RequestSender`] puts the request into the queue.
+//! 1. The core emits an [`S3Request`], and its event loop puts the request into the queue.
 //! 2. [`run_s3_requests`] takes the request, and starts a task. `buckets.rs` finds the client of
 //!    the key's bucket. GETs have limits of their own, so no upload waits for them (R146).
 //! 3. `work.rs` calls S3, and translates the result for the core.
@@ -24,49 +24,20 @@ pub(crate) use buckets::NodeBuckets;
 use crate::core::{
     FetchPurpose, OpenGetHandle, S3Completion, S3FetchError, S3Operation, S3Request,
 };
-use crate::mail::{CoreMailboxes, CoreMessage};
+use crate::mail::{CoreMailboxes, CoreMessage, RequestReceiver, deliver_result};
 use ebb_bucket::{Bucket, Etag, EtagForm, ObjectVersion, VerifiedPiece};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::S3UploadOutcome;
-use ebb_ring::{Buf, MailboxSendError};
+use ebb_ring::Buf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 /// Maximum number of S3 requests that wait in the queue, from all cores together.
-const QUEUED_S3_REQUESTS_MAX: usize = 1024;
-/// How long to wait before trying again to deliver a result to a core whose mailbox is full.
-const MAILBOX_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
+pub(crate) const QUEUED_S3_REQUESTS_MAX: usize = 1024;
 /// How often a prefetch checks whether S3 wants fewer requests.
 const THROTTLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause after a probe of S3 has failed.
 const S3_PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
-
-/// A core's handle for queuing S3 requests, which tokio tasks then run.
-#[derive(Debug)]
-pub(crate) struct S3RequestSender {
-    core_index: usize,
-    s3_request_queue: mpsc::Sender<(usize, S3Request<Buf>)>,
-}
-
-impl S3RequestSender {
-    /// Queues an S3 request, or returns it if the queue is full.
-    pub(crate) fn try_enqueue_request(&self, job: S3Request<Buf>) -> Option<S3Request<Buf>> {
-        self.s3_request_queue.try_send((self.core_index, job)).err().map(|e| e.into_inner().1)
-    }
-}
-
-/// The receiving end of the queue of S3 requests. Each request comes with the index of its core.
-pub(crate) type S3RequestReceiver = mpsc::Receiver<(usize, S3Request<Buf>)>;
-
-/// Creates the queue of S3 requests, with one sender per core.
-pub(crate) fn create_s3_request_queue(cores: usize) -> (Vec<S3RequestSender>, S3RequestReceiver) {
-    let (tx, rx) = mpsc::channel(QUEUED_S3_REQUESTS_MAX);
-    let senders = (0..cores)
-        .map(|core_index| S3RequestSender { core_index, s3_request_queue: tx.clone() })
-        .collect();
-    (senders, rx)
-}
 
 /// Tests whether the S3 server wants the etag in `If-Match` with or without quotes; some servers
 /// match only one of the two (R147). Does nothing if the metadata leader already knew the answer
@@ -85,7 +56,7 @@ pub(crate) async fn probe_if_match_etag_form(bucket: Bucket, node: NodeId) {
 /// Runs the queued S3 requests, each in its own task. Returns when all of the data node's I/O
 /// threads, which fill the queue, have ended.
 pub(crate) async fn run_s3_requests(
-    mut jobs: S3RequestReceiver,
+    mut jobs: RequestReceiver<S3Request<Buf>>,
     buckets: Arc<NodeBuckets>,
     mailboxes: CoreMailboxes,
 ) {
@@ -93,7 +64,7 @@ pub(crate) async fn run_s3_requests(
         let (buckets, mailboxes) = (Arc::clone(&buckets), Arc::clone(&mailboxes));
         tokio::spawn(async move {
             let done = execute_s3_request(&buckets, job).await;
-            deliver_result(&mailboxes, core, done).await;
+            deliver_result(&mailboxes, core, CoreMessage::Job(done)).await;
         });
     }
 }
@@ -171,17 +142,5 @@ async fn execute_s3_request(buckets: &NodeBuckets, job: S3Request<Buf>) -> S3Com
 async fn wait_until_throttled(bucket: &Bucket) {
     while !bucket.is_throttled() {
         tokio::time::sleep(THROTTLE_CHECK_INTERVAL).await;
-    }
-}
-
-async fn deliver_result(mailboxes: &CoreMailboxes, core: usize, done: S3Completion<Buf>) {
-    let Some(mailbox) = mailboxes.get().and_then(|m| m.get(core)) else { return };
-    let mut mail = CoreMessage::Job(done);
-    loop {
-        match mailbox.try_send(mail) {
-            Ok(()) | Err(MailboxSendError::Gone(_)) => return,
-            Err(MailboxSendError::Full(back)) => mail = back,
-        }
-        tokio::time::sleep(MAILBOX_FULL_RETRY_DELAY).await;
     }
 }

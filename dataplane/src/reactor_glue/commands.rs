@@ -81,7 +81,7 @@ impl CoreEventLoop {
             }
             IoCommand::Reply(reply) => self.send_reply(reply),
             IoCommand::Job(job) => {
-                if let Some(job) = self.s3_request_sender.try_enqueue_request(job) {
+                if let Err(job) = self.s3_request_sender.try_send(job) {
                     self.commands_to_resubmit.push_back(IoCommand::Job(job));
                 }
             }

@@ -33,11 +33,9 @@ mod slots;
 mod users;
 
 use crate::clock;
-use crate::core::{Core, CoreEvent, CoreHeartbeatReport, CoreLimits, IncomingConnId};
+use crate::core::{Core, CoreEvent, CoreHeartbeatReport, CoreLimits, IncomingConnId, S3Request};
 use crate::first_reads::FirstReadReports;
-use crate::mail::CoreMessage;
-use crate::mover::S3RequestSender;
-use crate::resolve::DnsLookupSender;
+use crate::mail::{CoreMessage, RequestSender};
 use conn::{CallerConnKey, IncomingConn};
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::LiveTokenSessions;
@@ -92,7 +90,7 @@ pub struct CoreEventLoopParams {
     pub(crate) client_conns_max: usize,
     /// Gets the core's mailbox when the core has started.
     pub(crate) on_started: tokio::sync::oneshot::Sender<MailboxSender<CoreMessage>>,
-    pub(crate) s3_request_sender: S3RequestSender,
+    pub(crate) s3_request_sender: RequestSender<S3Request<Buf>>,
     pub(crate) heartbeat_report: Arc<Mutex<CoreHeartbeatReport>>,
     /// Notifying this makes the node send a heartbeat at once.
     pub(crate) heartbeat_trigger: Arc<tokio::sync::Notify>,
@@ -101,7 +99,7 @@ pub struct CoreEventLoopParams {
     pub(crate) identity: CoreIdentity,
     /// Whether file data from and to other machines is encrypted.
     pub(crate) should_encrypt_file_data: bool,
-    pub(crate) resolver: DnsLookupSender,
+    pub(crate) resolver: RequestSender<String>,
 }
 
 /// Why a core ended with an error.
@@ -182,7 +180,7 @@ pub struct CoreEventLoop {
     mailbox: Mailbox<CoreMessage>,
     identity: CoreIdentity,
     peers: PeerConnPool,
-    s3_request_sender: S3RequestSender,
+    s3_request_sender: RequestSender<S3Request<Buf>>,
     heartbeat_report: Arc<Mutex<CoreHeartbeatReport>>,
     heartbeat_trigger: Arc<tokio::sync::Notify>,
     first_reads: Arc<FirstReadReports>,

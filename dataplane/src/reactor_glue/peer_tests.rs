@@ -9,6 +9,7 @@ use crate::core::{
     IoCommandToken, PeerConnId, PeerConnKind, PeerRpcCall, PeerRpcError, PeerRpcResult,
     ReplyPayloadBuffer,
 };
+use crate::mail::{RequestReceiver, request_queue};
 use crate::resolve;
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::header::HEADER_BYTES;
@@ -55,7 +56,7 @@ fn map(version: u64, host: &str, port: u16) -> Arc<ClusterMap> {
 struct TestCore {
     net: TlsReactor,
     peers: PeerConnPool,
-    names: resolve::DnsLookupReceiver,
+    names: RequestReceiver<String>,
     answers: Vec<PeerRpcResult<Buf>>,
     last: u64,
     /// The time of the last turn, and whether it stays.
@@ -75,7 +76,7 @@ impl TestCore {
             store_id: 1,
             boot_id: 2,
         };
-        let (mut senders, names) = resolve::new_dns_lookup_channel(1);
+        let (mut senders, names) = request_queue(1, resolve::QUEUED_LOOKUPS_MAX);
         let mut peers = PeerConnPool::new(caller, senders.pop().expect("one"));
         peers.set_map(&mut net, map(1, host, port), now_ms());
         Self { net, peers, names, answers: Vec::new(), last: 0, now: 0, stopped: false }

@@ -20,7 +20,7 @@ use super::link::{
 };
 use super::net::TlsReactor;
 use crate::core::{PeerConnId, PeerConnKind, PeerRpcCall, PeerRpcError, PeerRpcResult};
-use crate::resolve::DnsLookupSender;
+use crate::mail::RequestSender;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::header::PAYLOAD_BYTES_MAX;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, Header};
@@ -114,7 +114,7 @@ pub(super) struct PeerConnPool {
     map: Option<Arc<ClusterMap>>,
     peers: HashMap<PeerKey, PeerConnPoolEntry>,
     peer_by_socket: HashMap<ConnId, PeerKey>,
-    resolver: DnsLookupSender,
+    resolver: RequestSender<String>,
     rpc_results: Vec<PeerRpcResult<Buf>>,
     last_conn_id: u64,
     last_request_id: u64,
@@ -123,7 +123,7 @@ pub(super) struct PeerConnPool {
 }
 
 impl PeerConnPool {
-    pub(super) fn new(local_identity: CoreIdentity, resolver: DnsLookupSender) -> Self {
+    pub(super) fn new(local_identity: CoreIdentity, resolver: RequestSender<String>) -> Self {
         Self {
             local_identity,
             map: None,
@@ -340,7 +340,7 @@ impl PeerConnPool {
         peer.address = address;
         match peer.address.host.parse::<IpAddr>() {
             Ok(ip) => self.connect(net, key, ip, now_ms),
-            Err(_) if self.resolver.try_send(&peer.address.host) => {
+            Err(_) if self.resolver.try_send(peer.address.host.clone()).is_ok() => {
                 peer.state = PeerState::Resolving { since_ms: now_ms };
                 self.next_timeout_check_at_ms =
                     self.next_timeout_check_at_ms.min(now_ms + PEER_CONN_SETUP_TIMEOUT_MS);
