@@ -222,27 +222,23 @@ impl BlockingDeviceIo for OpenDeviceFile {
     }
     fn read_at(&mut self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         let mut bounce = Buf::unpooled(buf.len().min(BOUNCE_BUFFER_BYTES));
-        let mut done = 0;
-        while done < buf.len() {
-            let n = (buf.len() - done).min(BOUNCE_BUFFER_BYTES);
-            let got =
-                self.file.read_at(&mut bounce[..n], offset + done as u64).map_err(io_error)?;
-            if got < n {
+        let offsets = (offset..).step_by(BOUNCE_BUFFER_BYTES);
+        for (piece, at) in buf.chunks_mut(BOUNCE_BUFFER_BYTES).zip(offsets) {
+            let bounce = &mut bounce[..piece.len()];
+            if self.file.read_at(bounce, at).map_err(io_error)? < piece.len() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            buf[done..done + n].copy_from_slice(&bounce[..n]);
-            done += n;
+            piece.copy_from_slice(bounce);
         }
         Ok(())
     }
     fn write_at(&mut self, offset: u64, buf: &[u8]) -> io::Result<()> {
         let mut bounce = Buf::unpooled(buf.len().min(BOUNCE_BUFFER_BYTES));
-        let mut done = 0;
-        while done < buf.len() {
-            let n = (buf.len() - done).min(BOUNCE_BUFFER_BYTES);
-            bounce[..n].copy_from_slice(&buf[done..done + n]);
-            self.file.write_at(&bounce[..n], offset + done as u64).map_err(io_error)?;
-            done += n;
+        let offsets = (offset..).step_by(BOUNCE_BUFFER_BYTES);
+        for (piece, at) in buf.chunks(BOUNCE_BUFFER_BYTES).zip(offsets) {
+            let bounce = &mut bounce[..piece.len()];
+            bounce.copy_from_slice(piece);
+            self.file.write_at(bounce, at).map_err(io_error)?;
         }
         Ok(())
     }

@@ -146,6 +146,12 @@ impl<B> PayloadSegment<B> {
     }
 }
 
+/// Returns the bytes of a [`PayloadSegment::Zeros`], as slices of one shared block.
+pub(crate) fn zero_slices(bytes: usize) -> impl Iterator<Item = &'static [u8]> {
+    static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
+    (0..bytes).step_by(ZEROS.len()).map(move |at| &ZEROS[..ZEROS.len().min(bytes - at)])
+}
+
 /// An action that a data node core asks for, such as a device write or a reply. The core's logic
 /// does no I/O itself: `reactor_glue` carries out these commands.
 #[derive(Debug)]

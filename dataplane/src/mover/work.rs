@@ -2,7 +2,7 @@
 //! into the outcomes that a core understands.
 
 use super::buckets::NodeBucket;
-use crate::core::{PayloadSegment, S3FetchError, S3Operation};
+use crate::core::{PayloadSegment, S3FetchError, S3Operation, zero_slices};
 use bytes::Bytes;
 use ebb_bucket::{ErrorKind, ObjectVersion, OpenGet, UploadBody, UploadId, VerifiedPiece};
 use ebb_dataplane_protocol::bucket_key::object_key;
@@ -25,9 +25,6 @@ impl<T: Borrow<Buf>> AsRef<[u8]> for BufferRange<T> {
     }
 }
 
-/// A shared source of zeros, for holes in uploads.
-static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
-
 fn upload_body_of(pieces: Vec<PayloadSegment<Buf>>) -> UploadBody {
     let mut body = Vec::with_capacity(pieces.len());
     for piece in pieces {
@@ -38,13 +35,7 @@ fn upload_body_of(pieces: Vec<PayloadSegment<Buf>>) -> UploadBody {
             PayloadSegment::Shared(buf, range) => {
                 body.push(Bytes::from_owner(BufferRange(buf, range)))
             }
-            PayloadSegment::Zeros(mut n) => {
-                while n > 0 {
-                    let take = n.min(ZEROS.len());
-                    body.push(Bytes::from_static(&ZEROS[..take]));
-                    n -= take;
-                }
-            }
+            PayloadSegment::Zeros(n) => body.extend(zero_slices(n).map(Bytes::from_static)),
         }
     }
     body.into()

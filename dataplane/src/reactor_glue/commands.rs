@@ -3,7 +3,7 @@
 //! is retried, oldest first.
 
 use super::CoreEventLoop;
-use crate::core::{IoCommand, IoCommandToken, PayloadSegment, Reply};
+use crate::core::{IoCommand, IoCommandToken, PayloadSegment, Reply, zero_slices};
 use ebb_dataplane_protocol::ReplyStatus;
 use ebb_dataplane_protocol::header::HEADER_BYTES;
 use ebb_ring::{
@@ -174,13 +174,7 @@ impl CoreEventLoop {
             match piece {
                 PayloadSegment::Buf(buf, range) => segments.push(IoSegment::Buf(buf, range)),
                 PayloadSegment::Shared(buf, range) => segments.push(IoSegment::Shared(buf, range)),
-                PayloadSegment::Zeros(mut n) => {
-                    while n > 0 {
-                        let take = n.min(self.zeros_for_holes.len());
-                        segments.push(IoSegment::Static(&self.zeros_for_holes[..take]));
-                        n -= take;
-                    }
-                }
+                PayloadSegment::Zeros(n) => segments.extend(zero_slices(n).map(IoSegment::Static)),
             }
         }
         if self.net.send(id, segments.into()).is_err() {

@@ -119,11 +119,6 @@ pub(super) struct IncomingConn {
 }
 
 impl IncomingConn {
-    /// The number of replies that are not sent yet.
-    pub(super) fn unsent_reply_count(&self) -> usize {
-        self.requests_in_flight
-    }
-
     /// The buffer pool for the connection's current payload. Only other cores may use the
     /// replication pool.
     pub(super) fn payload_buffer_pool(&self) -> BufferPool {

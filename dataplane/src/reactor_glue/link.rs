@@ -4,7 +4,7 @@
 //! This module decides nothing about calls. It only tells `peers.rs` what the parser has found or
 //! needs next ([`ReplyParseResult`]).
 
-use crate::core::{PeerConnId, PeerConnKind, ReplyPayloadBuffer};
+use crate::core::{PeerConnId, PeerConnKind, PeerRpcError, PeerRpcResult, ReplyPayloadBuffer};
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey, CoreToCoreHello};
 use ebb_dataplane_protocol::header::{DATA_NODE_BODY_BYTES_MAX, HEADER_BYTES};
 use ebb_dataplane_protocol::{ClusterId, CoreRef, Header, Opcode, crc32c};
@@ -34,6 +34,18 @@ pub(super) struct InFlightPeerRpc {
     pub(super) timeout_ms: u32,
     pub(super) request_payload_bytes: usize,
     pub(super) reply_buffer: Option<ReplyPayloadBuffer<Buf>>,
+}
+
+impl InFlightPeerRpc {
+    /// Ends the call, and hands its buffer back.
+    pub(super) fn into_result(
+        self,
+        conn_id: PeerConnId,
+        reply: Result<(Header, Vec<u8>), PeerRpcError>,
+    ) -> PeerRpcResult<Buf> {
+        let payload_buf = self.reply_buffer.map(|w| w.buf);
+        PeerRpcResult { completion_token: self.completion_token, conn_id, reply, payload_buf }
+    }
 }
 
 /// A reply whose header was received.

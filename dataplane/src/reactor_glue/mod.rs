@@ -206,11 +206,7 @@ pub struct CoreEventLoop {
     device_failure: Option<&'static str>,
     /// Limits the log lines about refused peers.
     refusal_log_limiter: LogLimiter,
-    zeros_for_holes: &'static [u8],
 }
-
-/// A shared block of zeros from which replies send the holes of files.
-static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 
 impl CoreEventLoop {
     /// Sets up a core on a reactor that has the core's device file and listening socket.
@@ -282,7 +278,6 @@ impl CoreEventLoop {
             is_stop_requested: false,
             device_failure: None,
             refusal_log_limiter: LogLimiter::default(),
-            zeros_for_holes: &ZEROS,
         }
     }
 
@@ -502,7 +497,7 @@ impl CoreEventLoop {
     fn should_exit(&self) -> bool {
         let drained = self.draining_since_ms.is_some_and(|since| {
             let quiet =
-                self.core.is_idle() && self.conns.values().all(|c| c.unsent_reply_count() == 0);
+                self.core.is_idle() && self.conns.values().all(|c| c.requests_in_flight == 0);
             quiet || self.now_ms >= since + DRAIN_TIMEOUT_MS
         });
         self.is_stop_requested || drained

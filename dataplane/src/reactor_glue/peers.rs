@@ -310,16 +310,13 @@ impl PeerConnPool {
                 let parts = call.payload.into_iter().map(|(b, r)| IoSegment::Shared(b, r));
                 std::iter::once(head).chain(parts).collect::<Vec<_>>().into()
             };
-            let (completion_token, opcode, want) =
-                (call.completion_token, header.opcode, call.reply_buffer);
-            let (timeout_ms, request_payload_bytes) = (call.timeout_ms, payload);
             let sent = InFlightPeerRpc {
-                completion_token,
-                opcode,
+                completion_token: call.completion_token,
+                opcode: header.opcode,
                 expires_at_ms,
-                timeout_ms,
-                request_payload_bytes,
-                reply_buffer: want,
+                timeout_ms: call.timeout_ms,
+                request_payload_bytes: payload,
+                reply_buffer: call.reply_buffer,
             };
             link.unanswered_calls_by_request_id.insert(id, sent);
             link.queued_message_count += 1;
@@ -531,14 +528,7 @@ impl PeerConnPool {
                 extend(&mut later.expires_at_ms, later.call.timeout_ms);
             }
         }
-        let (completion_token, payload_buf) =
-            (sent.completion_token, sent.reply_buffer.map(|w| w.buf));
-        self.rpc_results.push(PeerRpcResult {
-            completion_token,
-            conn_id: link.id,
-            reply: Ok((header, body)),
-            payload_buf,
-        });
+        self.rpc_results.push(sent.into_result(link.id, Ok((header, body))));
     }
 
     pub(super) fn on_message_sent(
@@ -567,21 +557,13 @@ impl PeerConnPool {
         let Some(peer) = self.peers.get_mut(&key) else { return };
         match std::mem::replace(&mut peer.state, PeerState::Down) {
             PeerState::Closing { link, late } => {
-                let conn_id = link.id;
                 for (id, sent) in link.unanswered_calls_by_request_id {
                     let why = if late == Some(id) {
                         PeerRpcError::TimedOut
                     } else {
                         PeerRpcError::Broken
                     };
-                    let payload_buf = sent.reply_buffer.map(|w| w.buf);
-                    let (completion_token, conn_id) = (sent.completion_token, conn_id);
-                    self.rpc_results.push(PeerRpcResult {
-                        completion_token,
-                        conn_id,
-                        reply: Err(why),
-                        payload_buf,
-                    });
+                    self.rpc_results.push(sent.into_result(link.id, Err(why)));
                 }
             }
             other => {
@@ -595,7 +577,8 @@ impl PeerConnPool {
         }
         if now_ms < peer.retry_at_ms {
             let retry_after_ms = (peer.retry_at_ms - now_ms) as u32;
-            self.fail_all_unsent_calls(key, None, PeerRpcError::Unreachable { retry_after_ms });
+            let conn_id = peer.conn_id;
+            self.fail_all_unsent_calls(key, conn_id, PeerRpcError::Unreachable { retry_after_ms });
         } else {
             self.open_conn(net, key, now_ms);
         }
@@ -646,17 +629,11 @@ impl PeerConnPool {
         let failed_conn_id = std::mem::replace(&mut peer.conn_id, next);
         tracing::debug!(peer = ?key, why, pause, "cannot reach another core");
         let error = PeerRpcError::Unreachable { retry_after_ms: pause as u32 };
-        self.fail_all_unsent_calls(key, Some(failed_conn_id), error);
+        self.fail_all_unsent_calls(key, failed_conn_id, error);
     }
 
-    fn fail_all_unsent_calls(
-        &mut self,
-        key: PeerKey,
-        failed_conn_id: Option<PeerConnId>,
-        why: PeerRpcError,
-    ) {
+    fn fail_all_unsent_calls(&mut self, key: PeerKey, conn_id: PeerConnId, why: PeerRpcError) {
         let Some(peer) = self.peers.get_mut(&key) else { return };
-        let conn_id = failed_conn_id.unwrap_or(peer.conn_id);
         for waiting in std::mem::take(&mut peer.unsent_calls) {
             self.fail_unsent_call(waiting.call, conn_id, why);
         }
@@ -725,7 +702,7 @@ impl PeerConnPool {
         let retry_after_ms = RECONNECT_DELAY_INITIAL_MS as u32;
         self.fail_all_unsent_calls(
             key,
-            Some(failed_conn_id),
+            failed_conn_id,
             PeerRpcError::Unreachable { retry_after_ms },
         );
     }
