@@ -252,15 +252,6 @@ impl Timeouts {
     pub fn connect_timeout(&self) -> Duration {
         Duration::from_millis(self.connect_ms)
     }
-    pub fn request_timeout(&self) -> Duration {
-        Duration::from_millis(self.request_ms)
-    }
-    pub fn slowdown_retry_timeout(&self) -> Duration {
-        Duration::from_millis(self.throttled_ms)
-    }
-    pub fn body_idle_timeout(&self) -> Duration {
-        Duration::from_millis(self.idle_ms)
-    }
 }
 
 /// An access key given in the configuration.

@@ -28,6 +28,9 @@ pub struct GetBody {
     pub(super) key: String,
     pub(super) idle_timeout: Duration,
     pub(super) verifier: ChecksumVerifier,
+    /// A hash of the received bytes if their verification was inconclusive: they don't match the
+    /// stored checksums, but those may be for an earlier version of the object. The caller can
+    /// compare this hash with that of a second GET. Valid only after the whole body was read.
     pub(super) mismatched_body_hash: Option<u32>,
     /// The permit for one S3 request in flight. It is held until this `GetBody` is dropped, because
     /// an open body still occupies a connection.
@@ -57,17 +60,10 @@ impl GetBody {
         self.range.end - self.range.start
     }
 
-    /// Returns a hash of the received bytes if their verification was inconclusive: they don't
-    /// match the stored checksums, but those may be for an earlier version of the object. The
-    /// caller can compare this hash with that of a second GET. Valid only after the whole body was
-    /// read.
-    pub(super) fn mismatched_body_hash(&self) -> Option<u32> {
-        self.mismatched_body_hash
-    }
-
     /// Returns the next piece of the body. Returns `None` only after the whole range was received.
     pub async fn next(&mut self) -> Result<Option<Bytes>, S3Error> {
         let fail = |kind, key: &str, text: String| S3Error::new(kind, Operation::Get, key, text);
+        let expected = self.expected_bytes();
         loop {
             let piece = match tokio::time::timeout(self.idle_timeout, self.stream.next()).await {
                 Err(_) => {
@@ -75,15 +71,11 @@ impl GetBody {
                     return Err(fail(ErrorKind::Timeout, &self.key, text));
                 }
                 Ok(Some(Err(e))) => {
-                    let text = format!(
-                        "body broke at {} of {}: {e}",
-                        self.received_bytes,
-                        self.expected_bytes()
-                    );
+                    let text = format!("body broke at {} of {expected}: {e}", self.received_bytes);
                     return Err(fail(ErrorKind::Integrity, &self.key, text));
                 }
                 Ok(Some(Ok(piece))) => piece,
-                Ok(None) if self.received_bytes == self.expected_bytes() => {
+                Ok(None) if self.received_bytes == expected => {
                     match std::mem::replace(&mut self.verifier, ChecksumVerifier::Nothing).finish()
                     {
                         ChecksumVerdict::Right => {}
@@ -98,17 +90,13 @@ impl GetBody {
                     return Ok(None);
                 }
                 Ok(None) => {
-                    let text = format!(
-                        "body ended at {} of {} bytes",
-                        self.received_bytes,
-                        self.expected_bytes()
-                    );
+                    let text = format!("body ended at {} of {expected} bytes", self.received_bytes);
                     return Err(fail(ErrorKind::Integrity, &self.key, text));
                 }
             };
             self.received_bytes += piece.len() as u64;
-            if self.received_bytes > self.expected_bytes() {
-                let text = format!("body is longer than {} bytes", self.expected_bytes());
+            if self.received_bytes > expected {
+                let text = format!("body is longer than {expected} bytes");
                 return Err(fail(ErrorKind::Integrity, &self.key, text));
             }
             if !piece.is_empty() {

@@ -38,7 +38,7 @@ use crate::{
     error::{ErrorKind, S3Error},
     operation::Operation,
     transport::{CircuitBreaker, Transport},
-    types::{ListPage, ListRequest},
+    types::ListRequest,
 };
 pub use crate::{
     checksums::CHECKSUMMED_PART_BYTES,
@@ -130,10 +130,7 @@ impl Bucket {
 
     /// Returns a clone. With `are_expected`, its failures don't count as the bucket's errors.
     pub fn with_expected_errors(&self, are_expected: bool) -> Self {
-        Self {
-            transport: self.transport.with_expected_errors(are_expected),
-            inner: Arc::clone(&self.inner),
-        }
+        self.with_transport(self.transport.with_expected_errors(are_expected))
     }
 
     /// Whether the server has lately answered SlowDown, so that requests wait for their turns.
@@ -144,7 +141,11 @@ impl Bucket {
     /// Returns a clone whose hedges take the turn of `user` (R233). `None` stands for the process'
     /// own work.
     pub fn for_user(&self, user: Option<UserId>) -> Self {
-        Self { transport: self.transport.for_user(user), inner: Arc::clone(&self.inner) }
+        self.with_transport(self.transport.for_user(user))
+    }
+
+    fn with_transport(&self, transport: Transport) -> Self {
+        Self { transport, inner: Arc::clone(&self.inner) }
     }
 
     fn with_new_cache(id: BucketId, driver: Arc<LazyDriver>, transport: Transport) -> Self {
@@ -167,8 +168,7 @@ impl Bucket {
     /// `expires_s`, however late the requests are sent. `expires_s` is in seconds since 1970, by
     /// the S3 server's clock. With `None`, signatures expire after the usual 15 minutes.
     pub fn with_signature_expiry(&self, expires_s: Option<u64>) -> Self {
-        let transport = self.transport.with_signature_expiry(expires_s);
-        Self { transport, inner: Arc::clone(&self.inner) }
+        self.with_transport(self.transport.with_signature_expiry(expires_s))
     }
 
     /// Returns a clone of this S3 client whose COPY and DELETE signatures expire
@@ -195,10 +195,7 @@ impl Bucket {
     /// Returns a clone of this client for testing what the S3 server supports. The clone sends
     /// `If-Match` in the given form, and its failed requests don't count as errors.
     pub(crate) fn for_capability_probe(&self, form: EtagForm) -> Self {
-        Self {
-            transport: self.transport.for_capability_probe(form),
-            inner: Arc::clone(&self.inner),
-        }
+        self.with_transport(self.transport.for_capability_probe(form))
     }
 
     /// Returns the form of etag (quoted or bare) that the S3 server accepts in `If-Match`. Returns
@@ -251,13 +248,6 @@ impl Bucket {
         let driver = self.driver(Operation::List).await?;
         self.record_outcome(driver.list(&self.transport, &request).await)?;
         driver.check_kind_of_bucket(&self.transport).await
-    }
-
-    /// Lists one page of keys, in byte order on most servers (SeaweedFS sorts by the names between
-    /// the slashes). The page is empty only if the listing has no more keys.
-    #[boxed]
-    pub async fn list(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
-        self.list_below_key_root(request).await
     }
 
     /// Creates the bucket, unless it exists.

@@ -7,7 +7,7 @@
 
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use super::{Bucket, GetBody, ObjectVersion};
 use crate::{
@@ -68,7 +68,7 @@ impl Bucket {
             stream: body,
             received_bytes: 0,
             key: key.to_owned(),
-            idle_timeout: self.config().timeouts.body_idle_timeout(),
+            idle_timeout: Duration::from_millis(self.config().timeouts.idle_ms),
             verifier,
             mismatched_body_hash: None,
             _permit: permit,
@@ -215,8 +215,7 @@ impl Bucket {
             take(taken as usize, &piece[..wanted as usize]);
             taken += wanted;
         }
-        let mismatch = body.mismatched_body_hash();
-        Ok((taken, body.info, mismatch))
+        Ok((taken, body.info, body.mismatched_body_hash))
     }
 
     #[boxed]

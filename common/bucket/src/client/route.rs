@@ -1,6 +1,7 @@
 //! What each request passes on its way to the driver and back: the check that its key is of this
 //! bucket (R238), the driver's creation, and the circuit breaker.
 
+use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{BucketId, bucket_key::split_key};
 use tokio::sync::OnceCell;
 
@@ -140,11 +141,12 @@ impl Bucket {
         }
     }
 
-    /// Lists a page, with the key root removed from the request and added to the reply.
-    pub(super) async fn list_below_key_root(
-        &self,
-        request: &ListRequest,
-    ) -> Result<ListPage, S3Error> {
+    /// Lists one page of keys, in byte order on most servers (SeaweedFS sorts by the names between
+    /// the slashes). The page is empty only if the listing has no more keys.
+    ///
+    /// The key root is removed from the request, and added to the reply.
+    #[boxed]
+    pub async fn list(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
         let (driver, prefix) = self.route(Operation::List, &request.prefix).await?;
         // The first bucket's client has been probed by now, but another client probes an added one.
         if self.inner.id != BucketId::FIRST {

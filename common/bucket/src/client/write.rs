@@ -30,7 +30,7 @@ impl Bucket {
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
         let is_hedged = *condition != WritePrecondition::None && body.len() <= HEDGED_PUT_BYTES_MAX;
-        let bucket = Self { transport: self.transport.with_hedged_puts(is_hedged), ..self.clone() };
+        let bucket = self.with_transport(self.transport.with_hedged_puts(is_hedged));
         bucket.put(key, body, &Metadata::new(), condition).await
     }
 

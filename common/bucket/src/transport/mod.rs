@@ -334,7 +334,7 @@ impl Transport {
         };
         let permit = self.acquire_request_permit(op, key).await?;
         let attempts = if op.is_mutation() { 1 } else { config.read_attempts.clamp(1, 16) };
-        let timeout = config.timeouts.request_timeout() + extra_timeout;
+        let timeout = Duration::from_millis(config.timeouts.request_ms) + extra_timeout;
         let (begun, mut attempt, mut redirects) = (Instant::now(), 1, 0);
         loop {
             let turn = throttle.wait_for_turn().await;
@@ -371,7 +371,8 @@ impl Transport {
                 continue;
             }
             let throttled = error.kind == ErrorKind::Throttled;
-            let waits = throttled && begun.elapsed() < config.timeouts.slowdown_retry_timeout();
+            let waits =
+                throttled && begun.elapsed() < Duration::from_millis(config.timeouts.throttled_ms);
             let repeats = error.is_transient() && attempt < attempts;
             if !waits && !repeats {
                 return Err(self.add_hint_to_error(error));

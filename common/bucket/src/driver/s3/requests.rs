@@ -143,12 +143,9 @@ impl Driver for S3Driver {
             });
         }
         page.objects.retain(|object| !is_marker_copy(object));
-        for prefix in reply.common_prefixes() {
-            if let Some(prefix) = prefix.prefix() {
-                page.prefixes.push(
-                    transport.strip_bucket_prefix(op, url_decode_listed_key(prefix, encoded))?,
-                );
-            }
+        for prefix in reply.common_prefixes().iter().filter_map(|common| common.prefix()) {
+            let prefix = url_decode_listed_key(prefix, encoded);
+            page.prefixes.push(transport.strip_bucket_prefix(op, prefix)?);
         }
         if reply.is_truncated() == Some(true) {
             match reply.next_continuation_token() {
@@ -201,8 +198,36 @@ impl Driver for S3Driver {
         metadata: &Metadata,
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
-        refuse_history_key(Operation::Put, key)?;
-        self.send_put_request(transport, key, body, checksums, metadata, condition).await
+        let op = Operation::Put;
+        refuse_history_key(op, key)?;
+        let full = transport.escaped_prefixed_key(op, key)?;
+        let (if_match, if_none_match) = condition.if_match_and_if_none_match(transport);
+        let metadata = transport.with_configured_encryption_and_class(key, metadata);
+        let expected = checksums.map(Checksums::etag);
+        let (length, md5) = (content_length(op, key, &body)?, checksums.map(|c| c.content_md5()));
+        let put = |stream| {
+            let request = self
+                .client
+                .put_object()
+                .bucket(transport.bucket_name())
+                .key(&full)
+                .content_length(length)
+                .set_content_md5(md5.clone())
+                .set_metadata(user_metadata_to_sdk_map(&metadata))
+                .set_if_match(if_match.clone())
+                .set_if_none_match(if_none_match.clone())
+                .body(stream)
+                .customize()
+                .mutate_request(headers::request_header_setter(&metadata))
+                // The body isn't signed: Content-MD5 already protects the bytes, and their SHA-256
+                // would double the cost.
+                .disable_payload_signing();
+            transport.backdate_signature(request).send()
+        };
+        let reply = self.upload(transport, op, key, &body, put).await?;
+        let expected = expected.filter(|_| !is_kms_encrypted(reply.server_side_encryption()));
+        let made = etag_of_reply(op, key, reply.e_tag())?;
+        self.confirm_etag_with_head(transport, op, key, made, expected).await
     }
 
     async fn copy(
@@ -213,8 +238,37 @@ impl Driver for S3Driver {
         metadata: Option<&Metadata>,
         condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
-        refuse_history_key(Operation::Copy, key)?;
-        self.send_copy_request(transport, source, key, metadata, condition).await
+        let op = Operation::Copy;
+        refuse_history_key(op, key)?;
+        let full = transport.escaped_prefixed_key(op, key)?;
+        let (if_match, if_none_match) = condition.if_match_and_if_none_match(transport);
+        let directive = match metadata {
+            Some(_) => MetadataDirective::Replace,
+            None => MetadataDirective::Copy,
+        };
+        let request = self
+            .client
+            .copy_object()
+            .bucket(transport.bucket_name())
+            .key(full)
+            .copy_source(transport.copy_source_header_value(op, source.key)?)
+            .set_copy_source_if_match(source.etag.map(Etag::quoted))
+            .metadata_directive(directive)
+            .set_metadata(metadata.and_then(user_metadata_to_sdk_map))
+            .set_if_match(if_match)
+            .set_if_none_match(if_none_match);
+        let none = Metadata::new();
+        let copy = || {
+            let metadata =
+                transport.with_configured_encryption_and_class(key, metadata.unwrap_or(&none));
+            let headers = headers::copy_request_header_setter(&metadata);
+            transport.backdate_signature(request.clone().customize().mutate_request(headers)).send()
+        };
+        let (reply, _) = transport.send_sdk_request(op, key, Duration::ZERO, copy).await?;
+        let made = etag_of_reply(op, key, reply.copy_object_result().and_then(|r| r.e_tag()))?;
+        let is_encrypted = is_kms_encrypted(reply.server_side_encryption());
+        let same = source.etag.filter(|etag| !is_encrypted && !etag.is_multipart()).cloned();
+        self.confirm_etag_with_head(transport, op, key, made, same).await
     }
 
     async fn delete(
@@ -241,8 +295,27 @@ impl Driver for S3Driver {
         key: &str,
         metadata: &Metadata,
     ) -> Result<UploadId, S3Error> {
-        refuse_history_key(Operation::CreateMultipart, key)?;
-        self.send_create_multipart_request(transport, key, metadata).await
+        let op = Operation::CreateMultipart;
+        refuse_history_key(op, key)?;
+        let full = transport.escaped_prefixed_key(op, key)?;
+        let create = || {
+            self.client
+                .create_multipart_upload()
+                .bucket(transport.bucket_name())
+                .key(&full)
+                .set_metadata(user_metadata_to_sdk_map(metadata))
+                .customize()
+                .mutate_request(headers::request_header_setter(
+                    &transport.with_configured_encryption_and_class(key, metadata),
+                ))
+                .interceptor(foreign_xml::CREATE_MULTIPART_INTERCEPTOR)
+                .send()
+        };
+        let (reply, _) = transport.send_sdk_request(op, key, Duration::ZERO, create).await?;
+        match reply.upload_id() {
+            Some(id) if !id.is_empty() => Ok(UploadId::new(id)),
+            _ => Err(S3Error::new(ErrorKind::Ambiguous, op, key, "reply without an upload id")),
+        }
     }
 
     async fn upload_part(
@@ -315,15 +388,13 @@ impl Driver for S3Driver {
     ) -> Result<Etag, S3Error> {
         let op = Operation::CompleteMultipart;
         let full = transport.escaped_prefixed_key(op, key)?;
-        let mut named = Vec::with_capacity(parts.len());
-        for part in parts {
-            named.push(
-                CompletedPart::builder()
-                    .part_number(part.number as i32)
-                    .e_tag(part.etag.quoted())
-                    .build(),
-            );
-        }
+        let completed = |part: &Part| {
+            CompletedPart::builder()
+                .part_number(part.number as i32)
+                .e_tag(part.etag.quoted())
+                .build()
+        };
+        let named = parts.iter().map(completed).collect();
         let (if_match, if_none_match) = condition.if_match_and_if_none_match(transport);
         let request = self
             .client
@@ -345,14 +416,8 @@ impl Driver for S3Driver {
         let (reply, _) = transport.send_sdk_request(op, key, extra_timeout, complete).await?;
         let expected =
             Etag::of_parts(parts).filter(|_| !is_kms_encrypted(reply.server_side_encryption()));
-        self.confirm_etag_with_head(
-            transport,
-            op,
-            key,
-            etag_of_reply(op, key, reply.e_tag())?,
-            expected,
-        )
-        .await
+        let made = etag_of_reply(op, key, reply.e_tag())?;
+        self.confirm_etag_with_head(transport, op, key, made, expected).await
     }
 
     async fn abort_multipart(
@@ -597,119 +662,5 @@ impl S3Driver {
         let last_modified = to_system_time_or_epoch(reply.last_modified());
         let etag = Etag::new(etag).with_version_id(version_id.as_deref());
         Ok(ObjectInfo { etag, size, last_modified, metadata })
-    }
-
-    async fn send_put_request(
-        &self,
-        transport: &Transport,
-        key: &str,
-        body: UploadBody,
-        checksums: Option<&Checksums>,
-        metadata: &Metadata,
-        condition: &WritePrecondition,
-    ) -> Result<Etag, S3Error> {
-        let op = Operation::Put;
-        let full = transport.escaped_prefixed_key(op, key)?;
-        let (if_match, if_none_match) = condition.if_match_and_if_none_match(transport);
-        let metadata = transport.with_configured_encryption_and_class(key, metadata);
-        let expected = checksums.map(Checksums::etag);
-        let (length, md5) = (content_length(op, key, &body)?, checksums.map(|c| c.content_md5()));
-        let put = |stream| {
-            let request = self
-                .client
-                .put_object()
-                .bucket(transport.bucket_name())
-                .key(&full)
-                .content_length(length)
-                .set_content_md5(md5.clone())
-                .set_metadata(user_metadata_to_sdk_map(&metadata))
-                .set_if_match(if_match.clone())
-                .set_if_none_match(if_none_match.clone())
-                .body(stream)
-                .customize()
-                .mutate_request(headers::request_header_setter(&metadata))
-                // The body isn't signed: Content-MD5 already protects the bytes, and their SHA-256
-                // would double the cost.
-                .disable_payload_signing();
-            transport.backdate_signature(request).send()
-        };
-        let reply = self.upload(transport, op, key, &body, put).await?;
-        let expected = expected.filter(|_| !is_kms_encrypted(reply.server_side_encryption()));
-        self.confirm_etag_with_head(
-            transport,
-            op,
-            key,
-            etag_of_reply(op, key, reply.e_tag())?,
-            expected,
-        )
-        .await
-    }
-
-    async fn send_copy_request(
-        &self,
-        transport: &Transport,
-        source: CopySource<'_>,
-        key: &str,
-        metadata: Option<&Metadata>,
-        condition: &WritePrecondition,
-    ) -> Result<Etag, S3Error> {
-        let op = Operation::Copy;
-        let full = transport.escaped_prefixed_key(op, key)?;
-        let (if_match, if_none_match) = condition.if_match_and_if_none_match(transport);
-        let directive = match metadata {
-            Some(_) => MetadataDirective::Replace,
-            None => MetadataDirective::Copy,
-        };
-        let request = self
-            .client
-            .copy_object()
-            .bucket(transport.bucket_name())
-            .key(full)
-            .copy_source(transport.copy_source_header_value(op, source.key)?)
-            .set_copy_source_if_match(source.etag.map(Etag::quoted))
-            .metadata_directive(directive)
-            .set_metadata(metadata.and_then(user_metadata_to_sdk_map))
-            .set_if_match(if_match)
-            .set_if_none_match(if_none_match);
-        let none = Metadata::new();
-        let copy = || {
-            let metadata =
-                transport.with_configured_encryption_and_class(key, metadata.unwrap_or(&none));
-            let headers = headers::copy_request_header_setter(&metadata);
-            transport.backdate_signature(request.clone().customize().mutate_request(headers)).send()
-        };
-        let (reply, _) = transport.send_sdk_request(op, key, Duration::ZERO, copy).await?;
-        let made = etag_of_reply(op, key, reply.copy_object_result().and_then(|r| r.e_tag()))?;
-        let is_encrypted = is_kms_encrypted(reply.server_side_encryption());
-        let same = source.etag.filter(|etag| !is_encrypted && !etag.is_multipart()).cloned();
-        self.confirm_etag_with_head(transport, op, key, made, same).await
-    }
-
-    async fn send_create_multipart_request(
-        &self,
-        transport: &Transport,
-        key: &str,
-        metadata: &Metadata,
-    ) -> Result<UploadId, S3Error> {
-        let op = Operation::CreateMultipart;
-        let full = transport.escaped_prefixed_key(op, key)?;
-        let create = || {
-            self.client
-                .create_multipart_upload()
-                .bucket(transport.bucket_name())
-                .key(&full)
-                .set_metadata(user_metadata_to_sdk_map(metadata))
-                .customize()
-                .mutate_request(headers::request_header_setter(
-                    &transport.with_configured_encryption_and_class(key, metadata),
-                ))
-                .interceptor(foreign_xml::CREATE_MULTIPART_INTERCEPTOR)
-                .send()
-        };
-        let (reply, _) = transport.send_sdk_request(op, key, Duration::ZERO, create).await?;
-        match reply.upload_id() {
-            Some(id) if !id.is_empty() => Ok(UploadId::new(id)),
-            _ => Err(S3Error::new(ErrorKind::Ambiguous, op, key, "reply without an upload id")),
-        }
     }
 }
