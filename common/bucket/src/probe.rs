@@ -231,15 +231,11 @@ fn was_precondition_enforced<T>(reply: Result<T, S3Error>) -> Result<bool, S3Err
 /// Whether the server carried out a test request. Also `false` if the server doesn't support the
 /// request.
 fn was_request_accepted<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
+    use ErrorKind::{Conflict, Invalid, NotFound, PreconditionFailed};
     match reply {
         Ok(_) => Ok(true),
-        Err(e) => match e.kind {
-            ErrorKind::PreconditionFailed
-            | ErrorKind::Conflict
-            | ErrorKind::NotFound
-            | ErrorKind::Invalid => Ok(false),
-            _ => Err(e),
-        },
+        Err(e) if matches!(e.kind, PreconditionFailed | Conflict | NotFound | Invalid) => Ok(false),
+        Err(e) => Err(e),
     }
 }
 
@@ -264,13 +260,12 @@ impl S3CapabilityProbe<'_> {
     }
 
     /// Tests whether the server enforces a precondition on PUT. The server must refuse a PUT with
-    /// `false_precondition`, and leave the object unchanged. If `tests_true_if_match` is set, it
+    /// `false_precondition`, and leave the object unchanged. If that is an If-Match, the server
     /// must also accept a PUT whose If-Match has the right etag.
     async fn supports_conditional_put(
         &self,
         name: &str,
         false_precondition: WritePrecondition,
-        tests_true_if_match: bool,
     ) -> Result<bool, S3Error> {
         let etag = self.put_test_object(name).await?;
         let (key, none) = (self.key(name), Metadata::new());
@@ -281,7 +276,7 @@ impl S3CapabilityProbe<'_> {
         if !is_refused || !self.still_has_etag(name, &etag).await? {
             return Ok(false);
         }
-        if !tests_true_if_match {
+        if false_precondition.etag().is_none() {
             return Ok(true);
         }
         was_request_accepted(
@@ -318,7 +313,6 @@ impl S3CapabilityProbe<'_> {
         &self,
         name: &str,
         false_precondition: WritePrecondition,
-        tests_true_if_match: bool,
     ) -> Result<bool, S3Error> {
         let etag = self.put_test_object(name).await?;
         let key = self.key(name);
@@ -330,7 +324,7 @@ impl S3CapabilityProbe<'_> {
         if is_refused {
             self.abort_or_complete_upload(&key, &upload, &parts).await?;
         }
-        if honoured && tests_true_if_match {
+        if honoured && false_precondition.etag().is_some() {
             // Store the test object again, to get its current etag. If aborts are denied,
             // `abort_or_complete_upload` has completed the refused upload, and so has overwritten
             // the object.
@@ -370,44 +364,22 @@ impl S3CapabilityProbe<'_> {
     /// Runs all tests of the S3 server concurrently. Each test has its own keys, except for the
     /// shared source of copies.
     async fn detect_capabilities(&self) -> Result<S3Capabilities, S3Error> {
+        use WritePrecondition::{IfAbsent, IfMatch};
+        let wrong_etag = || IfMatch(Etag::mismatching());
         let source = &self.put_test_object("copy-source").await?;
         let source_key = self.key("copy-source");
         let tests: [BoxFuture<'_, Result<bool, S3Error>>; 16] = [
-            Box::pin(self.supports_conditional_put(
-                "put-absent",
-                WritePrecondition::IfAbsent,
-                false,
-            )),
-            Box::pin(self.supports_conditional_put(
-                "put-match",
-                WritePrecondition::IfMatch(Etag::mismatching()),
-                true,
-            )),
+            Box::pin(self.supports_conditional_put("put-absent", IfAbsent)),
+            Box::pin(self.supports_conditional_put("put-match", wrong_etag())),
             Box::pin(self.supports_get_if_match()),
             Box::pin(async {
                 Ok(!self.is_delete_denied && self.supports_delete_if_match().await?)
             }),
-            Box::pin(self.supports_conditional_complete(
-                "complete-absent",
-                WritePrecondition::IfAbsent,
-                false,
-            )),
-            Box::pin(self.supports_conditional_complete(
-                "complete-match",
-                WritePrecondition::IfMatch(Etag::mismatching()),
-                true,
-            )),
+            Box::pin(self.supports_conditional_complete("complete-absent", IfAbsent)),
+            Box::pin(self.supports_conditional_complete("complete-match", wrong_etag())),
             Box::pin(self.supports_copy_source_if_match()),
-            Box::pin(self.supports_conditional_copy(
-                "copy-absent",
-                source,
-                WritePrecondition::IfAbsent,
-            )),
-            Box::pin(self.supports_conditional_copy(
-                "copy-match",
-                source,
-                WritePrecondition::IfMatch(Etag::mismatching()),
-            )),
+            Box::pin(self.supports_conditional_copy("copy-absent", source, IfAbsent)),
+            Box::pin(self.supports_conditional_copy("copy-match", source, wrong_etag())),
             Box::pin(self.supports_part_copy()),
             Box::pin(self.supports_part_copy_if_match(source)),
             Box::pin(self.supports_short_lived_signatures()),

@@ -365,20 +365,9 @@ pub fn url_decode_listed_key(text: &str, encoded: bool) -> String {
         let value = escape
             .and_then(|hex| std::str::from_utf8(hex).ok())
             .and_then(|hex| u8::from_str_radix(hex, 16).ok());
-        match (value, bytes[at]) {
-            (Some(value), _) => {
-                plain.push(value);
-                at += 3;
-            }
-            (None, b'+') => {
-                plain.push(b' ');
-                at += 1;
-            }
-            (None, other) => {
-                plain.push(other);
-                at += 1;
-            }
-        }
+        let literal = if bytes[at] == b'+' { b' ' } else { bytes[at] };
+        plain.push(value.unwrap_or(literal));
+        at += if value.is_some() { 3 } else { 1 };
     }
     String::from_utf8(plain).unwrap_or_else(|_| text.to_owned())
 }

@@ -280,23 +280,12 @@ fn mentions_credentials(text: &str) -> bool {
 }
 
 fn find_cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if let Some(found) = error.downcast_ref::<T>() {
-            return Some(found);
-        }
-        next = error.source();
-    }
-    None
+    std::iter::successors(Some(error), |e| (*e).source()).find_map(|e| e.downcast_ref())
 }
 
 pub(crate) fn truncate_message(mut message: String) -> String {
     if message.len() > ERROR_MESSAGE_BYTES_MAX {
-        let mut end = ERROR_MESSAGE_BYTES_MAX;
-        while !message.is_char_boundary(end) {
-            end -= 1;
-        }
-        message.truncate(end);
+        message.truncate(message.floor_char_boundary(ERROR_MESSAGE_BYTES_MAX));
         message.push_str("...");
     }
     message.truncate(message.trim_end().len());

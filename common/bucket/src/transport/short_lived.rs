@@ -54,15 +54,7 @@ impl ServerClock {
 
 impl Transport {
     pub(crate) fn server_time_s(&self) -> Option<u64> {
-        Some(
-            self.inner
-                .endpoint_state
-                .server_clock
-                .now()?
-                .duration_since(SystemTime::UNIX_EPOCH)
-                .ok()?
-                .as_secs(),
-        )
+        Some(self.server_time_ms()? / 1000)
     }
 
     pub(crate) fn server_time_ms(&self) -> Option<u64> {
