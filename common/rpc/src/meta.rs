@@ -132,6 +132,7 @@ impl UnusableServers {
 }
 
 /// Addresses of present and former voters.
+#[derive(Default)]
 struct KnownServers {
     addresses: Vec<String>,
     /// The addresses of the current Raft voters, as a metadata server listed them in its last reply
@@ -245,27 +246,15 @@ impl LeaderClientState {
 impl LeaderClient {
     /// A client of the servers at `addresses` (host:port each; at least one). Connects when used.
     pub fn new(addresses: Vec<String>, identity: CallerIdentity) -> Self {
-        let voter_addresses = Vec::new();
-        let known = KnownServers {
-            addresses: addresses.clone(),
-            voter_addresses,
-            membership_log_index: 0,
-            next_address_index: 0,
-            follower_connections: Vec::new(),
-            leader_replied_at: None,
-            overload_count: 0,
-            last_unreachable_report_at: None,
-        };
-        let (current_connection, known) = (Mutex::default(), std::sync::Mutex::new(known));
-        let membership_changed = Arc::default();
+        let known = KnownServers { addresses: addresses.clone(), ..KnownServers::default() };
         Self {
             inner: Arc::new(LeaderClientState {
                 configured_addresses: addresses,
                 last_credential: std::sync::Mutex::new(identity.credential.clone()),
                 identity,
-                current_connection,
-                known_servers: known,
-                membership_changed,
+                current_connection: Mutex::default(),
+                known_servers: std::sync::Mutex::new(known),
+                membership_changed: Arc::default(),
                 cluster_version: AtomicVersion::default(),
                 progress: QueueProgress::default(),
             }),
