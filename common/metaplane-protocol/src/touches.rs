@@ -76,11 +76,6 @@ impl<'a> OpEffects<'a> {
         replaced.or(self.removed_name).filter(|_| !self.exchanges_names)
     }
 
-    /// The name of the inode that the operation creates.
-    pub fn created_name(&self) -> Option<NameInDir<'a>> {
-        self.added_name.filter(|_| self.target_inode.is_none() && self.removed_name.is_none())
-    }
-
     /// Whether the operation moves a name.
     pub fn is_rename(&self) -> bool {
         self.removed_name.is_some() && self.added_name.is_some()
