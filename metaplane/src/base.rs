@@ -255,7 +255,7 @@ impl ShardContext {
         &self,
         read: impl FnOnce(StateReader<'_>) -> FsResult<T>,
     ) -> FsResult<T> {
-        self.voter.read_local_state(|_, r| read(r)).map_err(fs_error)?
+        self.voter.read_local_state(|r| read(r)).map_err(fs_error)?
     }
 
     pub(crate) fn current_namespace_status(&self) -> FsResult<ebb_namespace::NamespaceStatus> {
@@ -293,7 +293,7 @@ impl ShardContext {
 
     /// Returns the cluster map from this server's state machine, which may lag behind the Raft log.
     pub(crate) fn cluster_map(&self) -> FsResult<Arc<ClusterMap>> {
-        self.voter.read_local_state(|_, r| self.cluster_map_in(r)).map_err(fs_error)?
+        self.voter.read_local_state(|r| self.cluster_map_in(r)).map_err(fs_error)?
     }
 
     /// Returns the cluster map of the state `r`, or a newer one. Decodes only what has changed
@@ -332,7 +332,7 @@ impl ShardContext {
 
     /// Returns a key as users know it, which is its path without the first `/`.
     pub(crate) fn key_text(&self, key: &str) -> String {
-        self.voter.read_local_state(|_, r| r.path_of_key(key)).unwrap_or_else(|_| key.to_owned())
+        self.voter.read_local_state(|r| r.path_of_key(key)).unwrap_or_else(|_| key.to_owned())
     }
 
     pub(crate) fn path_text(&self, inode: InodeId) -> String {
@@ -340,7 +340,7 @@ impl ShardContext {
         if let Some(change) = change.ok().flatten().filter(|change| change.removed_at.is_some()) {
             return format!("/{} (removed)", self.key_text(&change.s3_key));
         }
-        let path = self.voter.read_local_state(|_, r| r.path_of(inode));
+        let path = self.voter.read_local_state(|r| r.path_of(inode));
         match path {
             Ok(Ok(parts)) => {
                 parts.iter().map(|p| format!("/{}", String::from_utf8_lossy(p))).collect::<String>()

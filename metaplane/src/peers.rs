@@ -131,7 +131,7 @@ impl ShardContext {
         if !self.shard.has_other_shards() {
             return None;
         }
-        match self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(inode)) {
+        match self.voter.read_local_state(|r| r.attr_and_is_incomplete(inode)) {
             Ok(Err(FsError::Elsewhere { shard, .. })) => Some(shard),
             _ => None,
         }
@@ -139,7 +139,7 @@ impl ShardContext {
 
     /// Returns the status of this metadata shard's voters, after confirming that this server leads.
     pub(crate) async fn voters_of_this_shard(&self) -> FsResult<Vec<VoterStatus>> {
-        self.voter.read(|_, _| ()).await.map_err(fs_error)?;
+        self.voter.read(|_| ()).await.map_err(fs_error)?;
         Ok(self.voter.voters())
     }
 

@@ -458,7 +458,7 @@ async fn start_all_shards(
 /// are skipped.
 async fn wait_for_other_shards_to_initialize(shards: &[Arc<MetadataShardService>]) {
     for service in shards[1..].iter().filter(|s| !s.config.join) {
-        while !matches!(service.voter.read_local_state(|_, r| r.is_formatted()), Ok(Ok(true))) {
+        while !matches!(service.voter.read_local_state(|r| r.is_formatted()), Ok(Ok(true))) {
             tokio::time::sleep(SHARD_INIT_POLL_INTERVAL).await;
         }
     }
@@ -479,8 +479,7 @@ async fn start_first_shard(
     // On a cluster's first start, the bucket may be misconfigured. So the server probes S3 before
     // it goes on, and exits if that fails. An initialized state machine shows that the cluster has
     // run before.
-    let has_served =
-        matches!(service.voter.read_local_state(|_, r| r.is_formatted()), Ok(Ok(true)));
+    let has_served = matches!(service.voter.read_local_state(|r| r.is_formatted()), Ok(Ok(true)));
     let is_first_start = !config.servers.is_empty() && !config.join && !has_served;
     // Voters that were added later aren't in the configuration.
     let voter_count = service.voter.membership_index_and_voter_addresses().1.len();
@@ -604,7 +603,7 @@ async fn wait_until_bucket_fails_or_is_slow(bucket: &Bucket) {
 async fn wait_until_elected_in_formatted_cluster(shards: &[Arc<MetadataShardService>]) {
     let must_serve = |s: &Arc<MetadataShardService>| {
         s.voter.is_elected()
-            && matches!(s.voter.read_local_state(|_, r| r.is_formatted()), Ok(Ok(true)))
+            && matches!(s.voter.read_local_state(|r| r.is_formatted()), Ok(Ok(true)))
     };
     // A sole server gets here only if its cluster is new or asleep, and then it needs the bucket.
     while shards[0].config.members.len() <= 1 || !shards.iter().any(must_serve) {
@@ -635,7 +634,7 @@ impl MetadataShardService {
     /// Fails if the configuration has another number of placement groups or metadata shards than
     /// the cluster was made with (R211).
     fn check_fixed_settings(&self) -> Result<(), MetaError> {
-        let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
+        let read = self.voter.read_local_state(|r| -> FsResult<_> {
             Ok((r.map_without_pgs()?.default_pool_size, r.shard()?.shard_count))
         });
         // A state that isn't formatted yet has no groups.

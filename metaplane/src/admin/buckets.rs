@@ -137,7 +137,7 @@ impl BucketAdmin {
             let _ = Box::pin(first_answer_of(&bucket)).await?;
         }
         let alone = if is_addition { Some(self.addition_lock.lock().await) } else { None };
-        let table = self.context.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
+        let table = self.context.voter.read(|r| r.user_table()).await.map_err(fs_error)??;
         let entry = table.buckets.iter().find(|entry| entry.directory == *directory);
         if !is_addition && entry.is_some() {
             check_no_volume_in_bucket(&table, directory)?;
@@ -255,7 +255,7 @@ impl BucketAdmin {
         table_version: u64,
     ) -> FsResult<ShardReply> {
         let until = Instant::now() + READY_WAIT_MAX;
-        while self.context.voter.read(|_, r| r.user_table_version()).await.map_err(fs_error)??
+        while self.context.voter.read(|r| r.user_table_version()).await.map_err(fs_error)??
             < table_version
         {
             if Instant::now() >= until {
@@ -540,7 +540,7 @@ impl BucketAdmin {
     async fn count_dirty_inodes_of_bucket(&self, status: &mut BucketStatus) -> FsResult<()> {
         let (id, mut after) = (status.id.unwrap_or(BucketId::FIRST), None);
         while status.dirty_inodes < BucketStatus::DIRTY_INODES_COUNTED_MAX as u64 {
-            let step = self.context.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
+            let step = self.context.voter.read_local_state_then_yield(|r| -> FsResult<_> {
                 let page = r.dirty_inodes_of_bucket(id, INODES_PER_TREE_WALK_STEP, after)?;
                 for dirty in &page {
                     let attr = r.attr_and_is_incomplete(dirty.inode);

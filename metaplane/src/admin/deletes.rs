@@ -51,7 +51,7 @@ impl RequestedFlushes {
         let mut spill_at = Instant::now() + CACHE_LEASE_DURATION;
         while report.dirty_inode_count == 0 {
             self.context.check_still_leader(term)?;
-            let step = self.context.voter.read_local_state(|_, r| {
+            let step = self.context.voter.read_local_state(|r| {
                 old_keys.retain(|(key, inode)| {
                     r.inode_backed_by_s3_key(key) == Ok(Some(*inode))
                         && r.s3_key_of_inode_id(*inode).is_err()
@@ -82,7 +82,7 @@ impl RequestedFlushes {
         end: Instant,
     ) -> FsResult<Vec<String>> {
         loop {
-            let still = self.context.voter.read_local_state(|_, r| -> FsResult<Vec<String>> {
+            let still = self.context.voter.read_local_state(|r| -> FsResult<Vec<String>> {
                 let mut still = Vec::new();
                 for key in due {
                     if r.is_s3_object_delete_pending(&key)? {
@@ -143,7 +143,7 @@ impl RequestedFlushes {
         }
         let (mut scan, mut due) = (S3KeyScan::default(), Vec::new());
         while !scan.is_done && !deletes.has_stalled {
-            let page = self.context.voter.read_local_state_then_yield(|_, r| {
+            let page = self.context.voter.read_local_state_then_yield(|r| {
                 let is_chosen = |key: &str| deletes.scope.contains(key);
                 r.next_deletes_of_subtree(&mut scan, root, is_chosen, KEYS_PER_SCAN_STEP)
             });
@@ -225,7 +225,7 @@ impl RequestedFlushes {
         let mut after = None;
         loop {
             self.context.check_still_leader(term)?;
-            let page = self.context.voter.read_local_state_then_yield(|_, r| {
+            let page = self.context.voter.read_local_state_then_yield(|r| {
                 r.s3_keys_awaiting_delete(after.as_deref(), KEYS_PER_SCAN_STEP)
             });
             let mut keys = page.await.map_err(fs_error)??;
@@ -250,10 +250,10 @@ impl RequestedFlushes {
         after: &str,
     ) -> FsResult<Vec<(String, InodeId)>> {
         // A deposed leader may lack keys.
-        self.context.voter.read(|_, _| ()).await.map_err(fs_error)?;
+        self.context.voter.read(|_| ()).await.map_err(fs_error)?;
         let (mut scan, mut found) = (S3KeyScan::default(), Vec::new());
         while !scan.is_done && found.len() < INODES_PER_TREE_WALK_STEP {
-            let page = self.context.voter.read_local_state_then_yield(|_, r| {
+            let page = self.context.voter.read_local_state_then_yield(|r| {
                 r.next_old_keys_of_other_shards(&mut scan, after, INODES_PER_TREE_WALK_STEP)
             });
             found.extend(page.await.map_err(fs_error)??);
@@ -282,7 +282,7 @@ impl RequestedFlushes {
                 let Some((last, _)) = due.last().cloned() else { break };
                 let is_own = |r: StateReader<'_>, inode| r.is_at_or_below(inode, top) != Ok(false);
                 let own =
-                    self.context.voter.read_local_state(|_, r| due.retain(|(_, i)| is_own(r, *i)));
+                    self.context.voter.read_local_state(|r| due.retain(|(_, i)| is_own(r, *i)));
                 own.map_err(fs_error)?;
                 let mut progressed = Instant::now();
                 while !due.is_empty() {

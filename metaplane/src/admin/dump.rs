@@ -90,7 +90,7 @@ impl MetadataDump {
 
     async fn begin_dump(&self) -> FsResult<u64> {
         // The snapshot includes everything that was acknowledged before this call.
-        self.context.voter.read(|_, _| ()).await.map_err(fs_error)?;
+        self.context.voter.read(|_| ()).await.map_err(fs_error)?;
         let frozen_state = self.context.voter.point_in_time_view().await.map_err(fs_error)?;
         if StateReader(&frozen_state.reader()).has_prepared_renames() {
             // A rename between metadata shards is in progress, so the renamed file would be in the

@@ -248,7 +248,7 @@ impl RequestedFlushes {
             let links = self
                 .context
                 .voter
-                .read_local_state_then_yield(|_, r| r.hard_links_needing_flush(these));
+                .read_local_state_then_yield(|r| r.hard_links_needing_flush(these));
             let links = links.await.map_err(fs_error)??.into_iter().map(|id| (id, None)).collect();
             self.flush_with_retries(term, links, order, &mut no_node_since, report).await?;
         }
@@ -297,7 +297,7 @@ impl RequestedFlushes {
         for of_uploads in [true, false] {
             let (mut scan, mut found) = (S3KeyScan::default(), Vec::new());
             while !scan.is_done {
-                let page = self.context.voter.read_local_state_then_yield(|_, r| {
+                let page = self.context.voter.read_local_state_then_yield(|r| {
                     r.next_old_keys_below(&mut scan, path, of_uploads, KEYS_PER_SCAN_STEP)
                 });
                 found.extend(page.await.map_err(fs_error)??);
@@ -347,7 +347,7 @@ impl RequestedFlushes {
                 tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
                 continue;
             }
-            let states = self.context.voter.read_local_state(|_, r| {
+            let states = self.context.voter.read_local_state(|r| {
                 let state_of = |id| r.begin_dirty_subtree_walk(id).map(|(_, dirty)| dirty);
                 // The others stay in `waiting` until their walk has marked them.
                 let marked = ids.iter().filter(|id| r.awaits_dir_rename_walk(**id) != Ok(true));

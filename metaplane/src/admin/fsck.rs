@@ -161,7 +161,7 @@ impl Fsck {
         let inodes = self
             .context
             .voter
-            .read(|_, r| r.namespace_status().map(|c| c.inode_count))
+            .read(|r| r.namespace_status().map(|c| c.inode_count))
             .await
             .map_err(fs_error)??;
         let frozen_state = self.context.voter.point_in_time_view().await.map_err(fs_error)?;
@@ -196,7 +196,7 @@ impl Fsck {
         let map = self
             .context
             .voter
-            .read(|_, r| self.context.cluster_map_in(r))
+            .read(|r| self.context.cluster_map_in(r))
             .await
             .map_err(fs_error)??;
         let mut held: Vec<(CoreRef, PgId)> = Vec::new();
@@ -227,7 +227,7 @@ impl Fsck {
             // opposite order, a file written between the two reads would be wrongly reported as
             // stray.
             let strays =
-                self.context.voter.read_local_state(|_, r| -> FsResult<Vec<StrayDirtyData>> {
+                self.context.voter.read_local_state(|r| -> FsResult<Vec<StrayDirtyData>> {
                     let mut strays = Vec::new();
                     for inode in holding.dirty_inodes {
                         if !r.may_pg_have_dirty_data(pg, inode)? {

@@ -207,7 +207,7 @@ impl Shutdown {
         let has_cross_shard_work = self
             .context
             .voter
-            .read_local_state(|_, r| r.has_pending_cross_shard_work())
+            .read_local_state(|r| r.has_pending_cross_shard_work())
             .map_err(fs_error)?;
         let uploads = self.context.read_state(|r| r.unfinished_multipart_uploads(1))?;
         let rest = holders
@@ -261,7 +261,7 @@ impl Shutdown {
         let jobs = self
             .context
             .voter
-            .read_local_state(|_, r| r.jobs())
+            .read_local_state(|r| r.jobs())
             .map_err(fs_error)?
             .unwrap_or_default();
         let jobs =

@@ -54,7 +54,7 @@ pub(crate) async fn count_totals(
         flushes.delegations.wait_for_queued_changes(*inode).await?;
         page.pending_delete_count = count_pending_deletes(flushes, *inode).await?;
     }
-    let top = context.voter.read(|_, r| r.counted_entry(*inode)).await.map_err(fs_error)??;
+    let top = context.voter.read(|r| r.counted_entry(*inode)).await.map_err(fs_error)??;
     let (dirs, files, silent_cores) = Default::default();
     let (user, rows) = (user.as_ref(), vec![Totals::default()]);
     let mut count = Count { context, nodes, user, rows, dirs, files, silent_cores };
@@ -84,7 +84,7 @@ pub(crate) async fn count_totals(
 async fn count_pending_deletes(flushes: &RequestedFlushes, top: InodeId) -> FsResult<u64> {
     let (scope, mut scan, mut count) = (flushes.key_scope_of(top)?, S3KeyScan::default(), 0);
     while !scan.is_done {
-        let keys = flushes.context.voter.read_local_state_then_yield(|_, r| {
+        let keys = flushes.context.voter.read_local_state_then_yield(|r| {
             r.next_deletes_of_subtree(&mut scan, top, |key| scope.contains(key), KEYS_PER_SCAN_STEP)
         });
         count += keys.await.map_err(fs_error)??.len() as u64;
@@ -126,7 +126,7 @@ impl Count<'_> {
         dir: InodeId,
         after: &[u8],
     ) -> FsResult<Vec<(Vec<u8>, CountedEntry)>> {
-        let step = self.context.voter.read_local_state_then_yield(|_, r| {
+        let step = self.context.voter.read_local_state_then_yield(|r| {
             r.counted_entries(dir, after, INODES_PER_TREE_WALK_STEP)
         });
         step.await.map_err(fs_error)?

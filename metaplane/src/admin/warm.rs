@@ -402,7 +402,7 @@ impl Warmer {
         after: &[u8],
         with_attrs: bool,
     ) -> FsResult<DirPage> {
-        let known = self.context.voter.read_local_state_then_yield(|_, r| {
+        let known = self.context.voter.read_local_state_then_yield(|r| {
             let is_complete = r.s3_prefix_and_listing_state(dir)?.1 == S3ListingState::Complete;
             (is_complete && !with_attrs)
                 .then(|| r.read_dir_page(dir, after, DIR_PAGE_ENTRIES_MAX))
@@ -428,7 +428,7 @@ impl Warmer {
         let mut inode = file.inode;
         for _ in 0..=EVICTED_FILE_LOOKUPS_MAX {
             let grant =
-                self.context.voter.read_local_state(|_, r| r.make_read_grant_for_leader(inode));
+                self.context.voter.read_local_state(|r| r.make_read_grant_for_leader(inode));
             let (dir, name) = match (grant.map_err(fs_error)?, &file.place) {
                 (Err(FsError::Stale), Some(place)) => place,
                 (Err(FsError::Stale), None) => break,

@@ -299,7 +299,7 @@ impl BucketManager {
             _ => {
                 // This read comes after that of the object. So a leader that was replaced can't
                 // undo a later release, which always changes the object's etag.
-                let record = self.voter.read(|_, r| r.bucket_record(bucket.id())).await;
+                let record = self.voter.read(|r| r.bucket_record(bucket.id())).await;
                 let is_wanted = record.map_err(fs_error)??.map(|record| record.phase);
                 if is_wanted.is_none_or(|phase| phase == BucketPhase::Forgotten)
                     || !self.is_bucket_owner()

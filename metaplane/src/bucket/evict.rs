@@ -209,7 +209,7 @@ impl BucketManager {
     }
 
     fn inode_count(&self) -> FsResult<u64> {
-        self.voter.read_local_state(|_, r| r.inode_count()).map_err(fs_error)?
+        self.voter.read_local_state(|r| r.inode_count()).map_err(fs_error)?
     }
 
     /// Whether the state is so full that names which nobody has asked for shouldn't be imported.
@@ -326,7 +326,7 @@ impl BucketManager {
                 self.inodes_max()
             ));
         }
-        let numbers = self.voter.read_local_state(|_, r| r.used_and_total_inode_numbers());
+        let numbers = self.voter.read_local_state(|r| r.used_and_total_inode_numbers());
         let (used, total) = numbers.map_err(fs_error)??;
         warnings.extend(inode_numbers_warning(used, total));
         Ok(warnings)
@@ -359,7 +359,7 @@ impl BucketManager {
         }
         self.inode_evictor.has_no_backlog.store(false, Relaxed);
         let limit = self.inodes_max();
-        let cursor = self.voter.read_local_state(|_, r| r.inodes_by_age()).map_err(fs_error)??;
+        let cursor = self.voter.read_local_state(|r| r.inodes_by_age()).map_err(fs_error)??;
         let mut pass =
             EvictionPass { cursor, has_deferred_files: false, search_time: Duration::ZERO };
         let mut evicted = 0;
@@ -388,7 +388,7 @@ impl BucketManager {
         let mut chosen = Vec::new();
         pass.search_time = Duration::ZERO;
         while chosen.len() < wanted && !pass.cursor.is_done() {
-            let step = self.voter.read_local_state_then_yield(|_, r| -> FsResult<()> {
+            let step = self.voter.read_local_state_then_yield(|r| -> FsResult<()> {
                 let begun = Instant::now();
                 let mut inodes =
                     r.next_inodes_by_age(&mut pass.cursor, INODES_EXAMINED_PER_READ)?;
@@ -456,7 +456,7 @@ impl BucketManager {
         let command = Command::EvictInodes(unopened.clone());
         self.voter.submit_without_recall_wait(command).await.map_err(fs_error)?;
         leases.end_evictions();
-        let gone = self.voter.read_local_state(|_, r| r.count_missing_inodes(&unopened));
+        let gone = self.voter.read_local_state(|r| r.count_missing_inodes(&unopened));
         let gone = gone.map_err(fs_error)?;
         self.event_counters.inodes_evicted.fetch_add(gone, Relaxed);
         if gone > 0 {

@@ -181,7 +181,7 @@ impl BucketManager {
         page: &ListPage,
     ) -> FsResult<()> {
         let Ok((attr, true)) =
-            self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(dir)).map_err(fs_error)?
+            self.voter.read_local_state(|r| r.attr_and_is_incomplete(dir)).map_err(fs_error)?
         else {
             return Ok(());
         };
@@ -230,12 +230,11 @@ impl BucketManager {
 
     /// Sends the HEAD of an inode, unless it has its attributes.
     pub(crate) async fn fetch_attrs_with_s3_head(&self, inode: InodeId) -> FsResult<HeadOutcome> {
-        let file =
-            self.voter.read_local_state(|_, r| r.resolve_hard_link(inode)).map_err(fs_error)?;
+        let file = self.voter.read_local_state(|r| r.resolve_hard_link(inode)).map_err(fs_error)?;
         let Ok(inode) = file else { return Ok(HeadOutcome::NotNeeded) };
         let source = || {
             self.voter
-                .read_local_state(|_, r| r.key_and_etag_for_s3_head_request(inode))
+                .read_local_state(|r| r.key_and_etag_for_s3_head_request(inode))
                 .map_err(fs_error)
         };
         // The inode was removed meanwhile, which the caller will notice.
@@ -275,7 +274,7 @@ impl BucketManager {
             changed => {
                 let attr_result = self
                     .voter
-                    .read_local_state(|_, r| r.attr_and_is_incomplete(inode))
+                    .read_local_state(|r| r.attr_and_is_incomplete(inode))
                     .map_err(fs_error)?;
                 // If another request has fetched the attributes meanwhile, renames may have moved
                 // the object away and back (R37).

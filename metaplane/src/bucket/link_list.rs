@@ -156,7 +156,7 @@ impl BucketManager {
         while let Some(from) = after {
             let read = self
                 .voter
-                .read_local_state_then_yield(|_, r| r.keys_of_linked_files(from, FILES_PER_READ));
+                .read_local_state_then_yield(|r| r.keys_of_linked_files(from, FILES_PER_READ));
             let page = read.await.map_err(fs_error)??;
             after = page.last().map(|(file, _)| *file);
             for (_, keys) in page {
@@ -175,7 +175,7 @@ impl BucketManager {
         let listed = old.as_ref().map(|(json, _)| parse_list(json)).unwrap_or_default();
         // The state lacks the files that no program has used yet.
         for some in listed.chunks(FILES_PER_READ) {
-            let read = self.voter.read_local_state_then_yield(|_, r| {
+            let read = self.voter.read_local_state_then_yield(|r| {
                 let is_unseen = |name: &String| r.is_object_unseen(&bucket.id().qualify_key(name));
                 files.extend(some.iter().filter(|names| names.iter().any(is_unseen)).cloned());
             });

@@ -337,7 +337,7 @@ impl BucketManager {
     pub(super) async fn load_directory_attrs(&self, dir: InodeId) -> FsResult<()> {
         match self
             .voter
-            .read_local_state(|_, r| r.attr_and_is_incomplete(dir))
+            .read_local_state(|r| r.attr_and_is_incomplete(dir))
             .map_err(crate::base::fs_error)?
         {
             // If S3 refuses the HEAD of the directory's marker object, that error is ignored, so

@@ -206,7 +206,7 @@ impl BucketManager {
         file_key: &str,
         dir_key: &str,
     ) -> FsResult<bool> {
-        let is_enough = self.voter.read_local_state(|_, r| self.can_stat_from_s3_listing(r, dir));
+        let is_enough = self.voter.read_local_state(|r| self.can_stat_from_s3_listing(r, dir));
         if is_enough.map_err(crate::base::fs_error)?
             && !self.has_imported_first_listing_page(dir)?
         {
@@ -219,14 +219,14 @@ impl BucketManager {
         let failed = |e: S3Error| super::fs_error(&e);
         let sequence_before_list = self
             .voter
-            .read_local_state(|_, r| r.last_applied_command_sequence())
+            .read_local_state(|r| r.last_applied_command_sequence())
             .map_err(crate::base::fs_error)??;
         // The S3 requests below may have to wait in a queue, and meanwhile another client's lookup
         // may find the name. So each request checks just before it is sent that it is still needed
         // (R150).
         let (is_answered, is_file) = (AtomicBool::new(false), AtomicBool::new(false));
         let is_unknown = || {
-            let state = self.voter.read_local_state(|_, r| r.lookup_without_s3(dir, name));
+            let state = self.voter.read_local_state(|r| r.lookup_without_s3(dir, name));
             is_answered
                 .fetch_or(!matches!(state, Ok(Ok(LookupWithoutS3Result::AskS3 { .. }))), Relaxed);
             !is_answered.load(Relaxed)
@@ -283,7 +283,7 @@ impl BucketManager {
         dir: InodeId,
         name: &[u8],
     ) -> FsResult<bool> {
-        let known = self.voter.read_local_state(|_, r| {
+        let known = self.voter.read_local_state(|r| {
             (r.lookup_without_s3(dir, name), r.last_applied_command_sequence())
         });
         let (Ok(LookupWithoutS3Result::AskS3 { dir_key, .. }), Ok(sequence_before_list)) =

@@ -166,7 +166,7 @@ impl BucketManager {
     /// A directory sets that interval for its subtree, with the extended attribute
     /// `user.ebb.outside`. Returns `None` if this metadata shard doesn't have the inode.
     pub(crate) fn has_short_revalidation_interval(&self, inode: InodeId) -> Option<bool> {
-        self.voter.read_local_state(|_, r| self.is_interval_short(r, inode)).ok()?
+        self.voter.read_local_state(|r| self.is_interval_short(r, inode)).ok()?
     }
 
     fn is_interval_short(&self, r: StateReader<'_>, inode: InodeId) -> Option<bool> {
@@ -243,7 +243,7 @@ impl BucketManager {
     ) -> FsResult<bool> {
         let Some(used) = self.use_unless_fresh(dir, true)? else { return Ok(false) };
         let Scope::Dir { prefix, .. } = &used.scope else { return Ok(false) };
-        let is_large = || self.voter.read_local_state(|_, r| self.is_large_dir(r, dir));
+        let is_large = || self.voter.read_local_state(|r| self.is_large_dir(r, dir));
         if let Some(name) = name
             && is_large().map_err(fs_error)?
         {
@@ -281,7 +281,7 @@ impl BucketManager {
         if self.revalidation_tracker.is_fresh(dir) {
             return Ok(false);
         }
-        let read = self.voter.read_local_state(|_, r| {
+        let read = self.voter.read_local_state(|r| {
             let (prefix, listing) = r.s3_prefix_and_listing_state(dir).ok()?;
             let known_at = match listing == S3ListingState::Complete {
                 true => r.s3_names_known_at(dir).ok()??,
@@ -324,7 +324,7 @@ impl BucketManager {
         for link in entries.iter().filter(|entry| !is_dir(entry) && entry.attr.nlink > 1) {
             self.use_without_waiting(link.attr.inode, false);
         }
-        let listed_at = self.voter.read_local_state(|_, r| r.s3_names_known_at(dir));
+        let listed_at = self.voter.read_local_state(|r| r.s3_names_known_at(dir));
         if matches!(listed_at, Ok(Ok(Some(_)))) {
             return self.use_without_waiting(dir, true) && self.is_default_revalidation_enough(dir);
         }
@@ -335,7 +335,7 @@ impl BucketManager {
         let keys_of = |entry: &&DirEntry| {
             let is_cached =
                 entry.attr_completeness == AttrCompleteness::Attrs && !entry.attr.is_dirty;
-            let read = || self.voter.read_local_state(|_, r| self.use_of_file(r, entry.attr.inode));
+            let read = || self.voter.read_local_state(|r| self.use_of_file(r, entry.attr.inode));
             let used = is_cached.then(read)?.ok()??;
             match used.scope {
                 Scope::Keys(keys) if entry.attr.nlink == 1 => Some((keys, used.access)),
@@ -359,7 +359,7 @@ impl BucketManager {
         if self.revalidation_tracker.is_fresh(inode) {
             return Ok(None);
         }
-        let read = self.voter.read_local_state(|_, r| {
+        let read = self.voter.read_local_state(|r| {
             if is_dir {
                 return self.use_of_dir(r, inode);
             }
@@ -499,7 +499,7 @@ impl BucketManager {
     /// as part of a walk if the parent was used just before.
     fn ask_for_next_pages_of_walk(&self, bucket: &OpenBucket, prefix: &str, access: Access) {
         let (tracker, parent) = (&self.revalidation_tracker, parent_prefix(prefix));
-        let starts = self.voter.read_local_state(|_, r| {
+        let starts = self.voter.read_local_state(|r| {
             r.dir_at_s3_prefix(parent)
                 .filter(|dir| *dir != InodeId::ROOT && tracker.is_fresh(*dir))?;
             let (end, mut starts) = (keys_below(parent).end, Vec::<String>::new());

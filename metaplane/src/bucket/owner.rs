@@ -184,7 +184,7 @@ impl BucketManager {
     }
 
     fn is_upgrade_held(&self) -> bool {
-        self.voter.read_local_state(|_, r| r.is_upgrade_held() == Ok(true)).unwrap_or(false)
+        self.voter.read_local_state(|r| r.is_upgrade_held() == Ok(true)).unwrap_or(false)
     }
 
     /// Takes over a loss of the bucket from the log, before this leader serves. Returns whether the
@@ -636,7 +636,7 @@ impl BucketManager {
         let read_only = self.config.bucket.read_only;
         let state = self
             .voter
-            .read(|_, r| -> FsResult<_> {
+            .read(|r| -> FsResult<_> {
                 if !r.is_formatted()? {
                     return Ok(None);
                 }

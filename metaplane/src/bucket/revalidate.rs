@@ -55,7 +55,7 @@ impl BucketManager {
         inode: InodeId,
         timeout: Duration,
     ) -> FsResult<bool> {
-        let known = self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode));
+        let known = self.voter.read_local_state(|r| r.s3_revalidation_info(inode));
         let Ok(Some(known)) = known.map_err(fs_error)? else { return Ok(true) };
         let Some(permit) = self.head_permit_unless_s3_is_silent(&known.s3_key, timeout).await?
         else {
@@ -103,7 +103,7 @@ impl BucketManager {
         if let Some(object) = object.as_ref().filter(|_| same.is_some()) {
             let has = self
                 .voter
-                .read_local_state(|_, r| r.matches_s3_object_attrs(inode, &object.attrs))
+                .read_local_state(|r| r.matches_s3_object_attrs(inode, &object.attrs))
                 .map_err(fs_error)?;
             if has.unwrap_or(true) {
                 return Ok(true);
@@ -158,7 +158,7 @@ impl BucketManager {
     /// object away and back. The state machine can't tell, because the key and the etag are the
     /// same again (R37).
     fn has_changed_here(&self, inode: InodeId, known: &S3RevalidationInfo) -> FsResult<bool> {
-        let known_now = self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode));
+        let known_now = self.voter.read_local_state(|r| r.s3_revalidation_info(inode));
         Ok(!matches!(known_now.map_err(fs_error)?, Ok(Some(now)) if now == *known))
     }
 

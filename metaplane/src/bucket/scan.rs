@@ -111,7 +111,7 @@ impl BucketManager {
             (ebb_namespace::SubtreeWalkCursor::at_start_of_dir(root), vec![root]);
         while !inodes.is_empty() || !walk.is_done() {
             for dir in inodes {
-                let prefix = self.voter.read_local_state(|_, r| {
+                let prefix = self.voter.read_local_state(|r| {
                     if r.evicted_file_count(dir).ok()?.unwrap_or(0) == 0 {
                         r.s3_names_known_at(dir).ok()??;
                     }
@@ -126,7 +126,7 @@ impl BucketManager {
                         .await?;
                 }
             }
-            let step = self.voter.read_local_state_then_yield(|_, r| {
+            let step = self.voter.read_local_state_then_yield(|r| {
                 r.next_subtree_inodes_follow_links(&mut walk, KEYS_REVALIDATED_PER_BATCH)
             });
             inodes = step.await.map_err(fs_error)??;
@@ -168,7 +168,7 @@ impl BucketManager {
     async fn import_missing_names(&self, keys: &[&str]) -> FsResult<()> {
         let mut last_listed = String::new();
         for &key in keys {
-            let read = self.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
+            let read = self.voter.read_local_state_then_yield(|r| -> FsResult<_> {
                 let is_missing = r.first_missing_path_component(key)?.is_some();
                 Ok((is_missing, r.last_applied_command_sequence()?))
             });
@@ -217,7 +217,7 @@ impl BucketManager {
     ) -> FsResult<(String, Vec<InodeId>)> {
         let sequence_before_list = self
             .voter
-            .read_local_state(|_, r| r.last_applied_command_sequence())
+            .read_local_state(|r| r.last_applied_command_sequence())
             .map_err(fs_error)??;
         let begun = now();
         let page = self.list_page(bucket, start).await?;
@@ -321,7 +321,7 @@ impl BucketManager {
         };
         let (mut at, mut changed) = (start.clone(), Vec::new());
         while at.key < end {
-            let read = self.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
+            let read = self.voter.read_local_state_then_yield(|r| -> FsResult<_> {
                 let mut known = known_inodes(r, bucket.id(), &at, &end)?;
                 changed.extend(known.iter().filter(|(key, id)| differs(r, key, *id)).map(|k| k.1));
                 Ok(known.pop())
@@ -365,7 +365,7 @@ impl BucketManager {
         let mut new: Vec<(InodeId, Vec<DirEntryFromS3>)> = Vec::new();
         let mut entered = ("", false);
         for step in listed.chunks(KEYS_REVALIDATED_PER_BATCH) {
-            let unknown = self.voter.read_local_state_then_yield(|_, r| -> FsResult<_> {
+            let unknown = self.voter.read_local_state_then_yield(|r| -> FsResult<_> {
                 let mut unknown = Vec::new();
                 for &(key, object) in step {
                     // Most keys belong to known files, and are skipped here.

@@ -64,7 +64,7 @@ impl Delegations {
         let awaited = self
             .context
             .voter
-            .read_local_state(|_, r| r.dirs_to_recall_for_ended_session(session, batch))
+            .read_local_state(|r| r.dirs_to_recall_for_ended_session(session, batch))
             .map_err(fs_error)?;
         if let Err(e) = &awaited
             && let Some(RetryReason::QuotaHeldByDelegations(account)) = e.retry_reason()
@@ -94,7 +94,7 @@ impl Delegations {
         let files = self
             .context
             .voter
-            .read_local_state(|_, r| r.files_removed_by_batch(batch))
+            .read_local_state(|r| r.files_removed_by_batch(batch))
             .map_err(fs_error)?;
         let are_returned = || {
             Ok(self.context.voter.leases().recall_and_list_deletable_files(&files).len()
@@ -163,7 +163,7 @@ impl Delegations {
                 && let Ok(Ok(LookupWithoutS3Result::Found { attr, .. })) = self
                     .context
                     .voter
-                    .read_local_state(|_, r| r.lookup_without_s3(place.dir, place.name))
+                    .read_local_state(|r| r.lookup_without_s3(place.dir, place.name))
             {
                 self.recall_dir_delegation(
                     attr.inode,
@@ -196,7 +196,7 @@ impl Delegations {
         let holder = self
             .context
             .voter
-            .read_local_state(|_, r| r.delegation_holder_by_id_except(dir, exempt_session));
+            .read_local_state(|r| r.delegation_holder_by_id_except(dir, exempt_session));
         Ok(holder.map_err(fs_error)??.map(|holder| {
             if holder != asker {
                 self.backoff.back_off_dir_for(dir, REDELEGATION_HOLD_OFF_TIME);
@@ -217,7 +217,7 @@ impl Delegations {
     ) -> FsResult<Vec<(SessionId, u64)>> {
         let volume = |r: StateReader<'_>| r.volume_of_inode(inode).unwrap_or(VolumeId::NONE);
         self.recall_delegations_in_volume(
-            self.context.voter.read_local_state(|_, r| volume(r)).map_err(fs_error)?,
+            self.context.voter.read_local_state(|r| volume(r)).map_err(fs_error)?,
         )
     }
 
@@ -256,7 +256,7 @@ impl Delegations {
     ) -> FsResult<()> {
         let (holders, begun) = (self.recall_delegations_of_subtree(inode)?, Instant::now());
         let is_awaited = |holder: SessionId, delegation_epoch: u64| {
-            let now = self.context.voter.read_local_state(|_, r| {
+            let now = self.context.voter.read_local_state(|r| {
                 r.delegation_epoch_if_held(holder, ALL_DELEGATED_DIRS_WILDCARD)
             });
             matches!(now, Ok(Ok(Some(now))) if now == delegation_epoch)
@@ -271,7 +271,7 @@ impl Delegations {
         let is_blocked = |session| -> FsResult<bool> {
             self.context
                 .voter
-                .read_local_state(|_, r| r.is_reply_cache_full(session))
+                .read_local_state(|r| r.is_reply_cache_full(session))
                 .map_err(fs_error)?
         };
         let term = self.context.voter.leading_term();

@@ -132,7 +132,7 @@ impl Lookups {
     ) -> FsResult<(Attr, Option<CacheLease>)> {
         let mut asked = false;
         for _ in 0..S3_FETCH_ATTEMPTS_PER_QUERY_MAX {
-            let read = self.context.voter.read(|_, r| -> FsResult<_> {
+            let read = self.context.voter.read(|r| -> FsResult<_> {
                 let (attr, needs_s3_head) = self.getattr_from_state_machine(r, inode)?;
                 let covering = if session == NO_SESSION {
                     None
@@ -220,7 +220,7 @@ impl Lookups {
             let (state, delegation_holder, is_delegated_dir, lease) = self
                 .context
                 .voter
-                .read(|_, r| -> FsResult<_> {
+                .read(|r| -> FsResult<_> {
                     let (mut state, delegation_holder) =
                         r.lookup_with_delegation_holder(session, parent, name)?;
                     if let LookupWithoutS3Result::Found { needs_attrs: due @ true, .. } = &mut state
@@ -332,7 +332,7 @@ impl Lookups {
             let (state, sequence) = self
                 .context
                 .voter
-                .read_local_state(|_, r| {
+                .read_local_state(|r| {
                     (r.lookup_without_s3(parent, name), r.last_applied_command_sequence())
                 })
                 .map_err(fs_error)?;

@@ -58,7 +58,7 @@ impl Lookups {
             let (page, prefix_and_listing_state, delegation_holder, changing, lease) = self
                 .context
                 .voter
-                .read(|_, r| {
+                .read(|r| {
                     let delegation_holder = r.delegation_holder_by_id_except(dir, session)?;
                     let mut page = r.read_dir_page(dir, after, limit)?;
                     if store.has_links_without_markers() {

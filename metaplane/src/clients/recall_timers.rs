@@ -46,7 +46,7 @@ impl RecallTimers {
     pub(super) fn start_timer(&self, holder: SessionId, dir: InodeId) {
         if holder.is_token_authenticated()
             && let Ok(Ok(Some(epoch))) =
-                self.context.voter.read_local_state(|_, r| r.delegation_epoch_if_held(holder, dir))
+                self.context.voter.read_local_state(|r| r.delegation_epoch_if_held(holder, dir))
         {
             let recalled = &mut *self.lock_recalls();
             if recalled.get(&(holder, dir)).is_none_or(|known| known.epoch != epoch) {
@@ -61,7 +61,7 @@ impl RecallTimers {
     /// sessions that have kept a recalled delegation for [`DELEGATION_RETURN_TIMEOUT`] or longer.
     /// `is_node_silent` says that writes may be waiting for a silent data node.
     pub(crate) fn overdue_holders(&self, is_node_silent: bool) -> FsResult<HashSet<SessionId>> {
-        let read = self.context.voter.read_local_state(|_, r| {
+        let read = self.context.voter.read_local_state(|r| {
             let recalled = &mut *self.lock_recalls();
             recalled.retain(|(holder, dir), recall| {
                 r.delegation_epoch_if_held(*holder, *dir) == Ok(Some(recall.epoch))

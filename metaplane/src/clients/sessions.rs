@@ -69,7 +69,7 @@ impl Sessions {
         if !self.renewals.is_check_due(count, now) {
             return Ok(());
         }
-        let all = self.context.voter.read(|_, r| r.session_ids()).await.map_err(fs_error)??;
+        let all = self.context.voter.read(|r| r.session_ids()).await.map_err(fs_error)??;
         let gone = self.renewals.find_expired_sessions(all, now);
         if gone.is_empty() {
             return Ok(());
@@ -83,7 +83,7 @@ impl Sessions {
 
     async fn end_session_in_steps(&self, session: SessionId) -> FsResult<()> {
         let handles = || {
-            self.context.voter.read_local_state(|_, r| r.handle_count(session)).map_err(fs_error)?
+            self.context.voter.read_local_state(|r| r.handle_count(session)).map_err(fs_error)?
         };
         loop {
             let before = handles()?;

@@ -61,7 +61,7 @@ impl UnlinkedFiles {
         let read = || {
             self.context
                 .voter
-                .read_local_state(|_, r| r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE))
+                .read_local_state(|r| r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE))
                 .map_err(fs_error)?
         };
         let first: HashSet<InodeId> = read()?.into_iter().collect();
@@ -91,7 +91,7 @@ impl UnlinkedFiles {
         let found = self
             .context
             .voter
-            .read_local_state_then_yield(|_, r| r.s3_keys_of_unlinked_open_files())
+            .read_local_state_then_yield(|r| r.s3_keys_of_unlinked_open_files())
             .await;
         let mut left = found.map_err(fs_error)??;
         left.retain(|_, key| which(key));
@@ -109,7 +109,7 @@ impl UnlinkedFiles {
             let stays = |r: &StateReader<'_>, file| r.has_s3_object_or_upload(file).unwrap_or(true);
             self.context
                 .voter
-                .read_local_state(|_, r| left.retain(|file, _| stays(&r, *file)))
+                .read_local_state(|r| left.retain(|file, _| stays(&r, *file)))
                 .map_err(fs_error)?;
             if left.len() < before {
                 progressed = Instant::now();
@@ -126,7 +126,7 @@ impl UnlinkedFiles {
         &self,
         with_open_leases: bool,
     ) -> FsResult<Vec<SessionId>> {
-        let read = self.context.voter.read_local_state(|_, r| {
+        let read = self.context.voter.read_local_state(|r| {
             Ok((
                 r.sessions_with_unlinked_files()?,
                 r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE)?,
@@ -177,12 +177,8 @@ impl UnlinkedFiles {
             // Use a linearizable read, so that the result includes everything that earlier leaders
             // have committed.
             let Some(term) = self.context.voter.leading_term() else { return Ok(()) };
-            let sessions = self
-                .context
-                .voter
-                .read(|_, r| r.open_lease_sessions())
-                .await
-                .map_err(fs_error)??;
+            let sessions =
+                self.context.voter.read(|r| r.open_lease_sessions()).await.map_err(fs_error)??;
             leases.set_prior_term_lease_holders(term, sessions);
         }
         let waited_for = leases.sessions_with_open_leases();

@@ -39,7 +39,7 @@ impl Sessions {
             // majority still followed this leader after the client sent the call. So any new leader
             // is elected after that moment. A new leader waits one lease duration before it serves,
             // and by then the renewed lease has ended (R55).
-            let lives = self.context.voter.read(|_, r| r.session_exists(session));
+            let lives = self.context.voter.read(|r| r.session_exists(session));
             let lives = lives.await.map_err(fs_error)??;
             // The session may exist in the first metadata shard and be unknown in this one.
             if !lives && !self.copy_session_from_first_shard(session).await? {

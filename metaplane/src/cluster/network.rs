@@ -156,7 +156,7 @@ impl NetworkWatch {
     fn other_servers_hosts(&self) -> BTreeSet<String> {
         let voters = self.context.voter.membership_index_and_voter_addresses().1;
         let mut hosts = BTreeSet::from_iter(voters.iter().map(|voter| host_of(voter).to_owned()));
-        if let Ok(Ok(map)) = self.context.voter.read_local_state(|_, r| r.map_without_pgs()) {
+        if let Ok(Ok(map)) = self.context.voter.read_local_state(|r| r.map_without_pgs()) {
             hosts.extend(map.nodes.into_iter().map(|node| node.host));
         }
         hosts.remove(host_of(&self.context.voter.address));

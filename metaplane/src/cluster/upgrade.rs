@@ -89,7 +89,7 @@ impl Upgrade {
         status.older_client_count = older.len() as u64;
         drop(older);
         let lease = Duration::from_millis(self.context.config.timings.lease_ms);
-        let read = self.context.voter.read_local_state(|_, r| -> FsResult<()> {
+        let read = self.context.voter.read_local_state(|r| -> FsResult<()> {
             (status.cluster_version, status.is_held) = (r.cluster_version(), r.is_upgrade_held()?);
             for node in &self.context.cluster_map_in(r)?.nodes {
                 status.servers.push(ServerProgram {

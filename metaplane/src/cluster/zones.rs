@@ -44,7 +44,7 @@ impl Zones {
     }
 
     fn assigned_voter_zones(&self) -> FsResult<BTreeMap<u64, String>> {
-        self.context.voter.read_local_state(|_, r| r.assigned_voter_zones()).map_err(fs_error)?
+        self.context.voter.read_local_state(|r| r.assigned_voter_zones()).map_err(fs_error)?
     }
 
     /// Deletes the zones of removed metadata servers. Call it before a voter is added, which may
@@ -80,7 +80,7 @@ impl Zones {
 
     /// Returns the zones of the metadata servers that have one (R257).
     pub(super) fn voter_zones(&self, all: &[Vec<VoterStatus>]) -> FsResult<BTreeMap<u64, String>> {
-        let assigned = self.context.voter.read_local_state(|_, r| r.assigned_voter_zones());
+        let assigned = self.context.voter.read_local_state(|r| r.assigned_voter_zones());
         let mut zones = assigned.map_err(fs_error)??;
         let configured = all.iter().flatten().filter(|voter| !voter.zone.is_empty());
         zones.extend(configured.map(|voter| (voter.id, voter.zone.clone())));

@@ -15,7 +15,7 @@ impl Flusher {
         inodes: Vec<InodeId>,
     ) -> FsResult<u64> {
         // No flush stores these bytes, and their batch may be waiting for the group to move (R253).
-        let staged = self.voter.read_local_state(|_, r| r.named_staged_files(&inodes));
+        let staged = self.voter.read_local_state(|r| r.named_staged_files(&inodes));
         if let Some(staged) = staged.ok().filter(|staged| !staged.is_empty()) {
             self.submit_server_command(Command::DiscardStaged(staged)).await?;
         }

@@ -146,7 +146,7 @@ impl Flusher {
         if self.checksum_delete_lifetime(key).is_some() {
             // The signature's time is taken before the check, as for each such request (R32).
             let Some(short_lived) = bucket.with_short_lived_signatures() else { return Ok(()) };
-            return match self.voter.read(|_, r| r.is_s3_key_held_by(key, nonce)).await {
+            return match self.voter.read(|r| r.is_s3_key_held_by(key, nonce)).await {
                 Ok(Ok(true)) => short_lived.delete_checksums(key, None).await,
                 _ => Ok(()),
             };

@@ -150,7 +150,7 @@ impl Flusher {
 
     /// Pulls the files for which the deletes of `keys` wait. Returns such a file for each key.
     pub(crate) fn pull_blockers_of_deletes(&self, keys: &[String]) -> Vec<Option<Blocker>> {
-        let read = self.voter.read_local_state(|_, r| {
+        let read = self.voter.read_local_state(|r| {
             let mut check = OrderCheck::new(self, r, false);
             let mut turn_of = |key| check.turn_of(&ChangeId::Delete(key), Order::PullUnlessBusy);
             Vec::from_iter(keys.iter().map(|key| match turn_of(key.clone()) {

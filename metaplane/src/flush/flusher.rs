@@ -437,7 +437,7 @@ impl Flusher {
         };
         let flush_of = |inode| {
             let expected =
-                self.voter.read_local_state(|_, r| expect(r, inode)).ok().and_then(Result::ok);
+                self.voter.read_local_state(|r| expect(r, inode)).ok().and_then(Result::ok);
             let (size_class, bucket, tree) =
                 expected.unwrap_or((UploadSizeClass::Small, BucketId::FIRST, None));
             ActiveInodeFlush {
@@ -496,7 +496,7 @@ impl Flusher {
         inodes: &[InodeId],
     ) -> Vec<(Arc<OpenBucket>, Vec<InodeId>)> {
         let mut groups = BTreeMap::<BucketId, Vec<InodeId>>::new();
-        let _ = self.voter.read_local_state(|_, r| {
+        let _ = self.voter.read_local_state(|r| {
             for inode in inodes {
                 // The flush itself reports a damaged record.
                 groups
@@ -524,7 +524,7 @@ impl Flusher {
     /// the end of the writes that the data nodes have for this flush.
     fn is_large_on_slow_link(&self, inode: InodeId, written_end_offset: u64) -> bool {
         let size = || {
-            let found = self.voter.read_local_state(|_, r| r.attr_and_is_incomplete(inode));
+            let found = self.voter.read_local_state(|r| r.attr_and_is_incomplete(inode));
             found.ok().and_then(Result::ok).map_or(0, |(attr, _)| attr.size)
         };
         let bytes_max = self.flush_tracker.short_lived_put_bytes_max.load(Ordering::Relaxed);

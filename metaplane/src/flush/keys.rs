@@ -108,7 +108,7 @@ impl Flusher {
             let from = after.clone();
             let work = self
                 .voter
-                .read_local_state_then_yield(|_, r| {
+                .read_local_state_then_yield(|r| {
                     r.pending_s3_key_ops(
                         from.as_deref(),
                         PENDING_S3_KEYS_PER_BATCH,
@@ -143,7 +143,7 @@ impl Flusher {
         loop {
             let flushes = self
                 .voter
-                .read_local_state_then_yield(|_, r| {
+                .read_local_state_then_yield(|r| {
                     r.flushes_in_progress(PENDING_S3_KEYS_PER_BATCH, after)
                 })
                 .await;
@@ -240,7 +240,7 @@ impl Flusher {
             let from = after.clone();
             let mut work = self
                 .voter
-                .read_local_state_then_yield(|_, r| {
+                .read_local_state_then_yield(|r| {
                     r.pending_s3_key_ops_of_bucket(
                         bucket.id(),
                         from.as_deref(),
@@ -322,7 +322,7 @@ impl Flusher {
     async fn pending_key_ops_from(&self, first: &str) -> FsResult<Vec<PendingS3KeyOp>> {
         let after = crate::bucket::keys::start_after_to_include_key(first);
         let now = ebb_voter::raft::clock::now();
-        let work = self.voter.read_local_state_then_yield(|_, r| {
+        let work = self.voter.read_local_state_then_yield(|r| {
             r.pending_s3_key_ops(Some(&after), PENDING_S3_KEYS_PER_BATCH, false, now)
         });
         work.await.map_err(fs_error)?
@@ -341,9 +341,7 @@ impl Flusher {
     fn report_deletes_blocked_by_puts(&self, bucket: BucketId) -> FsResult<Vec<String>> {
         let delayed = self
             .voter
-            .read_local_state(|_, r| {
-                r.s3_keys_with_delayed_delete(bucket, PENDING_S3_KEYS_PER_BATCH)
-            })
+            .read_local_state(|r| r.s3_keys_with_delayed_delete(bucket, PENDING_S3_KEYS_PER_BATCH))
             .map_err(fs_error)??;
         let now = ebb_voter::raft::clock::now();
         for (key, until) in &delayed {

@@ -22,7 +22,7 @@ impl Flusher {
     /// Fails with `Again` if the key has some other content while a request for it is in flight:
     /// that request's outcome decides what becomes of the file.
     pub(crate) async fn record_landed_upload(&self, inode: InodeId) -> FsResult<()> {
-        let unsettled = self.voter.read_local_state(|_, r| r.unsettled_backing_object(inode));
+        let unsettled = self.voter.read_local_state(|r| r.unsettled_backing_object(inode));
         let Ok(Some(old)) = unsettled.map_err(fs_error)? else { return Ok(()) };
         let upload = UploadWithUnknownOutcome {
             s3_key: &old.s3_key,

@@ -401,7 +401,7 @@ impl Flusher {
 
     /// Decides which of these files may be stored now. A file that is missing has no order.
     pub(super) fn check_turns(&self, inodes: &[InodeId], order: Order) -> HashMap<InodeId, Turn> {
-        let read = self.voter.read_local_state(|_, r| {
+        let read = self.voter.read_local_state(|r| {
             let mut check = OrderCheck::new(self, r, true);
             inodes.iter().map(|id| (*id, check.turn_of(&ChangeId::Store(*id), order))).collect()
         });

@@ -93,7 +93,7 @@ impl Flusher {
         &self,
         inode: InodeId,
     ) -> Option<UnflushedInodeChange> {
-        self.voter.read_local_state(|_, r| r.unflushed_change(inode)).ok()?.ok()?
+        self.voter.read_local_state(|r| r.unflushed_change(inode)).ok()?.ok()?
     }
 
     /// Records which of these flushes failed, and why. Forgets earlier failures of those that
@@ -134,7 +134,7 @@ impl Flusher {
         let inodes: Vec<InodeId> = self.lock_failed_changes_by_inode().keys().copied().collect();
         let mut changed = HashSet::new();
         for some in inodes.chunks(FLUSH_BATCH_INODES_MAX) {
-            let read = self.voter.read_local_state_then_yield(|_, r| {
+            let read = self.voter.read_local_state_then_yield(|r| {
                 some.iter().map(|id| r.unflushed_change(*id)).collect()
             });
             let now: FsResult<Vec<Option<UnflushedInodeChange>>> = read.await.map_err(fs_error)?;
@@ -296,8 +296,7 @@ impl Flusher {
     /// Returns the usage of this shard's volumes, each with a warning about one overdue file. Its
     /// users read the warning, so it says nothing of other volumes.
     pub(crate) async fn volume_usage_with_warnings(&self) -> FsResult<Vec<VolumeUsageInShard>> {
-        let mut uses =
-            self.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??;
+        let mut uses = self.voter.read(|r| r.usage_of_all_volumes()).await.map_err(fs_error)??;
         let (now, tracker) = (Instant::now(), &self.flush_tracker);
         let (_, failed) =
             tracker.flush_failures.list_failures_to_warn_about(FLUSH_BATCH_INODES_MAX, now);

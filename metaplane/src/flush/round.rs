@@ -218,7 +218,7 @@ impl Flusher {
         while due.dirty_inodes.len() < FLUSH_BATCH_INODES_MAX
             && scan.due_inode_counts.len() < SUBTREE_COUNTERS_PER_QUEUE_SCAN_MAX
         {
-            let is_at_end = self.voter.read_local_state_then_yield(|_, r| -> FsResult<bool> {
+            let is_at_end = self.voter.read_local_state_then_yield(|r| -> FsResult<bool> {
                 let begun = Instant::now();
                 let page = r.inodes_due_for_flush_to(
                     bucket.id(),
@@ -279,7 +279,7 @@ impl Flusher {
             inodes
         });
         while !inodes.is_empty() && due.dirty_inodes.len() < FLUSH_BATCH_INODES_MAX {
-            let step = self.voter.read_local_state_then_yield(|_, r| -> FsResult<()> {
+            let step = self.voter.read_local_state_then_yield(|r| -> FsResult<()> {
                 let (begun, room) =
                     (Instant::now(), FLUSH_BATCH_INODES_MAX - due.dirty_inodes.len());
                 let mut order = OrderCheck::new(self, r, false);

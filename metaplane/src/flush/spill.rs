@@ -122,7 +122,7 @@ impl Flusher {
     }
 
     fn is_autoscale_enabled(&self) -> bool {
-        let counts = self.voter.read_local_state(|_, r| r.namespace_status());
+        let counts = self.voter.read_local_state(|r| r.namespace_status());
         matches!(counts, Ok(Ok(c)) if c.autoscale_limits.is_some_and(|sizing| !sizing.dry_run))
     }
 
@@ -166,7 +166,7 @@ impl Flusher {
         &self,
         mut inodes: Vec<InodeId>,
     ) -> FsResult<u64> {
-        let read = self.voter.read_local_state(|_, r| {
+        let read = self.voter.read_local_state(|r| {
             let mut check = OrderCheck::new(self, r, false);
             inodes.retain(|&inode| {
                 let has_data =

@@ -168,7 +168,7 @@ impl Flusher {
         key: &str,
         nonce: u128,
     ) -> Result<(), String> {
-        match self.voter.read(|_, r| r.is_s3_request_in_flight(key, nonce)).await {
+        match self.voter.read(|r| r.is_s3_request_in_flight(key, nonce)).await {
             Ok(Ok(true)) => Ok(()),
             _ => Err("another leader has taken over".into()),
         }
@@ -583,7 +583,7 @@ impl Flusher {
     /// ESTALE. Does nothing for any other file.
     pub(crate) async fn reconcile_file_with_dirty_attrs(&self, inode: InodeId) -> FsResult<()> {
         let read_layout = || -> FsResult<_> {
-            let read = self.voter.read_local_state(|_, r| r.layout_if_only_attrs_are_dirty(inode));
+            let read = self.voter.read_local_state(|r| r.layout_if_only_attrs_are_dirty(inode));
             Ok(read.map_err(fs_error)?.ok().flatten())
         };
         let Some(layout) = read_layout()? else { return Ok(()) };
@@ -696,7 +696,7 @@ impl Flusher {
         }
         let ours = self
             .voter
-            .read_local_state(|_, r| r.is_dangling_s3_request(key, tag.nonce))
+            .read_local_state(|r| r.is_dangling_s3_request(key, tag.nonce))
             .map_err(fs_error)??;
         Ok(ours.then(|| LateWrittenS3Object {
             request_nonce: tag.nonce,

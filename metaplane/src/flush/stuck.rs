@@ -206,7 +206,7 @@ impl Flusher {
     ) -> FsResult<Vec<StuckFile>> {
         let mut found = Vec::new();
         for some in files.chunks(FLUSH_BATCH_INODES_MAX) {
-            let step = self.voter.read_local_state_then_yield(|_, r| -> FsResult<()> {
+            let step = self.voter.read_local_state_then_yield(|r| -> FsResult<()> {
                 for &(inode, dirtied_at) in some {
                     if r.has_data_to_drop_below(inode, dirtied_at, top)? {
                         found.push((inode, dirtied_at));

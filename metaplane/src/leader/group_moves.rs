@@ -118,7 +118,7 @@ impl GroupMover {
     /// membership change for each group that differs.
     async fn reconcile_pg_members(self: &Arc<Self>, stop: &StopSignal) -> FsResult<()> {
         let asked = self.nodes.pg_migrations.state().operator_requested_members.clone();
-        let read = self.context.voter.read_local_state(|_, r| -> FsResult<_> {
+        let read = self.context.voter.read_local_state(|r| -> FsResult<_> {
             Ok((
                 r.replica_and_min_in_sync_counts()?,
                 self.context.cluster_map_in(r)?,

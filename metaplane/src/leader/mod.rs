@@ -92,7 +92,7 @@ pub(crate) async fn run(
     // service. It must stay true across elections, until some leader has done so. The leader
     // changes several times while the servers start one after the other, so the first leader may
     // not get that far.
-    let was_down = matches!(service.voter.read_local_state(|_, r| r.namespace_status()), Ok(Ok(c)) if c.is_cluster_shutting_down);
+    let was_down = matches!(service.voter.read_local_state(|r| r.namespace_status()), Ok(Ok(c)) if c.is_cluster_shutting_down);
     let is_cluster_starting = Arc::new(AtomicBool::new(true));
     loop {
         let term = service.voter.leading_term();
@@ -112,9 +112,7 @@ pub(crate) async fn run(
             service.nodes.cluster_counters.clear();
             service.voter.leases().reset_if_new_leader_term(service.shard.index, term);
             service.flusher.flush_tracker.reset_for_new_leadership();
-            if let Ok(Ok(stamped)) =
-                service.voter.read_local_state(|_, r| r.latest_log_entry_time())
-            {
+            if let Ok(Ok(stamped)) = service.voter.read_local_state(|r| r.latest_log_entry_time()) {
                 ebb_voter::raft::clock::raise_leader_clock_to(stamped);
             }
             lead = Some(Leadership { term, elected_at: Instant::now(), stop, is_serving: false });
@@ -143,7 +141,7 @@ pub(crate) async fn run(
                     StopSignal(lead.stop.clone()),
                     Arc::clone(&is_cluster_starting),
                 );
-                if !matches!(service.voter.read_local_state(|_, r| r.session_count()), Ok(Ok(0))) {
+                if !matches!(service.voter.read_local_state(|r| r.session_count()), Ok(Ok(0))) {
                     service.voter.leases().begin_reconnect_grace_period();
                 }
                 service.voter.start_serving_clients(lead.term);
@@ -256,7 +254,7 @@ impl MetadataShardService {
     async fn can_serve(self: &Arc<Self>, refusals: &mpsc::Sender<MetaError>) -> bool {
         // This is a linearizable read, so everything that earlier leaders committed is applied
         // first.
-        let formatted = self.voter.read(|_, r| r.is_formatted());
+        let formatted = self.voter.read(|r| r.is_formatted());
         match tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, formatted).await {
             Ok(Ok(Ok(true))) => {
                 let raised = self.voter.raise_cluster_version_to_serve();
@@ -290,7 +288,7 @@ impl MetadataShardService {
     /// client has a session, or if one lease duration has passed since this leader's election at
     /// `elected_at`.
     fn have_old_leader_leases_expired(&self, elected_at: Instant) -> bool {
-        let sessions = self.voter.read_local_state(|_, r| r.session_count());
+        let sessions = self.voter.read_local_state(|r| r.session_count());
         matches!(sessions, Ok(Ok(0))) || elected_at.elapsed() >= CACHE_LEASE_DURATION
     }
 
@@ -304,7 +302,7 @@ impl MetadataShardService {
             if stop.is_stopped_after_sleep(LOOP_WAKEUP_BATCHING_DELAY).await {
                 return;
             }
-            let Ok(Ok(left)) = self.voter.read_local_state(|_, r| r.pending_work_counts()) else {
+            let Ok(Ok(left)) = self.voter.read_local_state(|r| r.pending_work_counts()) else {
                 continue;
             };
             let wakes = &self.loop_wakeups;

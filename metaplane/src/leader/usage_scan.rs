@@ -67,7 +67,7 @@ impl UsageScanner {
     }
 
     async fn scan_usage_on_data_nodes(&self) -> FsResult<()> {
-        let read = self.context.voter.read_local_state(|_, r| -> FsResult<_> {
+        let read = self.context.voter.read_local_state(|r| -> FsResult<_> {
             Ok((self.context.cluster_map_in(r)?, r.namespace_status()?.job_totals.jobs))
         });
         let (map, jobs) = read.map_err(fs_error)??;
@@ -84,7 +84,7 @@ impl UsageScanner {
         let mut answers = futures::stream::iter(asked).buffer_unordered(CONCURRENT_USAGE_READS_MAX);
         let mut volumes: BTreeMap<VolumeId, (VolumeCachedBytes, u64)> = BTreeMap::new();
         while let Some((core, files)) = answers.next().await {
-            let step = self.context.voter.read_local_state_then_yield(|_, r| {
+            let step = self.context.voter.read_local_state_then_yield(|r| {
                 // A file that this metadata shard doesn't have is counted by the shard that has it.
                 for (volume, file) in
                     files.iter().filter_map(|f| Some((r.volume_of_inode(f.inode).ok()?, f)))
@@ -103,7 +103,7 @@ impl UsageScanner {
             // Find deleted files that still have dirty data on this data node, and repeat the order
             // to drop these files. Data nodes remember a deletion only for a limited time. After
             // that, a client with an old signed access grant can write to the deleted file again.
-            let read = self.context.voter.read_local_state(|_, r| {
+            let read = self.context.voter.read_local_state(|r| {
                 let dirty = files.iter().filter(|file| has_users && file.dirty_bytes > 0);
                 dirty
                     .map(|file| file.inode)

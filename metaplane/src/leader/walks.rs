@@ -31,11 +31,7 @@ impl MetadataShardService {
 
     async fn advance_background_tree_walks(&self, stop: &StopSignal) -> FsResult<()> {
         while !stop.is_set()
-            && self
-                .voter
-                .read_local_state(|_, r| r.pending_dir_rename_count())
-                .map_err(fs_error)??
-                > 0
+            && self.voter.read_local_state(|r| r.pending_dir_rename_count()).map_err(fs_error)?? > 0
         {
             self.voter
                 .submit(Command::ContinueDirRenames(INODES_PER_TREE_WALK_COMMAND_MAX))
@@ -45,7 +41,7 @@ impl MetadataShardService {
         while !stop.is_set()
             && self
                 .voter
-                .read_local_state(|_, r| r.is_reassigning_inode_volumes())
+                .read_local_state(|r| r.is_reassigning_inode_volumes())
                 .map_err(fs_error)??
         {
             self.submit_server_command(Command::UpdateVolumeIds(INODES_PER_TREE_WALK_COMMAND_MAX))
@@ -54,11 +50,7 @@ impl MetadataShardService {
         while !stop.is_set() {
             let at = now();
             self.postpone_job_expiry_by_stall_time().await?;
-            if !self
-                .voter
-                .read_local_state(|_, r| r.has_jobs_to_clean_up(at))
-                .map_err(fs_error)??
-            {
+            if !self.voter.read_local_state(|r| r.has_jobs_to_clean_up(at)).map_err(fs_error)?? {
                 break;
             }
             self.submit_server_command(Command::CleanUpJobs(INODES_PER_TREE_WALK_COMMAND_MAX))
@@ -80,7 +72,7 @@ impl MetadataShardService {
         if ms > 0
             && self
                 .voter
-                .read_local_state(|_, r| r.namespace_status())
+                .read_local_state(|r| r.namespace_status())
                 .map_err(fs_error)??
                 .job_totals
                 .jobs

@@ -95,7 +95,7 @@ impl DataNodeManager {
             .chunks(INODES_ABANDONED_PER_COMMAND_MAX)
         {
             let mut inodes = batch.to_vec();
-            let read = self.voter.read_local_state_then_yield(|_, r| {
+            let read = self.voter.read_local_state_then_yield(|r| {
                 inodes.retain(|inode| {
                     r.attr_and_is_incomplete(*inode).is_ok_and(|(attr, _)| attr.is_in_job_dir)
                 });
@@ -126,7 +126,7 @@ impl DataNodeManager {
         node: NodeId,
         sequence_at_expiry: u64,
     ) -> FsResult<BTreeSet<InodeId>> {
-        let found = self.voter.read_local_state(|_, r| -> FsResult<_> {
+        let found = self.voter.read_local_state(|r| -> FsResult<_> {
             let mut found = BTreeSet::new();
             for (pg, _) in r.cluster_map()?.pgs_in_sync_only_on_node(node) {
                 found.extend(r.dirty_inodes_only_on_lost_member(

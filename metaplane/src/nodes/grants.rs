@@ -18,7 +18,7 @@ impl DataNodeManager {
     ) -> FsResult<()> {
         let mut from = None;
         loop {
-            let step = self.voter.read_local_state_then_yield(|_, r| {
+            let step = self.voter.read_local_state_then_yield(|r| {
                 r.scan_files_open_for_write(&mut from, GRANT_REVOCATION_BATCH_FILES)
             });
             let mut files = step.await.map_err(fs_error)??;

@@ -178,7 +178,7 @@ impl DataNodeManager {
             }
             let page = self
                 .voter
-                .read_local_state(|_, r| {
+                .read_local_state(|r| {
                     r.queued_notifications_to_primaries(after, PRIMARY_NOTIFICATIONS_PER_PAGE)
                 })
                 .map_err(fs_error)??;
@@ -301,7 +301,7 @@ impl DataNodeManager {
             NotificationToPrimary::ApplyLayout { inode, .. } => {
                 match self
                     .voter
-                    .read_local_state(|_, r| r.make_read_grant_for_leader(*inode))
+                    .read_local_state(|r| r.make_read_grant_for_leader(*inode))
                     .map_err(fs_error)?
                 {
                     Ok(grant) => NotificationPayload::Layouts(vec![self.sign_grant(&grant)]),

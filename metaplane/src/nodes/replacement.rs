@@ -74,7 +74,7 @@ impl DataNodeManager {
         // that became dirty up to this count. The read is linearizable, so the count includes every
         // command that has let a client write so far.
         let command_sequence =
-            self.voter.read(|_, r| r.last_applied_command_sequence()).await.map_err(fs_error)??;
+            self.voter.read(|r| r.last_applied_command_sequence()).await.map_err(fs_error)??;
         Ok(self
             .liveness
             .record_expiry_command_sequence(node, wait, command_sequence)
@@ -260,7 +260,7 @@ impl DataNodeManager {
         }
         for (node, (since, _)) in &cut_off_nodes {
             let (node, since) = (*node, *since);
-            let waiting = self.voter.read_local_state(|_, r| -> FsResult<(Vec<PgId>, Vec<_>)> {
+            let waiting = self.voter.read_local_state(|r| -> FsResult<(Vec<PgId>, Vec<_>)> {
                 let (mut waiting, mut others) = (Vec::new(), Vec::new());
                 for (pg, group) in map.pgs_of_node(node) {
                     // A placement group may have to wait for a lost node only if the leases of all

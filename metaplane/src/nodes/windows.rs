@@ -43,7 +43,7 @@ impl DataNodeManager {
                 Some(donor) => self.fetch_dedup_entries(map, donor, pg, group, after).await?,
                 None => self
                     .voter
-                    .read_local_state(|_, r| {
+                    .read_local_state(|r| {
                         r.saved_pg_dedup_entries(pg, after, DEDUP_ENTRIES_PER_PAGE_MAX)
                     })
                     .map_err(fs_error)??,

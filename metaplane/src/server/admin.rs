@@ -54,10 +54,8 @@ impl MetadataShardService {
             }
             AdminCall::History => self.load_history().map(AdminReply::History),
             AdminCall::Labels { prefix, is_cluster_key_required } => {
-                let labels = self
-                    .voter
-                    .read(|_, r| r.session_labels(&prefix, is_cluster_key_required))
-                    .await;
+                let labels =
+                    self.voter.read(|r| r.session_labels(&prefix, is_cluster_key_required)).await;
                 let mut labels = labels.map_err(fs_error)??;
                 labels.truncate(super::status::LISTED_SESSIONS_MAX);
                 Ok(AdminReply::Labels(labels))
@@ -116,8 +114,7 @@ impl MetadataShardService {
                 self.set_node_state(node, state).await.map(|()| AdminReply::Done)
             }
             AdminCall::MovePg { pg, to } => {
-                let map =
-                    self.voter.read(|_, r| self.cluster_map_in(r)).await.map_err(fs_error)??;
+                let map = self.voter.read(|r| self.cluster_map_in(r)).await.map_err(fs_error)??;
                 if map.pg(pg).is_none() {
                     return Err(FsError::Invalid(format!("there is no placement group {pg}")));
                 }
@@ -127,10 +124,7 @@ impl MetadataShardService {
                 Ok(AdminReply::Done)
             }
             AdminCall::Flush { inode, wait } => {
-                self.voter
-                    .read(|_, r| r.attr_and_is_incomplete(inode))
-                    .await
-                    .map_err(fs_error)??;
+                self.voter.read(|r| r.attr_and_is_incomplete(inode)).await.map_err(fs_error)??;
                 if wait {
                     return Ok(AdminReply::Flushed(
                         self.admin.flushes.sync_subtree_and_report(inode).await?,
@@ -159,10 +153,7 @@ impl MetadataShardService {
                 self.evict_subtree_from_cache(inode).await.map(|()| AdminReply::Done)
             }
             AdminCall::Warm { inode } | AdminCall::WarmAs { inode, .. } => {
-                self.voter
-                    .read(|_, r| r.attr_and_is_incomplete(inode))
-                    .await
-                    .map_err(fs_error)??;
+                self.voter.read(|r| r.attr_and_is_incomplete(inode)).await.map_err(fs_error)??;
                 self.start_warming(inode, call.warming_user(), ());
                 Ok(AdminReply::Done)
             }
@@ -233,7 +224,7 @@ impl MetadataShardService {
                 Ok(AdminReply::Done)
             }
             AdminCall::Users => {
-                let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
+                let table = self.voter.read(|r| r.user_table()).await.map_err(fs_error)??;
                 Ok(AdminReply::Users(table.users))
             }
             AdminCall::Usage { since, user } => self
@@ -286,7 +277,7 @@ impl MetadataShardService {
     /// Fails if a cluster of `nodes` data nodes couldn't accept writes, because writes need more
     /// in-sync replicas than that. Zero nodes are always allowed.
     async fn check_node_count_allows_writes(&self, nodes: u32) -> FsResult<()> {
-        let map = self.voter.read(|_, r| self.cluster_map_in(r)).await.map_err(fs_error)??;
+        let map = self.voter.read(|r| self.cluster_map_in(r)).await.map_err(fs_error)??;
         // A directory can demand more replicas than the cluster's default, with
         // `user.ebb.replicas`. So the highest minimum of all placement groups counts.
         let asked = map.pgs_in_use().map(|(_, g)| g.min_in_sync).max();
@@ -301,7 +292,7 @@ impl MetadataShardService {
 
     async fn set_node_state(&self, node: NodeId, state: NodeState) -> FsResult<()> {
         if state == NodeState::Gone {
-            let map = self.voter.read(|_, r| self.cluster_map_in(r)).await.map_err(fs_error)??;
+            let map = self.voter.read(|r| self.cluster_map_in(r)).await.map_err(fs_error)??;
             if map.node(node).is_none() {
                 return Ok(());
             }

@@ -166,7 +166,7 @@ impl<'a> RequestAudit<'a> {
             _ if !is_token => return None,
             Request::Mutate { session, sequence, op, .. } => {
                 let is_retried_request = matches!(
-                    self.context.voter.read_local_state(|_, r| r.cached_reply(*session, *sequence)),
+                    self.context.voter.read_local_state(|r| r.cached_reply(*session, *sequence)),
                     Ok(Ok(Some(_)))
                 );
                 let event =
@@ -182,10 +182,9 @@ impl<'a> RequestAudit<'a> {
                         AuditEvent { detail: Some(job.to_string()), ..event(action, false) }
                     }
                     Op::Regrant { handle, write: true, .. }
-                        if let Ok(Ok(Some(file))) =
-                            self.context.voter.read_local_state(|_, r| {
-                                r.file_of_read_only_handle(*session, *handle)
-                            }) =>
+                        if let Ok(Ok(Some(file))) = self.context.voter.read_local_state(|r| {
+                            r.file_of_read_only_handle(*session, *handle)
+                        }) =>
                     {
                         AuditEvent {
                             path: Some(self.context.path_text(file)),
@@ -300,7 +299,7 @@ impl<'a> RequestAudit<'a> {
                 let read = || {
                     (
                         self.context.path_text(inode),
-                        self.context.voter.read_local_state(|_, r| is_dir(r)).unwrap_or(false),
+                        self.context.voter.read_local_state(|r| is_dir(r)).unwrap_or(false),
                     )
                 };
                 known.entry(inode).or_insert_with(read).clone()
@@ -339,7 +338,7 @@ impl<'a> RequestAudit<'a> {
                 // batch. Cache the path that the client gave only if the inode really is new.
                 // Otherwise a client could have its changes of an existing inode logged under a
                 // false path.
-                && let found = self.context.voter.read_local_state(|_, r| r.attr_and_is_incomplete(*inode))
+                && let found = self.context.voter.read_local_state(|r| r.attr_and_is_incomplete(*inode))
                 && !matches!(found, Ok(Ok((attr, _))) if attr.nlink > 0)
             {
                 known.entry(*inode).or_insert((path.clone(), *kind == FileKind::Directory));

@@ -39,13 +39,13 @@ impl MetadataShardService {
         let must_recall = self.check_disk_has_space().is_err()
             || self.bucket_manager.ownership.is_lost()
             || !refusals.is_empty()
-                && self.voter.read_local_state(|_, r| has_refused_change(r)).map_err(fs_error)?;
+                && self.voter.read_local_state(|r| has_refused_change(r)).map_err(fs_error)?;
         batch.must_recall_all_delegations = must_recall;
         let may_change = match batch.is_from_ended_session(session) {
             true => self.clients.delegations.recall_dirs_for_ended_session(session, batch)?,
             false => !matches!(
                 self.voter.read_local_state(
-                    |_, r| r.delegation_epoch_if_held(session, ALL_DELEGATED_DIRS_WILDCARD)
+                    |r| r.delegation_epoch_if_held(session, ALL_DELEGATED_DIRS_WILDCARD)
                 ),
                 Ok(Ok(None))
             ),
@@ -79,7 +79,7 @@ impl MetadataShardService {
         let dirs = batch.changes.iter().filter_map(DelegatedChange::dir_of_added_name);
         for dir in BTreeSet::from_iter(dirs) {
             if matches!(
-                self.voter.read_local_state(|_, r| r.delegation_epoch_if_held(session, dir)),
+                self.voter.read_local_state(|r| r.delegation_epoch_if_held(session, dir)),
                 Ok(Ok(Some(_)))
             ) {
                 self.bucket_manager.use_without_waiting(dir, true);
@@ -98,7 +98,7 @@ impl MetadataShardService {
             let bucket = buckets.iter().find(|bucket| bucket.id() == BucketId::of_key(&prefix));
             bucket.is_none_or(|bucket| bucket.check_new_key(&prefix).is_ok())
         };
-        let chosen = self.voter.read_local_state(|_, r| {
+        let chosen = self.voter.read_local_state(|r| {
             let is_allowed = |dir| is_free(dir) && !is_refused(r, dir) && takes_names(r, dir);
             r.choose_delegations(session, &batch.delegation_request, is_allowed)
         });
@@ -123,7 +123,7 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         let dirs = self
             .voter
-            .read_local_state(|_, r| r.dirs_to_list_for_ended_session(session, batch))
+            .read_local_state(|r| r.dirs_to_list_for_ended_session(session, batch))
             .map_err(fs_error)??;
         pins.extend(dirs.iter().map(|dir| self.bucket_manager.pin_subtree(*dir)));
         for dir in dirs {
@@ -142,7 +142,7 @@ impl MetadataShardService {
         outcome: BatchOutcome,
     ) -> BatchReply {
         let listing = |dir: &InodeId| {
-            self.voter.read_local_state(|_, r| r.list_delegated_dir(session, *dir)).ok()?.ok()?
+            self.voter.read_local_state(|r| r.list_delegated_dir(session, *dir)).ok()?.ok()?
         };
         // The client has one such flag. With it, the leader decides each removal by its bucket.
         let is_s3_delete_denied = self.flusher.do_removals_wait()

@@ -109,7 +109,7 @@ impl MetadataShardService {
         for _ in 0..2 {
             let read = self
                 .voter
-                .read(|_, r| self.grant_leases_for_open_reply(r, requester, inode, place, &chosen));
+                .read(|r| self.grant_leases_for_open_reply(r, requester, inode, place, &chosen));
             match read.await.map_err(fs_error)?? {
                 OpenOutcome::Leased(cache_lease, files, prefetched_dirs) => {
                     for (dir, entries) in &prefetched_dirs {
@@ -150,7 +150,7 @@ impl MetadataShardService {
     ) -> FsResult<Option<QueryReply>> {
         let found = self
             .voter
-            .read_local_state(|_, r| r.lookup_with_delegation_holder(session, dir, name))
+            .read_local_state(|r| r.lookup_with_delegation_holder(session, dir, name))
             .map_err(fs_error)?;
         // The file may lack its attributes: the open fetches them, and then checks the name again.
         let Ok((LookupWithoutS3Result::Found { attr, .. }, None)) = found else { return Ok(None) };
@@ -214,14 +214,14 @@ impl MetadataShardService {
         };
         let seen = self
             .voter
-            .read_local_state(|_, r| dir_entries_starting_at_name(r, session, dir, name, ahead));
+            .read_local_state(|r| dir_entries_starting_at_name(r, session, dir, name, ahead));
         let seen = seen.map_err(fs_error)?;
         let ready = seen.iter().map(|entry| &entry.attr).take_while(is_ready);
         let chosen: Vec<InodeId> = ready.map(|attr| attr.inode).collect();
         if chosen.len() < 2 {
             return Ok(None);
         }
-        let read = self.voter.read(|_, r| {
+        let read = self.voter.read(|r| {
             let mut entries =
                 dir_entries_starting_at_name(r, session, dir, name, chosen.len() as u32 - 1);
             entries.retain(|entry| chosen.contains(&entry.attr.inode));
@@ -263,7 +263,7 @@ impl MetadataShardService {
             .pop()
             .filter(|_| files.max(dirs) < most && inline_bytes < PREFETCH_INLINE_BYTES_MAX)
         {
-            let found = self.voter.read_local_state(|_, r| {
+            let found = self.voter.read_local_state(|r| {
                 self.read_prefetch_file_or_listing(r, requester, inode, &mut entries_left)
             });
             let Ok(Some(found)) = found else { break };

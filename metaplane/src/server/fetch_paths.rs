@@ -85,7 +85,7 @@ impl MetadataShardService {
         }
         let requester = SessionWithRights(session, rights);
         // Each file needs several walks up to the root. The cache saves loading their inodes again.
-        let found = self.voter.read_local_state(|_, r| {
+        let found = self.voter.read_local_state(|r| {
             r.with_record_cache(|r| self.find_files(r, requester, dir, paths))
         });
         let (chosen, uses) = found.map_err(fs_error)??;
@@ -93,7 +93,7 @@ impl MetadataShardService {
         if chosen.iter().all(Option::is_none) || !self.register_for_open_leases(session).await? {
             return Ok(QueryReply::FetchedPaths(None));
         }
-        let read = self.voter.read(|_, r| {
+        let read = self.voter.read(|r| {
             r.with_record_cache(|r| self.grant_leases_for_paths(r, requester, dir, paths, &chosen))
         });
         let reply = read.await.map_err(fs_error)?.map(|(cache_lease, files)| {
@@ -136,7 +136,7 @@ impl MetadataShardService {
     /// Has the log record that the session may have open leases, unless it has done so (R59).
     /// Returns `false` if the session can get no lease now.
     async fn register_for_open_leases(self: &Arc<Self>, session: SessionId) -> FsResult<bool> {
-        let is_registered = self.voter.read_local_state(|_, r| r.may_have_open_leases(session));
+        let is_registered = self.voter.read_local_state(|r| r.may_have_open_leases(session));
         if is_registered.map_err(fs_error)? {
             return Ok(true);
         }

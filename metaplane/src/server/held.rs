@@ -15,7 +15,7 @@ const CACHE_USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 impl MetadataShardService {
     pub(super) async fn query_cached_bytes(&self, inode: InodeId) -> FsResult<QueryReply> {
         let (attr, _) =
-            self.voter.read(|_, r| r.attr_and_is_incomplete(inode)).await.map_err(fs_error)??;
+            self.voter.read(|r| r.attr_and_is_incomplete(inode)).await.map_err(fs_error)??;
         if attr.kind != FileKind::File {
             return Ok(QueryReply::BytesOnNodes(attr, Some(0)));
         }

@@ -178,7 +178,7 @@ impl MetadataShardService {
             if *wait && call.session.is_token_authenticated() {
                 let holder = self
                     .voter
-                    .read_local_state(|_, r| r.session_token_info(call.session))
+                    .read_local_state(|r| r.session_token_info(call.session))
                     .map_err(fs_error)??;
                 permits =
                     holder.map(|holder| self.users.limiter.concurrency_limits_of(holder.user));
@@ -240,7 +240,7 @@ impl MetadataShardService {
             // same number, so a stored failure would outlast the bucket's return. But the request
             // may be a retry. If the state machine has stored a reply to the first attempt, return
             // that reply.
-            let known = self.voter.read(|_, r| r.cached_reply(session, request_sequence)).await;
+            let known = self.voter.read(|r| r.cached_reply(session, request_sequence)).await;
             return Ok(known.map_err(fs_error)??.unwrap_or(Err(error)));
         }
         let _permit = self.command_permits.acquire().await;
@@ -291,7 +291,7 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         let lockers = |session, inode, lock: &RangeLockRequest| {
             self.voter
-                .read_local_state(|_, r| r.conflicting_lock_owners(session, inode, lock))
+                .read_local_state(|r| r.conflicting_lock_owners(session, inode, lock))
                 .map_err(fs_error)?
         };
         let waits = &self.clients.lock_waits;
@@ -352,7 +352,7 @@ impl MetadataShardService {
             let acked = self.loop_wakeups.notifications_to_nodes_acked.notified();
             let waits = self
                 .voter
-                .read_local_state(|_, r| -> FsResult<bool> {
+                .read_local_state(|r| -> FsResult<bool> {
                     Ok(r.has_pending_truncates(inode)?
                         && r.has_writer_in_other_session(inode, session)?)
                 })
@@ -396,7 +396,7 @@ impl MetadataShardService {
                     //
                     // An error is ignored. A data node refuses a grant that lacks the content, and
                     // the client then asks for a new grant.
-                    let _ = self.voter.read_local_state(|_, r| {
+                    let _ = self.voter.read_local_state(|r| {
                         r.load_inline_data_into_layout(grant.inode, &mut grant.layout)
                     });
                 }
@@ -443,7 +443,7 @@ impl MetadataShardService {
         if !affects_cache || matches!(op, Op::BeginJob { .. }) || !leases.has_client(session) {
             return None;
         }
-        let read = self.voter.read_local_state(|_, r| -> FsResult<Option<CacheUpdate>> {
+        let read = self.voter.read_local_state(|r| -> FsResult<Option<CacheUpdate>> {
             let mut attrs: Vec<Attr> = Vec::new();
             for inode in touches.changed_inodes() {
                 if attrs.iter().any(|a| a.inode == inode) {
@@ -484,8 +484,7 @@ impl MetadataShardService {
     /// Whether a session other than `session` has write access to the file. Also returns `true` if
     /// the state can't be read.
     fn has_other_writers(&self, session: SessionId, inode: InodeId) -> bool {
-        let read =
-            self.voter.read_local_state(|_, r| r.has_writer_in_other_session(inode, session));
+        let read = self.voter.read_local_state(|r| r.has_writer_in_other_session(inode, session));
         !matches!(read, Ok(Ok(false)))
     }
 
@@ -512,7 +511,7 @@ impl MetadataShardService {
             && self.bucket_manager.bucket_of_entries(place.dir).probed_capabilities().delete_denied
             && self
                 .voter
-                .read_local_state(|_, r| r.would_op_delete_s3_object(&touches))
+                .read_local_state(|r| r.would_op_delete_s3_object(&touches))
                 .map_err(fs_error)?
         {
             return Err(FsError::NotPermitted(DELETE_DENIED_MESSAGE.into()));
@@ -569,7 +568,7 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         match self
             .voter
-            .read_local_state(|_, r| self.clients.lookups.getattr_from_state_machine(r, inode))
+            .read_local_state(|r| self.clients.lookups.getattr_from_state_machine(r, inode))
             .map_err(fs_error)?
         {
             Ok((_, true)) => {

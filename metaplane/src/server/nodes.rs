@@ -31,7 +31,7 @@ impl MetadataShardService {
                     RequestTotals::default(),
                 );
                 self.loop_wakeups.former_pg_member_cleanup_due.notify_one();
-                let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
+                let map = self.voter.read(|r| r.cluster_map()).await.map_err(fs_error)??;
                 self.count_map_entries_sent(map.pgs.len());
                 tracing::info!(%node, "a data node registered");
                 let bucket_config = self.bucket_manager.bucket_config_json_for_nodes()?;
@@ -42,7 +42,7 @@ impl MetadataShardService {
                 Ok(NodeReply::Noted { shard_count: self.shard.shard_count })
             }
             NodeCall::Buckets => {
-                let table = self.voter.read(|_, r| self.load_user_table_cached(r)).await;
+                let table = self.voter.read(|r| self.load_user_table_cached(r)).await;
                 let table = table.map_err(fs_error)??;
                 let verified = table.buckets.iter().filter(|bucket| !bucket.is_unverified);
                 let usable = verified.filter_map(|entry| {
@@ -87,7 +87,7 @@ impl MetadataShardService {
                 // Confirms that this process still leads: only the leader may give leases.
                 let (map, update, registered_boot_id, sessions) = self
                     .voter
-                    .read(|_, r| {
+                    .read(|r| {
                         let user_table = self.load_user_table_cached(r)?;
                         Ok::<_, FsError>((
                             self.cluster_map_in(r)?,

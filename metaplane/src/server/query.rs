@@ -51,7 +51,7 @@ impl MetadataShardService {
                 let claims = Claims::parse(text).map_err(|e| FsError::Denied(e.to_string()))?;
                 // A linearizable read confirms the leadership first. A deposed leader may not know
                 // that the token was revoked.
-                self.voter.read(|_, _| ()).await.map_err(fs_error)?;
+                self.voter.read(|_| ()).await.map_err(fs_error)?;
                 let rights = self
                     .users
                     .tokens
@@ -88,7 +88,7 @@ impl MetadataShardService {
                 // with the same error.
                 let _ =
                     Box::pin(self.wait_for_conflicting_locks(session, *inode, lock, false)).await;
-                let read = self.voter.read(|_, r| match r.attr_and_is_incomplete(*inode) {
+                let read = self.voter.read(|r| match r.attr_and_is_incomplete(*inode) {
                     // A file's locks move with the file to another metadata shard. So if the file
                     // has moved (`Elsewhere`) or is moving (`Again`), the client must get the
                     // error. This shard would wrongly report the file as unlocked.
@@ -100,18 +100,18 @@ impl MetadataShardService {
             Query::AnnounceClose(inode) => {
                 let holder = self
                     .voter
-                    .read_local_state(|_, r| r.session_token_info(session))
+                    .read_local_state(|r| r.session_token_info(session))
                     .map_err(fs_error)??;
                 let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
                 self.clients.lock_waits.record_locked_file_close(user, session, *inode);
                 Ok(QueryReply::Locked(None))
             }
             Query::Jobs => {
-                let jobs = self.voter.read(|_, r| r.jobs_at(ebb_voter::raft::clock::now())).await;
+                let jobs = self.voter.read(|r| r.jobs_at(ebb_voter::raft::clock::now())).await;
                 Ok(QueryReply::Jobs(jobs.map_err(fs_error)??))
             }
             Query::Handles { after, .. } => {
-                let page = self.voter.read(|_, r| r.session_handles_page(session, *after)).await;
+                let page = self.voter.read(|r| r.session_handles_page(session, *after)).await;
                 Ok(QueryReply::Handles(page.map_err(fs_error)??))
             }
             Query::BytesOnNodes(inode) => Box::pin(self.query_cached_bytes(*inode)).await,
@@ -160,7 +160,7 @@ impl MetadataShardService {
                 QueryReply::StatFs(mut s) => {
                     let mut counts = self
                         .voter
-                        .read_local_state(|_, r| r.namespace_status())
+                        .read_local_state(|r| r.namespace_status())
                         .map_err(fs_error)??;
                     let others = Box::pin(self.add_stats_of_other_shards(&mut counts)).await?;
                     (s.used_inode_count, s.used_bytes) =
@@ -201,7 +201,7 @@ impl MetadataShardService {
     /// Answers a query from the state machine alone.
     async fn query_state_machine(&self, query: &Query) -> FsResult<QueryReply> {
         self.voter
-            .read(|kv, _| NamespaceStateMachine::answer_query(kv, query))
+            .read(|r| NamespaceStateMachine::answer_query(r.0, query))
             .await
             .map_err(fs_error)?
     }
@@ -209,7 +209,7 @@ impl MetadataShardService {
     fn is_parent_delegated_to_other(&self, session: SessionId, inode: InodeId) -> FsResult<bool> {
         let covering = self
             .voter
-            .read_local_state(|_, r| r.delegated_dir_blocking_inode_id(inode, session))
+            .read_local_state(|r| r.delegated_dir_blocking_inode_id(inode, session))
             .map_err(fs_error)?;
         Ok(matches!(covering, Ok(Some(dir)) if dir != inode))
     }

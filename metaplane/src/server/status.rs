@@ -146,7 +146,7 @@ impl MetadataShardService {
     pub(crate) async fn status(&self) -> FsResult<ClusterStatus> {
         let (map, mut counts, mut counters, sessions, (replicas, min_in_sync)) = self
             .voter
-            .read(|_, r| -> FsResult<_> {
+            .read(|r| -> FsResult<_> {
                 Ok((
                     self.cluster_map_in(r)?,
                     r.namespace_status()?,
@@ -228,7 +228,7 @@ impl MetadataShardService {
                 counts.lost_file_count
             ));
         }
-        let nodes = self.voter.read_local_state(|_, r| {
+        let nodes = self.voter.read_local_state(|r| {
             let ids = map.nodes.iter().map(|n| n.id);
             let name = |id| r.node_process(id).ok().flatten().map(|p| p.name).unwrap_or_default();
             ids.map(|id| self.nodes.liveness.status(id, name(id))).collect()

@@ -54,9 +54,8 @@ impl MetadataShardService {
         caller: &AuthenticatedCaller,
         session: SessionId,
     ) -> FsResult<bool> {
-        let opener = || {
-            self.voter.read_local_state(|_, r| r.session_token_info(session)).map_err(fs_error)?
-        };
+        let opener =
+            || self.voter.read_local_state(|r| r.session_token_info(session)).map_err(fs_error)?;
         let opener = match opener()? {
             None if session != NO_SESSION
                 && Box::pin(self.clients.sessions.copy_session_from_first_shard(session))
@@ -84,7 +83,7 @@ impl MetadataShardService {
         session: SessionId,
         needs: impl IntoIterator<Item = RequiredRight>,
     ) -> FsResult<()> {
-        let read = self.voter.read_local_state(|_, r| {
+        let read = self.voter.read_local_state(|r| {
             needs.into_iter().enumerate().try_for_each(|(i, need)| {
                 match caller.check_right(r, session, need) {
                     // A request such as a rename names several inodes. The first one is in this
@@ -112,7 +111,7 @@ impl MetadataShardService {
         if !op.may_return_write_grant() || !self.users.limiter.is_any_volume_over_dirty_quota() {
             return Ok(());
         }
-        let volume = self.voter.read_local_state(|_, r| match needs.first() {
+        let volume = self.voter.read_local_state(|r| match needs.first() {
             Some(RequiredRight::Inode(inode, _)) => r.volume_of_inode(*inode),
             Some(RequiredRight::Handle(handle, _)) => r.volume_of_handle(session, *handle),
             _ => Ok(VolumeId::NONE),
@@ -150,7 +149,7 @@ impl MetadataShardService {
         let is_forbidden_now = |session, dir| {
             let is_new = self
                 .voter
-                .read_local_state(|_, r| r.attr_and_is_incomplete(dir) == Err(FsError::Stale));
+                .read_local_state(|r| r.attr_and_is_incomplete(dir) == Err(FsError::Stale));
             !is_new.unwrap_or(false)
                 && self.check_caller_has_rights(caller, session, needs(&dir)).is_err()
         };
@@ -297,7 +296,7 @@ impl MetadataShardService {
         let job = text.strip_prefix(JOBS_PATH).and_then(|rest| rest.strip_prefix('/'));
         let number = job.and_then(|rest| rest.split('/').next()?.rsplit_once('-')?.1.parse().ok());
         let number = number.ok_or(FsError::NotFound)?;
-        match self.voter.read_local_state(|_, r| r.volume_of_job(number)).map_err(fs_error)? {
+        match self.voter.read_local_state(|r| r.volume_of_job(number)).map_err(fs_error)? {
             Ok(volume) if rights.right_in(volume).is_some() => Ok(3),
             Ok(_) | Err(FsError::NoJob(_)) => Err(FsError::NotFound),
             Err(e) => Err(e),

@@ -62,7 +62,7 @@ impl MetadataShardService {
     /// another S3 writer. Every write-through flush of such a file reports an error, which would
     /// keep the user from editing the file.
     pub(super) fn is_write_through(&self, inode: InodeId) -> bool {
-        matches!(self.voter.read_local_state(|_, r| r.is_write_through(inode)), Ok(Ok(true)))
+        matches!(self.voter.read_local_state(|r| r.is_write_through(inode)), Ok(Ok(true)))
             && !path_has_conflict_suffix(inode, &self.path_text(inode))
     }
 
@@ -72,7 +72,7 @@ impl MetadataShardService {
     pub(super) async fn flush_write_through_file(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
         let read = self
             .voter
-            .read(|_, r| r.attr_and_is_incomplete(inode).and_then(|_| r.is_write_through(inode)));
+            .read(|r| r.attr_and_is_incomplete(inode).and_then(|_| r.is_write_through(inode)));
         if !read.await.map_err(fs_error)?? {
             return Ok(());
         }
@@ -125,7 +125,7 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         for (inode, text) in self.flusher.s3_conflict_messages_since(since) {
             let file =
-                self.voter.read_local_state(|_, r| r.resolve_hard_link(inode)).map_err(fs_error)?;
+                self.voter.read_local_state(|r| r.resolve_hard_link(inode)).map_err(fs_error)?;
             if inode == root
                 || file == Ok(root)
                 || self.path_text(inode).starts_with(&(self.path_text(root) + "/"))
@@ -216,8 +216,7 @@ impl MetadataShardService {
             .into_iter()
             .chain(touches.removed_name.filter(|_| touches.exchanges_names))
         {
-            let found =
-                self.voter.read_local_state(|_, r| r.lookup_without_s3(place.dir, place.name));
+            let found = self.voter.read_local_state(|r| r.lookup_without_s3(place.dir, place.name));
             if let LookupWithoutS3Result::Found { attr, .. } = found.map_err(fs_error)?? {
                 if touches.is_rename() && attr.kind == FileKind::Directory {
                     self.clients
@@ -262,7 +261,7 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         let prefix = match self
             .voter
-            .read_local_state(|_, r| r.s3_prefix_of_dir(place.dir))
+            .read_local_state(|r| r.s3_prefix_of_dir(place.dir))
             .map_err(fs_error)?
         {
             Ok(prefix) => prefix,
@@ -300,7 +299,7 @@ impl MetadataShardService {
         let (mut waited_for, mut progressed) = (String::new(), Instant::now());
         loop {
             self.check_still_leader(term)?;
-            let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
+            let read = self.voter.read_local_state(|r| -> FsResult<_> {
                 let owner = keys.key_owner_if_renamed_or_unlinked(r)?;
                 let has_name =
                     owner.map(|inode| r.s3_key_of_inode_id(inode)).transpose()?.flatten().is_some();

@@ -42,11 +42,11 @@ impl MetadataShardService {
             Ok(r.map_version()? > known_map_version || r.user_table_version()? > table_version)
         };
         while Instant::now() < until
-            && !self.voter.read_local_state(|_, r| is_newer(r)).map_err(fs_error)??
+            && !self.voter.read_local_state(|r| is_newer(r)).map_err(fs_error)??
         {
             tokio::time::sleep(MAP_POLL_INTERVAL).await;
         }
-        let read = self.voter.read(|_, r| -> FsResult<_> {
+        let read = self.voter.read(|r| -> FsResult<_> {
             let update = self.map_update_for_peer(r, known_map_version)?;
             Ok((update, self.cluster_map_in(r)?.incarnation, r.namespace_status()?))
         });
@@ -77,7 +77,7 @@ impl MetadataShardService {
         known_map_version: MapVersion,
     ) -> FsResult<ClusterWideState> {
         let table_version =
-            self.voter.read_local_state(|_, r| r.user_table_version()).map_err(fs_error)??;
+            self.voter.read_local_state(|r| r.user_table_version()).map_err(fs_error)??;
         let call = ShardCall::Follow(known_map_version, table_version);
         Ok(self.call_shard_leader(0, call).await?.into_first_shard_state()?)
     }
@@ -155,7 +155,7 @@ impl MetadataShardService {
     /// Long-polls the first metadata shard once for changes to the cluster-wide state, such as the
     /// cluster map, and applies them in this shard. `uploaded` is its last count of upload steps.
     async fn sync_cluster_state_from_first_shard(&self, uploaded: &mut u64) -> FsResult<()> {
-        let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
+        let read = self.voter.read_local_state(|r| -> FsResult<_> {
             let counts = r.namespace_status()?;
             Ok((
                 r.map_version()?,
@@ -226,7 +226,7 @@ impl MetadataShardService {
     /// with `Again` after two seconds.
     pub(super) async fn wait_for_map(&self, wanted: MapVersion) -> FsResult<()> {
         let until = Instant::now() + CLUSTER_STATE_POLL_WAIT_MAX * 4;
-        while self.voter.read_local_state(|_, r| r.map_version()).map_err(fs_error)?? < wanted {
+        while self.voter.read_local_state(|r| r.map_version()).map_err(fs_error)?? < wanted {
             if Instant::now() > until {
                 return Err(ebb_namespace::retry_later_error("a metadata shard's map is old"));
             }

@@ -31,7 +31,7 @@ fn latest_time_in(shards: &[ShardStats]) -> UnixNanos {
 
 impl MetadataShardService {
     pub(super) async fn collect_shard_stats(&self) -> FsResult<ShardStats> {
-        let read = self.voter.read(|_, r| -> FsResult<_> {
+        let read = self.voter.read(|r| -> FsResult<_> {
             Ok((
                 r.namespace_status()?,
                 r.incoming_cross_shard_rename_count()?,

@@ -67,11 +67,11 @@ impl MetadataShardService {
                 .await
                 .map(|()| ShardReply::Done)?,
             ShardCall::Session(session) => {
-                let client = self.voter.read(|_, r| r.session_client_info(session)).await;
+                let client = self.voter.read(|r| r.session_client_info(session)).await;
                 ShardReply::Session(client.map_err(fs_error)??)
             }
             ShardCall::Ended(asked, known) => {
-                let read = self.voter.read(|_, r| r.ended_sessions_for_shard(&asked, known));
+                let read = self.voter.read(|r| r.ended_sessions_for_shard(&asked, known));
                 ShardReply::Sessions(read.await.map_err(fs_error)??)
             }
             ShardCall::OpenPool(pool) => {
@@ -107,11 +107,11 @@ impl MetadataShardService {
                 // needs it: only files that became dirty up to this count can have data on that
                 // node. The read is linearizable, so the count misses no command that has made a
                 // file dirty so far.
-                let sequence = self.voter.read(|_, r| r.last_applied_command_sequence()).await;
+                let sequence = self.voter.read(|r| r.last_applied_command_sequence()).await;
                 ShardReply::Number(sequence.map_err(fs_error)??)
             }
             ShardCall::GroupsAwaitingLostMember(groups) => {
-                let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
+                let read = self.voter.read(|r| -> FsResult<Vec<_>> {
                     let mut held = Vec::new();
                     for (pg, sequence_at_expiry) in groups {
                         held.extend(
@@ -138,7 +138,7 @@ impl MetadataShardService {
                 self.flusher.flush_renamed_inode_counting_failures(inode, via).await,
             ),
             ShardCall::Dirty(pg_inode_pairs) => {
-                let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
+                let read = self.voter.read(|r| -> FsResult<Vec<_>> {
                     let one = |(pg, inode)| {
                         Ok((
                             r.may_pg_have_dirty_data(pg, inode)?,
@@ -209,7 +209,7 @@ impl MetadataShardService {
                 // knows them. The linearizable read confirms that this server still is that leader.
                 let read = self
                     .voter
-                    .read(|_, _| self.voter.leases().recall_and_list_deletable_files(&files));
+                    .read(|_| self.voter.leases().recall_and_list_deletable_files(&files));
                 let free = read.await.map_err(fs_error)?;
                 files.retain(|file| !free.contains(file));
                 ShardReply::Inodes(files)

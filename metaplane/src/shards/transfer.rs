@@ -45,7 +45,7 @@ impl MetadataShardService {
         let Some(from) = touches.removed_name.filter(|_| is_rename) else { return Ok(None) };
         match self
             .voter
-            .read_local_state(|_, r| r.check_shard_owns_dir_entry(from.dir, from.name))
+            .read_local_state(|r| r.check_shard_owns_dir_entry(from.dir, from.name))
             .map_err(fs_error)?
         {
             Err(FsError::Elsewhere { shard, .. }) => Ok(Some(shard)),
@@ -78,7 +78,7 @@ impl MetadataShardService {
         let MutationRequestId { session, request_sequence, lowest_unanswered_sequence } = call;
         // This request may be a retry of a rename that already has a result, possibly from the
         // previous leader. Then the stored result is returned.
-        let read = self.voter.read(|_, s| -> FsResult<_> {
+        let read = self.voter.read(|s| -> FsResult<_> {
             Ok((s.cached_reply(session, request_sequence)?, s.last_applied_command_sequence()?))
         });
         let (known, start_sequence) = read.await.map_err(fs_error)??;
@@ -163,7 +163,7 @@ impl MetadataShardService {
         let refusals = |r: StateReader<'_>| {
             [false, true].map(|is_dir| r.refusal_of_incoming_rename(session, to, flags, is_dir))
         };
-        let before = self.voter.read_local_state(|_, r| refusals(r)).map_err(fs_error)?;
+        let before = self.voter.read_local_state(|r| refusals(r)).map_err(fs_error)?;
         if before.iter().all(Option::is_none) {
             return Ok(());
         }
@@ -172,7 +172,7 @@ impl MetadataShardService {
         let found = self.send_request_to_shard_leader(source, &request, SOURCE_LOOKUP_TIMEOUT);
         // The prepare step reports what is wrong with the old name.
         let Ok(Response::Query(Ok(QueryReply::Attr(attr)))) = found.await else { return Ok(()) };
-        let after = self.voter.read(|_, r| refusals(r)).await.map_err(fs_error)?;
+        let after = self.voter.read(|r| refusals(r)).await.map_err(fs_error)?;
         match &after[usize::from(attr.kind == FileKind::Directory)] {
             Some((error, _)) if before == after => Err(error.clone()),
             _ => Ok(()),
@@ -253,7 +253,7 @@ impl MetadataShardService {
             self.loop_wakeups.notifications_to_nodes_pending.notify_one();
             let payload = self
                 .voter
-                .read(|_, r| r.encode_cross_shard_rename(p.transaction_id))
+                .read(|r| r.encode_cross_shard_rename(p.transaction_id))
                 .await
                 .map_err(fs_error)?;
             let error = match payload {
@@ -282,7 +282,7 @@ impl MetadataShardService {
                 .await
         {
             if !matches!(
-                self.voter.read_local_state(|_, r| r.has_pending_cross_shard_work()),
+                self.voter.read_local_state(|r| r.has_pending_cross_shard_work()),
                 Ok(true)
             ) {
                 continue;
@@ -305,7 +305,7 @@ impl MetadataShardService {
         let old = UnixNanos(now().0.saturating_sub(RENAME_OUTCOME_QUERY_DELAY_NS));
         let undecided = self
             .voter
-            .read_local_state(|_, r| {
+            .read_local_state(|r| {
                 r.undecided_cross_shard_renames(old, RENAME_OR_MESSAGE_BATCH_SIZE_MAX)
             })
             .map_err(fs_error)??;
@@ -324,7 +324,7 @@ impl MetadataShardService {
         // rename is sending it at the same time, but a duplicate has no effect.
         for (tx, source) in self
             .voter
-            .read_local_state(|_, r| {
+            .read_local_state(|r| {
                 r.committed_rename_ids_and_sources(RENAME_OR_MESSAGE_BATCH_SIZE_MAX)
             })
             .map_err(fs_error)??
@@ -338,7 +338,7 @@ impl MetadataShardService {
         let mut by_shard: BTreeMap<u8, Vec<ShardMessage>> = BTreeMap::new();
         for message in self
             .voter
-            .read_local_state(|_, r| r.outgoing_shard_messages(RENAME_OR_MESSAGE_BATCH_SIZE_MAX))
+            .read_local_state(|r| r.outgoing_shard_messages(RENAME_OR_MESSAGE_BATCH_SIZE_MAX))
             .map_err(fs_error)??
         {
             by_shard.entry(message.destination_shard).or_default().push(message);

@@ -80,7 +80,7 @@ impl Billing {
     pub(crate) async fn shard_billing_lines(&self) -> FsResult<BillLinesByHour> {
         self.context
             .voter
-            .read(|_, r| r.bill_lines_by_hour(now().max(r.latest_log_entry_time()?)))
+            .read(|r| r.bill_lines_by_hour(now().max(r.latest_log_entry_time()?)))
             .await
             .map_err(fs_error)?
     }

@@ -205,7 +205,7 @@ impl PerUserLimiter {
         for (volume, bytes) in dirty.into_iter().filter(|(_, bytes)| *bytes > 0) {
             *sums.entry(limiting_quota_account_id(volume)).or_default() += bytes;
         }
-        let read = self.context.voter.read_local_state(|_, r| {
+        let read = self.context.voter.read_local_state(|r| {
             let over = sums.into_iter().filter_map(|(id, bytes)| {
                 let is_far = r.would_be_far_over_quota(id, 0)
                     || r.is_over_quota(id, bytes.saturating_sub(QUOTA_OVERRUN_BYTES_MAX));
@@ -235,7 +235,7 @@ impl PerUserLimiter {
         bound: &mut SessionCountBound,
     ) -> FsResult<()> {
         let term = self.context.voter.leading_term().unwrap_or(0);
-        let read = self.context.voter.read_local_state(|_, r| -> FsResult<bool> {
+        let read = self.context.voter.read_local_state(|r| -> FsResult<bool> {
             let (size, used) =
                 (self.context.config.clients_max as usize, r.session_count()? as usize);
             let own = || {

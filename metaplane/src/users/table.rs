@@ -98,7 +98,7 @@ impl UserTableAdmin {
             if self
                 .context
                 .voter
-                .read(|_, r| r.namespace_status())
+                .read(|r| r.namespace_status())
                 .await
                 .map_err(fs_error)??
                 .is_cluster_shutting_down
@@ -142,7 +142,7 @@ impl UserTableAdmin {
             let found = self
                 .context
                 .voter
-                .read_local_state_then_yield(|_, r| {
+                .read_local_state_then_yield(|r| {
                     r.find_hard_link_crossing_subtree(path, &mut from, HARD_LINKS_PER_SCAN_STEP)
                 })
                 .await;
@@ -172,7 +172,7 @@ impl UserTableAdmin {
     /// Issues a token without restrictions (caveats) for the user `name`, and returns the token's
     /// text.
     pub(crate) async fn issue_token(&self, name: &str) -> FsResult<String> {
-        let table = self.context.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
+        let table = self.context.voter.read(|r| r.user_table()).await.map_err(fs_error)??;
         let user = table.user_by_name(name)?;
         if user.is_revoked {
             let why = format!("{name} was revoked: `ebb user add {name}` allows new tokens");
@@ -184,7 +184,7 @@ impl UserTableAdmin {
 
     /// Answers [`AdminCall::Tokens`](ebb_metaplane_protocol::AdminCall::Tokens).
     pub(crate) async fn token_statuses(&self) -> FsResult<Vec<TokenStatus>> {
-        let sessions = self.context.voter.read(|_, r| r.token_authenticated_sessions()).await;
+        let sessions = self.context.voter.read(|r| r.token_authenticated_sessions()).await;
         let (table, mut counts) = (self.context.user_table()?, BTreeMap::new());
         for (_, token, _) in sessions.map_err(fs_error)?? {
             if !table.has_session_user_lost_rights(&token) {

@@ -170,7 +170,7 @@ impl TokenAuthenticator {
         token_identity_hash: u128,
         request: Option<&Request>,
     ) -> FsResult<AuthenticatedCaller> {
-        let read = self.context.voter.read_local_state(|_, r| {
+        let read = self.context.voter.read_local_state(|r| {
             if self.may_lack_change_of_users(r)? {
                 return Err(crate::base::retry_later_error(
                     "this read-only cluster can't tell whether the token was revoked",

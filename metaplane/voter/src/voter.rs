@@ -7,7 +7,7 @@ use crate::raft::disk::{self, Disk};
 use crate::raft::early;
 use crate::raft::environment::VoterEnvironment;
 use crate::raft::identity::{IdentityFile, VoterIdentity};
-use crate::raft::kv::{PointInTimeStateView, StateKvReader as View};
+use crate::raft::kv::PointInTimeStateView;
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::network::{Network, PeerClientFactory, send_heartbeats};
 use crate::raft::pieces::MessageReassembler;
@@ -514,7 +514,7 @@ impl Voter {
     /// Reads the current state linearizably.
     pub async fn read<T>(
         &self,
-        read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
+        read: impl FnOnce(StateReader<'_>) -> T,
     ) -> Result<T, ProposeError> {
         if self.leadership_confirmer.is_leader_and_only_voter() {
             self.leadership_confirmer.confirm().await?;
@@ -546,7 +546,7 @@ impl Voter {
     /// resulting command again when it applies the command.
     pub fn read_local_state<T>(
         &self,
-        read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
+        read: impl FnOnce(StateReader<'_>) -> T,
     ) -> Result<T, ProposeError> {
         self.read_state_and_invalidation_ids(read, |_| PendingInvalidationIds::new())
             .map(|(result, _)| result)
@@ -559,12 +559,12 @@ impl Voter {
     ///    caches must complete before the result may be sent to a client.
     fn read_state_and_invalidation_ids<T>(
         &self,
-        read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
+        read: impl FnOnce(StateReader<'_>) -> T,
         waits: impl FnOnce(&[InodeId]) -> PendingInvalidationIds,
     ) -> Result<(T, PendingInvalidationIds), ProposeError> {
         let failed = |e: io::Error| ProposeError::Stopped(e.to_string());
         let view = self.state.read_applied_state().map_err(failed)?;
-        let result = read(&view, StateReader(&view));
+        let result = read(StateReader(&view));
         view.take_storage_error().map_err(failed)?;
         let waits = waits(&view.inodes_read());
         Ok((result, waits))
@@ -575,7 +575,7 @@ impl Voter {
     /// millions of entries, so that the scan doesn't block its thread.
     pub async fn read_local_state_then_yield<T>(
         &self,
-        read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
+        read: impl FnOnce(StateReader<'_>) -> T,
     ) -> Result<T, ProposeError> {
         let result = self.read_local_state(read);
         tokio::task::yield_now().await;

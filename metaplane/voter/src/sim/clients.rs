@@ -4,7 +4,6 @@
 
 use super::seen::Known;
 use super::world::{Break, Process, World};
-use crate::raft::kv::StateKvReader as View;
 use crate::raft::propose::ProposeError;
 use ebb_dataplane_protocol::{ClusterId, Incarnation, InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
@@ -55,7 +54,7 @@ async fn entries(
     from: u64,
     unconfirmed: bool,
 ) -> Result<(u64, u64), ProposeError> {
-    let check_voters = move |_: &View<'_>, r: StateReader<'_>| seen_of(&r, dir, from);
+    let check_voters = move |r: StateReader<'_>| seen_of(&r, dir, from);
     if unconfirmed {
         process.voter.read_local_state(check_voters)
     } else {

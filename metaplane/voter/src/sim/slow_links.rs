@@ -171,7 +171,7 @@ fn files_on_a_slow_link_are_sent_once_and_hold_up_no_small_command() {
         let term = leader.leads();
         let probe = async || {
             let begun = Instant::now();
-            leader.voter.read(|_, _| ()).await.expect("a majority confirms the leader");
+            leader.voter.read(|_| ()).await.expect("a majority confirms the leader");
             assert!(begun.elapsed() < Duration::from_millis(600), "a read: {:?}", begun.elapsed());
             leader.voter.submit(Command::FlushAbort(Vec::new())).await.expect("committed");
             assert!(begun.elapsed() < Duration::from_secs(5), "a command: {:?}", begun.elapsed());

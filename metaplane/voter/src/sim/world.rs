@@ -7,11 +7,10 @@ use super::seen::Seen;
 use crate::VoterConfig;
 use crate::raft::Raft;
 use crate::raft::environment::RaftTuning;
-use crate::raft::kv::StateKvReader as View;
 use crate::sim_disk::{Device, DiskDefect, Power};
 use crate::voter::Voter;
 use ebb_dataplane_protocol::ClusterId;
-use ebb_namespace::{KvRead, StateReader};
+use ebb_namespace::StateReader;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeMap;
@@ -63,15 +62,13 @@ impl Process {
     }
     /// The number of commands that it has applied.
     pub(super) fn sequence(&self) -> u64 {
-        self.voter
-            .read_local_state(|_, r| r.last_applied_command_sequence().unwrap_or(0))
-            .unwrap_or(0)
+        self.voter.read_local_state(|r| r.last_applied_command_sequence().unwrap_or(0)).unwrap_or(0)
     }
     /// The number of commands that the voter has applied, and a hash of its whole state.
     fn digest(&self) -> Option<(u64, u64)> {
-        let all = |view: &View<'_>, r: StateReader<'_>| {
+        let all = |r: StateReader<'_>| {
             let mut hash = 0xcbf2_9ce4_8422_2325u64;
-            for (key, value) in view.scan(&[], &[0xff; 32], usize::MAX, false) {
+            for (key, value) in r.0.scan(&[], &[0xff; 32], usize::MAX, false) {
                 for byte in key.iter().chain(&[0xfe, 0xff]).chain(&value) {
                     hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
                 }
