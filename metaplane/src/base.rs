@@ -15,7 +15,6 @@ use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, UnixNanos
 use ebb_namespace::StateReader;
 use ebb_voter::Voter;
 use ebb_voter::raft::clock::now;
-use ebb_voter::raft::propose::ProposeError;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -171,16 +170,6 @@ impl StopSignal {
     }
 }
 
-/// Converts the failure to commit a Raft command into the error that the client gets.
-pub(crate) fn fs_error(e: ProposeError) -> FsError {
-    match e {
-        ProposeError::NotLeader(hint) => FsError::NotLeader(hint),
-        ProposeError::Stopped(why) => FsError::Again { retry_after_ms: 100, why },
-        ProposeError::Busy => FsError::Again { retry_after_ms: 200, why: e.to_string() },
-        ProposeError::VersionTooLow(e) => FsError::NotSupported(e.to_string()),
-    }
-}
-
 /// Returns an error that tells the client to retry after half a second.
 pub(crate) fn retry_later_error(why: &str) -> FsError {
     FsError::Again { retry_after_ms: 500, why: why.to_owned() }
@@ -229,7 +218,7 @@ pub(crate) struct ShardContext {
 impl ShardContext {
     /// Commits a command through Raft, and wakes the leader's loops that may have new work.
     pub(crate) async fn submit_command(&self, command: Command) -> FsResult<CommandReply> {
-        let reply = self.voter.submit(command).await.map_err(fs_error)?;
+        let reply = self.voter.submit(command).await?;
         self.loop_wakeups.command_applied.notify_one();
         Ok(reply)
     }
@@ -247,7 +236,7 @@ impl ShardContext {
         if version <= self.voter.cluster_version().min(self.voter.recorded_cluster_version()) {
             return Ok(());
         }
-        self.voter.raise_cluster_version(version).await.map_err(fs_error)
+        Ok(self.voter.raise_cluster_version(version).await?)
     }
 
     /// Reads this server's state machine, which may lag behind the Raft log.
@@ -255,7 +244,7 @@ impl ShardContext {
         &self,
         read: impl FnOnce(StateReader<'_>) -> FsResult<T>,
     ) -> FsResult<T> {
-        self.voter.read_local_state(|r| read(r)).map_err(fs_error)?
+        self.voter.read_local_state(read)?
     }
 
     pub(crate) fn current_namespace_status(&self) -> FsResult<ebb_namespace::NamespaceStatus> {
@@ -293,7 +282,7 @@ impl ShardContext {
 
     /// Returns the cluster map from this server's state machine, which may lag behind the Raft log.
     pub(crate) fn cluster_map(&self) -> FsResult<Arc<ClusterMap>> {
-        self.voter.read_local_state(|r| self.cluster_map_in(r)).map_err(fs_error)?
+        self.read_state(|r| self.cluster_map_in(r))
     }
 
     /// Returns the cluster map of the state `r`, or a newer one. Decodes only what has changed

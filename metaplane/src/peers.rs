@@ -1,7 +1,7 @@
 //! Finds the leaders and voters of the metadata shards, and sends requests to the leaders of the
 //! other shards. [`crate::shards`] answers them.
 
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_metaplane_protocol::admin::VoterStatus;
@@ -139,7 +139,7 @@ impl ShardContext {
 
     /// Returns the status of this metadata shard's voters, after confirming that this server leads.
     pub(crate) async fn voters_of_this_shard(&self) -> FsResult<Vec<VoterStatus>> {
-        self.voter.read(|_| ()).await.map_err(fs_error)?;
+        self.voter.read(|_| ()).await?;
         Ok(self.voter.voters())
     }
 

@@ -4,7 +4,7 @@
 //! and changes the user table last. A call that fails at any step may be repeated.
 
 use super::flush::{INODES_PER_TREE_WALK_STEP, REPORTED_FLUSH_FAILURES_MAX};
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use crate::bucket::BucketManager;
 use crate::bucket::added::first_answer_of;
 use crate::bucket::open::{OpenBucket, has_secret, parse_bucket_config};
@@ -137,7 +137,7 @@ impl BucketAdmin {
             let _ = Box::pin(first_answer_of(&bucket)).await?;
         }
         let alone = if is_addition { Some(self.addition_lock.lock().await) } else { None };
-        let table = self.context.voter.read(|r| r.user_table()).await.map_err(fs_error)??;
+        let table = self.context.voter.read(|r| r.user_table()).await??;
         let entry = table.buckets.iter().find(|entry| entry.directory == *directory);
         if !is_addition && entry.is_some() {
             check_no_volume_in_bucket(&table, directory)?;
@@ -255,9 +255,7 @@ impl BucketAdmin {
         table_version: u64,
     ) -> FsResult<ShardReply> {
         let until = Instant::now() + READY_WAIT_MAX;
-        while self.context.voter.read(|r| r.user_table_version()).await.map_err(fs_error)??
-            < table_version
-        {
+        while self.context.voter.read(|r| r.user_table_version()).await?? < table_version {
             if Instant::now() >= until {
                 return Err(ebb_namespace::retry_later_error("a shard has an old user table"));
             }
@@ -550,7 +548,7 @@ impl BucketAdmin {
                 }
                 Ok(page.last().map(|dirty| (dirty.dirtied_at, dirty.inode)))
             });
-            let Some(last) = step.await.map_err(fs_error)?? else { break };
+            let Some(last) = step.await?? else { break };
             after = Some(last);
         }
         Ok(())

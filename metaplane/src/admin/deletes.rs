@@ -5,7 +5,6 @@ use super::flush::{
     FLUSH_RETRY_DELAY_MAX, FLUSH_RETRY_DELAY_MIN, INODES_PER_TREE_WALK_STEP, KEYS_PER_SCAN_STEP,
     KeyScope, REPORTED_FLUSH_FAILURES_MAX, RequestedFlushes,
 };
-use crate::base::fs_error;
 use crate::bucket::keys::start_after_to_include_key;
 use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::flush::failures::S3WriteFailure;
@@ -57,7 +56,7 @@ impl RequestedFlushes {
                         && r.s3_key_of_inode_id(*inode).is_err()
                 })
             });
-            step.map_err(fs_error)?;
+            step?;
             if old_keys.is_empty() || Instant::now() >= end {
                 let keys = old_keys.into_iter().map(|(key, _)| key).collect();
                 self.add_undeleted_objects_to_report(report, keys);
@@ -91,7 +90,7 @@ impl RequestedFlushes {
                 }
                 Ok(still)
             });
-            due = still.map_err(fs_error)??;
+            due = still??;
             if due.is_empty() || Instant::now() >= end {
                 return Ok(due);
             }
@@ -147,7 +146,7 @@ impl RequestedFlushes {
                 let is_chosen = |key: &str| deletes.scope.contains(key);
                 r.next_deletes_of_subtree(&mut scan, root, is_chosen, KEYS_PER_SCAN_STEP)
             });
-            due.extend(page.await.map_err(fs_error)??);
+            due.extend(page.await??);
             if due.len() >= INODES_PER_TREE_WALK_STEP || scan.is_done {
                 let due = std::mem::take(&mut due);
                 for key in due.iter().filter(|key| !deletes.scope.contains(key)) {
@@ -228,7 +227,7 @@ impl RequestedFlushes {
             let page = self.context.voter.read_local_state_then_yield(|r| {
                 r.s3_keys_awaiting_delete(after.as_deref(), KEYS_PER_SCAN_STEP)
             });
-            let mut keys = page.await.map_err(fs_error)??;
+            let mut keys = page.await??;
             let Some(last) = keys.last().cloned() else { return Ok(()) };
             after = Some(last);
             keys.retain(|key| scope.contains(key));
@@ -250,13 +249,13 @@ impl RequestedFlushes {
         after: &str,
     ) -> FsResult<Vec<(String, InodeId)>> {
         // A deposed leader may lack keys.
-        self.context.voter.read(|_| ()).await.map_err(fs_error)?;
+        self.context.voter.read(|_| ()).await?;
         let (mut scan, mut found) = (S3KeyScan::default(), Vec::new());
         while !scan.is_done && found.len() < INODES_PER_TREE_WALK_STEP {
             let page = self.context.voter.read_local_state_then_yield(|r| {
                 r.next_old_keys_of_other_shards(&mut scan, after, INODES_PER_TREE_WALK_STEP)
             });
-            found.extend(page.await.map_err(fs_error)??);
+            found.extend(page.await??);
         }
         let failures = &self.flusher.flush_tracker.failures_by_s3_key;
         for (key, _) in &found {
@@ -283,7 +282,7 @@ impl RequestedFlushes {
                 let is_own = |r: StateReader<'_>, inode| r.is_at_or_below(inode, top) != Ok(false);
                 let own =
                     self.context.voter.read_local_state(|r| due.retain(|(_, i)| is_own(r, *i)));
-                own.map_err(fs_error)?;
+                own?;
                 let mut progressed = Instant::now();
                 while !due.is_empty() {
                     if progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT / 2

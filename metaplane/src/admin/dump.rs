@@ -5,7 +5,7 @@
 //! keeps one snapshot at a time, until no caller asks for it any more. It also begins
 //! `ebb meta load`.
 
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use ebb_dataplane_protocol::{InodeId, ProtocolChange, ProtocolVersion, codec};
 use ebb_metaplane_protocol::dump::{DUMP_RECORDS_PER_PAGE_MAX, DumpLoadStep, DumpPage};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
@@ -90,8 +90,8 @@ impl MetadataDump {
 
     async fn begin_dump(&self) -> FsResult<u64> {
         // The snapshot includes everything that was acknowledged before this call.
-        self.context.voter.read(|_| ()).await.map_err(fs_error)?;
-        let frozen_state = self.context.voter.point_in_time_view().await.map_err(fs_error)?;
+        self.context.voter.read(|_| ()).await?;
+        let frozen_state = self.context.voter.point_in_time_view().await?;
         if StateReader(&frozen_state.reader()).has_prepared_renames() {
             // A rename between metadata shards is in progress, so the renamed file would be in the
             // dump twice, or not at all.

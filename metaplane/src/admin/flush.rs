@@ -3,7 +3,7 @@
 //! `deletes.rs` has the waits for deletes.
 
 use super::deletes::AwaitedDeletes;
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use crate::bucket::BucketManager;
 use crate::bucket::path_prefix::S3PathPrefix;
 use crate::clients::delegations::Delegations;
@@ -249,7 +249,7 @@ impl RequestedFlushes {
                 .context
                 .voter
                 .read_local_state_then_yield(|r| r.hard_links_needing_flush(these));
-            let links = links.await.map_err(fs_error)??.into_iter().map(|id| (id, None)).collect();
+            let links = links.await??.into_iter().map(|id| (id, None)).collect();
             self.flush_with_retries(term, links, order, &mut no_node_since, report).await?;
         }
         // The walk finds nothing if its root has just gone to another metadata shard.
@@ -274,7 +274,7 @@ impl RequestedFlushes {
         }
         found.clear();
         let _permit = self.flusher.flush_tracker.tree_view_permits.acquire().await;
-        let view = self.context.voter.point_in_time_view().await.map_err(fs_error)?;
+        let view = self.context.voter.point_in_time_view().await?;
         let mut walk = SubtreeWalkCursor::at_start_of_dir(root);
         while !walk.is_done() {
             tokio::task::yield_now().await;
@@ -300,7 +300,7 @@ impl RequestedFlushes {
                 let page = self.context.voter.read_local_state_then_yield(|r| {
                     r.next_old_keys_below(&mut scan, path, of_uploads, KEYS_PER_SCAN_STEP)
                 });
-                found.extend(page.await.map_err(fs_error)??);
+                found.extend(page.await??);
                 if found.len() >= INODES_PER_TREE_WALK_STEP || scan.is_done {
                     let inodes = found.iter().map(|(_, inode)| (*inode, None)).collect();
                     let order = Order::PullUnlessBusy;
@@ -353,7 +353,7 @@ impl RequestedFlushes {
                 let marked = ids.iter().filter(|id| r.awaits_dir_rename_walk(**id) != Ok(true));
                 Vec::from_iter(marked.map(|id| (*id, state_of(*id))))
             });
-            let states = states.map_err(fs_error)?;
+            let states = states?;
             let mut ready = Vec::new();
             let mut inodes_needing_attrs = Vec::new();
             let mut moved = Vec::new();

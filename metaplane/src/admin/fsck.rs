@@ -7,7 +7,7 @@
 //! - If too many findings wait to be fetched, further findings are counted but not stored.
 //! - A check ends when no client polls it any more.
 
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use crate::nodes::DataNodeManager;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::{CoreRef, InodeId, PgId};
@@ -158,13 +158,9 @@ impl Fsck {
     async fn start_fsck(&self) -> FsResult<Arc<FsckRun>> {
         // This read is linearizable. So the snapshot that is taken right after it includes every
         // change that was acknowledged before this call.
-        let inodes = self
-            .context
-            .voter
-            .read(|r| r.namespace_status().map(|c| c.inode_count))
-            .await
-            .map_err(fs_error)??;
-        let frozen_state = self.context.voter.point_in_time_view().await.map_err(fs_error)?;
+        let inodes =
+            self.context.voter.read(|r| r.namespace_status().map(|c| c.inode_count)).await??;
+        let frozen_state = self.context.voter.point_in_time_view().await?;
         let mut current = self.lock_latest_run();
         if current.as_ref().is_some_and(|r| !r.is_over()) {
             return Err(FsError::Again {
@@ -193,12 +189,7 @@ impl Fsck {
     /// Finds stray dirty data: a data node has dirty data of an inode, but the namespace doesn't
     /// list the inode as dirty in that placement group. Such data violates invariant I2.
     pub(crate) async fn find_dirty_data_of_clean_inodes(&self) -> FsResult<StrayDirtyDataReport> {
-        let map = self
-            .context
-            .voter
-            .read(|r| self.context.cluster_map_in(r))
-            .await
-            .map_err(fs_error)??;
+        let map = self.context.voter.read(|r| self.context.cluster_map_in(r)).await??;
         let mut held: Vec<(CoreRef, PgId)> = Vec::new();
         for (pg, entry) in map.pgs_in_use() {
             held.extend(entry.members.iter().map(|m| (*m, pg)));
@@ -226,18 +217,16 @@ impl Fsck {
             // is marked dirty in the namespace before any client may write it (I2). With the
             // opposite order, a file written between the two reads would be wrongly reported as
             // stray.
-            let strays =
-                self.context.voter.read_local_state(|r| -> FsResult<Vec<StrayDirtyData>> {
-                    let mut strays = Vec::new();
-                    for inode in holding.dirty_inodes {
-                        if !r.may_pg_have_dirty_data(pg, inode)? {
-                            let known = r.attr_and_is_incomplete(inode).is_ok();
-                            strays.push(StrayDirtyData { core, pg, inode, known });
-                        }
+            let strays = self.context.read_state(|r| -> FsResult<Vec<StrayDirtyData>> {
+                let mut strays = Vec::new();
+                for inode in holding.dirty_inodes {
+                    if !r.may_pg_have_dirty_data(pg, inode)? {
+                        let known = r.attr_and_is_incomplete(inode).is_ok();
+                        strays.push(StrayDirtyData { core, pg, inode, known });
                     }
-                    Ok(strays)
-                });
-            let strays = strays.map_err(fs_error)??;
+                }
+                Ok(strays)
+            })?;
             let stray_inodes: Vec<_> = strays.iter().map(|s| (s.pg, s.inode)).collect();
             let elsewhere = self.query_dirty_inodes_in_other_shards(&stray_inodes).await?;
             for (stray, (dirty, known)) in strays.into_iter().zip(elsewhere) {

@@ -6,7 +6,7 @@
 //! service (PROTOCOL R102).
 
 use super::flush::{INODES_PER_TREE_WALK_STEP, REPORTED_FLUSH_FAILURES_MAX};
-use crate::base::{ShardContext, StopSignal, fs_error};
+use crate::base::{ShardContext, StopSignal};
 use crate::bucket::BucketManager;
 use crate::clients::delegations::Delegations;
 use crate::clients::sessions::Sessions;
@@ -204,11 +204,8 @@ impl Shutdown {
         // with a delegation may have queued changes that the state machine doesn't know yet.
         let holders = self.delegations.recall_delegations_of_subtree(InodeId::ROOT)?.len() as u64;
         let c = self.context.current_namespace_status()?;
-        let has_cross_shard_work = self
-            .context
-            .voter
-            .read_local_state(|r| r.has_pending_cross_shard_work())
-            .map_err(fs_error)?;
+        let has_cross_shard_work =
+            self.context.voter.read_local_state(|r| r.has_pending_cross_shard_work())?;
         let uploads = self.context.read_state(|r| r.unfinished_multipart_uploads(1))?;
         let rest = holders
             + c.dirty_inode_count
@@ -258,12 +255,7 @@ impl Shutdown {
         let keys = self
             .context
             .read_state(|r| r.s3_keys_with_dangling_requests(REPORTED_FLUSH_FAILURES_MAX))?;
-        let jobs = self
-            .context
-            .voter
-            .read_local_state(|r| r.jobs())
-            .map_err(fs_error)?
-            .unwrap_or_default();
+        let jobs = self.context.voter.read_local_state(|r| r.jobs())?.unwrap_or_default();
         let jobs =
             jobs.into_iter().map(|job| (job.dir_path(), "this job has not ended".to_owned()));
         let now = std::time::Instant::now();

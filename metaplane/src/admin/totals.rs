@@ -2,7 +2,7 @@
 //! state and asks the data nodes. It sends no request to S3, and starts no node.
 
 use super::flush::{INODES_PER_TREE_WALK_STEP, KEYS_PER_SCAN_STEP, RequestedFlushes};
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use crate::nodes::DataNodeManager;
 use crate::nodes::cores::primaries_of_file;
 use ebb_dataplane_protocol::control::INODES_PER_REQUEST_MAX;
@@ -54,7 +54,7 @@ pub(crate) async fn count_totals(
         flushes.delegations.wait_for_queued_changes(*inode).await?;
         page.pending_delete_count = count_pending_deletes(flushes, *inode).await?;
     }
-    let top = context.voter.read(|r| r.counted_entry(*inode)).await.map_err(fs_error)??;
+    let top = context.voter.read(|r| r.counted_entry(*inode)).await??;
     let (dirs, files, silent_cores) = Default::default();
     let (user, rows) = (user.as_ref(), vec![Totals::default()]);
     let mut count = Count { context, nodes, user, rows, dirs, files, silent_cores };
@@ -87,7 +87,7 @@ async fn count_pending_deletes(flushes: &RequestedFlushes, top: InodeId) -> FsRe
         let keys = flushes.context.voter.read_local_state_then_yield(|r| {
             r.next_deletes_of_subtree(&mut scan, top, |key| scope.contains(key), KEYS_PER_SCAN_STEP)
         });
-        count += keys.await.map_err(fs_error)??.len() as u64;
+        count += keys.await??.len() as u64;
     }
     Ok(count)
 }
@@ -129,7 +129,7 @@ impl Count<'_> {
         let step = self.context.voter.read_local_state_then_yield(|r| {
             r.counted_entries(dir, after, INODES_PER_TREE_WALK_STEP)
         });
-        step.await.map_err(fs_error)?
+        step.await?
     }
 
     async fn walk(&mut self) -> FsResult<()> {

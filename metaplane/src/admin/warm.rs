@@ -16,7 +16,7 @@
 use super::warm_check::{Sample, has_left_cache};
 use super::warm_links::{Found, dirs_above, follow_link};
 use super::warm_runs::{RunKey, WarmRun, WarmRuns};
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use crate::bucket::BucketManager;
 use crate::clients::NO_SESSION;
 use crate::clients::lookups::Lookups;
@@ -408,7 +408,7 @@ impl Warmer {
                 .then(|| r.read_dir_page(dir, after, DIR_PAGE_ENTRIES_MAX))
                 .transpose()
         });
-        if let Some(page) = known.await.map_err(fs_error)?? {
+        if let Some(page) = known.await?? {
             return Ok(page);
         }
         let listed = self.lookups.readdir_in_this_shard(
@@ -429,7 +429,7 @@ impl Warmer {
         for _ in 0..=EVICTED_FILE_LOOKUPS_MAX {
             let grant =
                 self.context.voter.read_local_state(|r| r.make_read_grant_for_leader(inode));
-            let (dir, name) = match (grant.map_err(fs_error)?, &file.place) {
+            let (dir, name) = match (grant?, &file.place) {
                 (Err(FsError::Stale), Some(place)) => place,
                 (Err(FsError::Stale), None) => break,
                 (grant, _) => return Ok(grant.ok()),

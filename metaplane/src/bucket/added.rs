@@ -8,7 +8,6 @@ use super::BucketManager;
 use super::open::{AddedBucketOwnership, OpenBucket, parse_bucket_config};
 use super::own_objects::BucketOwnerObject;
 use super::owner::{OWNER_OBJECT_REWRITE_INTERVAL, await_ownership_check, now_ms};
-use crate::base::fs_error;
 use crate::error::endpoint_for_display;
 use ebb_bucket::probe::probe_s3_capabilities;
 use ebb_bucket::{
@@ -300,7 +299,7 @@ impl BucketManager {
                 // This read comes after that of the object. So a leader that was replaced can't
                 // undo a later release, which always changes the object's etag.
                 let record = self.voter.read(|r| r.bucket_record(bucket.id())).await;
-                let is_wanted = record.map_err(fs_error)??.map(|record| record.phase);
+                let is_wanted = record??.map(|record| record.phase);
                 if is_wanted.is_none_or(|phase| phase == BucketPhase::Forgotten)
                     || !self.is_bucket_owner()
                 {

@@ -21,7 +21,7 @@
 use super::BucketManager;
 use super::looked_up::LookedUpFiles;
 use super::opened::OpenedFiles;
-use crate::base::{StopSignal, fs_error};
+use crate::base::StopSignal;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::{Attr, Command, FileKind, FsResult, UnixNanos};
 use ebb_namespace::{EvictableFile, InodesByAge, StateReader};
@@ -209,7 +209,7 @@ impl BucketManager {
     }
 
     fn inode_count(&self) -> FsResult<u64> {
-        self.voter.read_local_state(|r| r.inode_count()).map_err(fs_error)?
+        self.read_state(|r| r.inode_count())
     }
 
     /// Whether the state is so full that names which nobody has asked for shouldn't be imported.
@@ -326,8 +326,7 @@ impl BucketManager {
                 self.inodes_max()
             ));
         }
-        let numbers = self.voter.read_local_state(|r| r.used_and_total_inode_numbers());
-        let (used, total) = numbers.map_err(fs_error)??;
+        let (used, total) = self.read_state(|r| r.used_and_total_inode_numbers())?;
         warnings.extend(inode_numbers_warning(used, total));
         Ok(warnings)
     }
@@ -359,7 +358,7 @@ impl BucketManager {
         }
         self.inode_evictor.has_no_backlog.store(false, Relaxed);
         let limit = self.inodes_max();
-        let cursor = self.voter.read_local_state(|r| r.inodes_by_age()).map_err(fs_error)??;
+        let cursor = self.read_state(|r| r.inodes_by_age())?;
         let mut pass =
             EvictionPass { cursor, has_deferred_files: false, search_time: Duration::ZERO };
         let mut evicted = 0;
@@ -419,7 +418,7 @@ impl BucketManager {
                 pass.search_time += begun.elapsed();
                 Ok(())
             });
-            step.await.map_err(fs_error)??;
+            step.await??;
         }
         chosen.truncate(wanted);
         Ok(chosen)
@@ -454,10 +453,10 @@ impl BucketManager {
         // After an error the command may still be applied, so these files get no open leases until
         // a later command has succeeded.
         let command = Command::EvictInodes(unopened.clone());
-        self.voter.submit_without_recall_wait(command).await.map_err(fs_error)?;
+        self.voter.submit_without_recall_wait(command).await?;
         leases.end_evictions();
         let gone = self.voter.read_local_state(|r| r.count_missing_inodes(&unopened));
-        let gone = gone.map_err(fs_error)?;
+        let gone = gone?;
         self.event_counters.inodes_evicted.fetch_add(gone, Relaxed);
         if gone > 0 {
             self.inode_evictor.is_stuck.store(false, Relaxed);

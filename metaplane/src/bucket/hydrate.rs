@@ -5,7 +5,6 @@
 use super::BucketManager;
 use super::attributes;
 use super::open::OpenBucket;
-use crate::base::fs_error;
 use ebb_bucket::{ListPage, ObjectInfo, Operation, UNKNOWN_DIRECTORY_MODE};
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::flush::{AttrsFromS3Object, OutsideChangeToS3Object};
@@ -180,8 +179,7 @@ impl BucketManager {
         prefix: &str,
         page: &ListPage,
     ) -> FsResult<()> {
-        let Ok((attr, true)) =
-            self.voter.read_local_state(|r| r.attr_and_is_incomplete(dir)).map_err(fs_error)?
+        let Ok((attr, true)) = self.voter.read_local_state(|r| r.attr_and_is_incomplete(dir))?
         else {
             return Ok(());
         };
@@ -230,13 +228,9 @@ impl BucketManager {
 
     /// Sends the HEAD of an inode, unless it has its attributes.
     pub(crate) async fn fetch_attrs_with_s3_head(&self, inode: InodeId) -> FsResult<HeadOutcome> {
-        let file = self.voter.read_local_state(|r| r.resolve_hard_link(inode)).map_err(fs_error)?;
+        let file = self.voter.read_local_state(|r| r.resolve_hard_link(inode))?;
         let Ok(inode) = file else { return Ok(HeadOutcome::NotNeeded) };
-        let source = || {
-            self.voter
-                .read_local_state(|r| r.key_and_etag_for_s3_head_request(inode))
-                .map_err(fs_error)
-        };
+        let source = || self.voter.read_local_state(|r| r.key_and_etag_for_s3_head_request(inode));
         // The inode was removed meanwhile, which the caller will notice.
         let Ok(Some((key, _))) = source()? else { return Ok(HeadOutcome::NotNeeded) };
         let permit = self
@@ -272,10 +266,8 @@ impl BucketManager {
                 Ok(HeadOutcome::Attrs(inode, String::new(), attrs))
             }
             changed => {
-                let attr_result = self
-                    .voter
-                    .read_local_state(|r| r.attr_and_is_incomplete(inode))
-                    .map_err(fs_error)?;
+                let attr_result =
+                    self.voter.read_local_state(|r| r.attr_and_is_incomplete(inode))?;
                 // If another request has fetched the attributes meanwhile, renames may have moved
                 // the object away and back (R37).
                 let Ok((attr, true)) = attr_result else { return Ok(HeadOutcome::NotNeeded) };

@@ -7,7 +7,7 @@
 
 use super::BucketManager;
 use super::open::OpenBucket;
-use crate::base::{StopSignal, fs_error};
+use crate::base::StopSignal;
 use ebb_bucket::{ListRequest, S3Error};
 use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::{BucketId, InodeId};
@@ -157,7 +157,7 @@ impl BucketManager {
             let read = self
                 .voter
                 .read_local_state_then_yield(|r| r.keys_of_linked_files(from, FILES_PER_READ));
-            let page = read.await.map_err(fs_error)??;
+            let page = read.await??;
             after = page.last().map(|(file, _)| *file);
             for (_, keys) in page {
                 if keys.len() > 1 && BucketId::of_key(&keys[0]) == bucket.id() {
@@ -179,7 +179,7 @@ impl BucketManager {
                 let is_unseen = |name: &String| r.is_object_unseen(&bucket.id().qualify_key(name));
                 files.extend(some.iter().filter(|names| names.iter().any(is_unseen)).cloned());
             });
-            read.await.map_err(fs_error)?;
+            read.await?;
         }
         let json = serde_json::to_vec(&files).map_err(|e| FsError::Io(e.to_string()))?;
         if json.len() as u64 > LINK_LISTS_BYTES_MAX {

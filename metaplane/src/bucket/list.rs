@@ -246,7 +246,7 @@ impl BucketManager {
         // The state machine refuses the page if the directory has changed during the listing. The
         // caller lists again if it still needs the names.
         let submitted = Box::pin(self.voter.submit_with_permit(command, permit));
-        let reply = submitted.await.map_err(crate::base::fs_error)?;
+        let reply = submitted.await?;
         self.loop_wakeups.command_applied.notify_one();
         Ok(!matches!(reply, CommandReply::Refused(_)))
     }
@@ -335,11 +335,7 @@ impl BucketManager {
     /// files are imported into the directory, because they include the number of replicas for those
     /// files.
     pub(super) async fn load_directory_attrs(&self, dir: InodeId) -> FsResult<()> {
-        match self
-            .voter
-            .read_local_state(|r| r.attr_and_is_incomplete(dir))
-            .map_err(crate::base::fs_error)?
-        {
+        match self.voter.read_local_state(|r| r.attr_and_is_incomplete(dir))? {
             // If S3 refuses the HEAD of the directory's marker object, that error is ignored, so
             // that the names in the directory stay visible.
             Ok((_, true)) => self.fetch_attrs_collecting_refusals(vec![dir]).await.map(drop),

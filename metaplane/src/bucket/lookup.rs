@@ -207,9 +207,7 @@ impl BucketManager {
         dir_key: &str,
     ) -> FsResult<bool> {
         let is_enough = self.voter.read_local_state(|r| self.can_stat_from_s3_listing(r, dir));
-        if is_enough.map_err(crate::base::fs_error)?
-            && !self.has_imported_first_listing_page(dir)?
-        {
+        if is_enough? && !self.has_imported_first_listing_page(dir)? {
             // `stat` in this directory needs only what an S3 listing shows. So fetch the first page
             // of the directory's listing, instead of sending a HEAD for this one name. Most
             // directories fit into one page.
@@ -217,10 +215,7 @@ impl BucketManager {
         }
         self.load_directory_attrs(dir).await?;
         let failed = |e: S3Error| super::fs_error(&e);
-        let sequence_before_list = self
-            .voter
-            .read_local_state(|r| r.last_applied_command_sequence())
-            .map_err(crate::base::fs_error)??;
+        let sequence_before_list = self.read_state(|r| r.last_applied_command_sequence())?;
         // The S3 requests below may have to wait in a queue, and meanwhile another client's lookup
         // may find the name. So each request checks just before it is sent that it is still needed
         // (R150).
@@ -286,8 +281,7 @@ impl BucketManager {
         let known = self.voter.read_local_state(|r| {
             (r.lookup_without_s3(dir, name), r.last_applied_command_sequence())
         });
-        let (Ok(LookupWithoutS3Result::AskS3 { dir_key, .. }), Ok(sequence_before_list)) =
-            known.map_err(crate::base::fs_error)?
+        let (Ok(LookupWithoutS3Result::AskS3 { dir_key, .. }), Ok(sequence_before_list)) = known?
         else {
             return Ok(true);
         };

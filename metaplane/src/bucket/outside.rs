@@ -51,7 +51,7 @@ use super::keys::{Keys, key_after, keys_below, only_key};
 use super::list::LIST_PAGE_KEYS_MAX;
 use super::open::OpenBucket;
 use super::ranges::{Access, Freshness, WAIT_MAX};
-use crate::base::{fs_error, increment_counter};
+use crate::base::increment_counter;
 use ebb_dataplane_protocol::{BucketId, InodeId, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry};
 use ebb_metaplane_protocol::{FileKind, FsResult, UnixNanos};
@@ -245,7 +245,7 @@ impl BucketManager {
         let Scope::Dir { prefix, .. } = &used.scope else { return Ok(false) };
         let is_large = || self.voter.read_local_state(|r| self.is_large_dir(r, dir));
         if let Some(name) = name
-            && is_large().map_err(fs_error)?
+            && is_large()?
         {
             // A missing name doesn't keep all pages of a large directory in use. It depends on two
             // keys: that of a file, and the first of a directory.
@@ -295,7 +295,7 @@ impl BucketManager {
             };
             self.use_of(r, dir, scope, known_at)
         });
-        let Some(used) = read.map_err(fs_error)? else { return Ok(false) };
+        let Some(used) = read? else { return Ok(false) };
         // A page that was just imported uses no range, so a first listing isn't sent twice.
         let Access { at, age_max, known_at, .. } = used.access;
         if known_at.is_some_and(|known_at| at < known_at + age_max / 2) {
@@ -367,7 +367,7 @@ impl BucketManager {
             self.begin_range_at_small_dir(r, &used);
             Some(used)
         });
-        read.map_err(fs_error)
+        Ok(read?)
     }
 
     /// Returns `None` for a file that is dirty or has no object. A client caches such a file only

@@ -9,7 +9,7 @@ use super::BucketManager;
 use super::attributes;
 use super::fair_queue::S3Permit;
 use super::lookup::HEAD_TIMEOUT;
-use crate::base::{fs_error, increment_counter};
+use crate::base::increment_counter;
 use ebb_bucket::{ListRequest, Operation};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::{ForeignS3Object, OutsideChangeToS3Object};
@@ -56,7 +56,7 @@ impl BucketManager {
         timeout: Duration,
     ) -> FsResult<bool> {
         let known = self.voter.read_local_state(|r| r.s3_revalidation_info(inode));
-        let Ok(Some(known)) = known.map_err(fs_error)? else { return Ok(true) };
+        let Ok(Some(known)) = known? else { return Ok(true) };
         let Some(permit) = self.head_permit_unless_s3_is_silent(&known.s3_key, timeout).await?
         else {
             return Ok(false);
@@ -101,10 +101,8 @@ impl BucketManager {
             ),
         };
         if let Some(object) = object.as_ref().filter(|_| same.is_some()) {
-            let has = self
-                .voter
-                .read_local_state(|r| r.matches_s3_object_attrs(inode, &object.attrs))
-                .map_err(fs_error)?;
+            let has =
+                self.voter.read_local_state(|r| r.matches_s3_object_attrs(inode, &object.attrs))?;
             if has.unwrap_or(true) {
                 return Ok(true);
             }
@@ -159,7 +157,7 @@ impl BucketManager {
     /// same again (R37).
     fn has_changed_here(&self, inode: InodeId, known: &S3RevalidationInfo) -> FsResult<bool> {
         let known_now = self.voter.read_local_state(|r| r.s3_revalidation_info(inode));
-        Ok(!matches!(known_now.map_err(fs_error)?, Ok(Some(now)) if now == *known))
+        Ok(!matches!(known_now?, Ok(Some(now)) if now == *known))
     }
 
     /// Replaces a file's object in the state machine. `None`: the object was deleted.

@@ -6,7 +6,7 @@ use super::keys::{key_after, keys_below, start_after_to_include_key};
 use super::open::OpenBucket;
 use super::ranges::{Page, Position};
 use super::{attributes, list};
-use crate::base::{StopSignal, fs_error, increment_counter};
+use crate::base::{StopSignal, increment_counter};
 use ebb_bucket::{ListPage, ListRequest, ListedObject};
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
@@ -117,7 +117,7 @@ impl BucketManager {
                     }
                     r.s3_prefix_of_dir(dir).ok()
                 });
-                let Some(prefix) = prefix.map_err(fs_error)? else { continue };
+                let Some(prefix) = prefix? else { continue };
                 let (mut at, end) =
                     (Position::new(Some(&prefix), &prefix), keys_below(&prefix).end);
                 while at.key < end {
@@ -129,7 +129,7 @@ impl BucketManager {
             let step = self.voter.read_local_state_then_yield(|r| {
                 r.next_subtree_inodes_follow_links(&mut walk, KEYS_REVALIDATED_PER_BATCH)
             });
-            inodes = step.await.map_err(fs_error)??;
+            inodes = step.await??;
         }
         Ok(())
     }
@@ -172,7 +172,7 @@ impl BucketManager {
                 let is_missing = r.first_missing_path_component(key)?.is_some();
                 Ok((is_missing, r.last_applied_command_sequence()?))
             });
-            let (is_missing, sequence_before_list) = read.await.map_err(fs_error)??;
+            let (is_missing, sequence_before_list) = read.await??;
             if !is_missing || key <= last_listed.as_str() {
                 continue;
             }
@@ -215,10 +215,7 @@ impl BucketManager {
         start: &Position,
         files: ComparedFiles,
     ) -> FsResult<(String, Vec<InodeId>)> {
-        let sequence_before_list = self
-            .voter
-            .read_local_state(|r| r.last_applied_command_sequence())
-            .map_err(fs_error)??;
+        let sequence_before_list = self.read_state(|r| r.last_applied_command_sequence())?;
         let begun = now();
         let page = self.list_page(bucket, start).await?;
         let last = page.objects.last().map(|object| &object.key).max(page.prefixes.last());
@@ -326,7 +323,7 @@ impl BucketManager {
                 changed.extend(known.iter().filter(|(key, id)| differs(r, key, *id)).map(|k| k.1));
                 Ok(known.pop())
             });
-            let Some((last, _)) = read.await.map_err(fs_error)?? else { break };
+            let Some((last, _)) = read.await?? else { break };
             at.key = key_after(&last);
             if changed.len() > KEYS_REVALIDATED_PER_BATCH {
                 // Each of these files needs a HEAD. The remaining keys are left to a later page.
@@ -378,7 +375,7 @@ impl BucketManager {
                 }
                 Ok(unknown)
             });
-            for (dir, path, file) in unknown.await.map_err(fs_error)?? {
+            for (dir, path, file) in unknown.await?? {
                 // A name may be both an object and a prefix. The state machine chooses.
                 let name_and_kind = (path, file.is_some());
                 if std::mem::replace(&mut entered, name_and_kind) == name_and_kind {

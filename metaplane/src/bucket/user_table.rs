@@ -16,7 +16,6 @@
 use super::BucketManager;
 use super::open::OpenBucket;
 use super::own_objects::{first_version, refuse_newer_object};
-use crate::base::fs_error;
 use crate::error::MetaError;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ProtocolChange, ProtocolVersion};
@@ -244,8 +243,7 @@ impl BucketManager {
         always_checks_s3: bool,
     ) -> FsResult<()> {
         let mut stored = self.user_table_version_in_s3.lock().await;
-        let version =
-            self.voter.read_local_state(|r| r.user_table_version()).map_err(fs_error)??;
+        let version = self.read_state(|r| r.user_table_version())?;
         if version == 0 || self.config.bucket.read_only || *stored == version && !always_checks_s3 {
             return Ok(());
         }
@@ -260,7 +258,7 @@ impl BucketManager {
         // Read the user table from Raft only after reading the etag of `.ebb/users`. A deposed
         // leader then fails either this read or the compare-and-swap below, so it can't overwrite a
         // newer table.
-        let table = self.voter.read(|r| r.user_table()).await.map_err(fs_error)??;
+        let table = self.voter.read(|r| r.user_table()).await??;
         let body = encode_user_table(&table, &self.cluster_key, self.voter.cluster_version())
             .map_err(|e| FsError::Io(e.to_string()))?;
         self.write_local_user_table(body.clone()).await;

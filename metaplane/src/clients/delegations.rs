@@ -5,7 +5,7 @@
 use super::NO_SESSION;
 use super::backoff::DelegationBackoff;
 use super::recall_timers::RecallTimers;
-use crate::base::{ShardContext, fs_error, retry_later_error};
+use crate::base::{ShardContext, retry_later_error};
 use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::batch::{ALL_DELEGATED_DIRS_WILDCARD, ChangeBatch};
@@ -64,8 +64,7 @@ impl Delegations {
         let awaited = self
             .context
             .voter
-            .read_local_state(|r| r.dirs_to_recall_for_ended_session(session, batch))
-            .map_err(fs_error)?;
+            .read_local_state(|r| r.dirs_to_recall_for_ended_session(session, batch))?;
         if let Err(e) = &awaited
             && let Some(RetryReason::QuotaHeldByDelegations(account)) = e.retry_reason()
         {
@@ -91,11 +90,7 @@ impl Delegations {
         &self,
         batch: &ChangeBatch,
     ) -> FsResult<()> {
-        let files = self
-            .context
-            .voter
-            .read_local_state(|r| r.files_removed_by_batch(batch))
-            .map_err(fs_error)?;
+        let files = self.context.voter.read_local_state(|r| r.files_removed_by_batch(batch))?;
         let are_returned = || {
             Ok(self.context.voter.leases().recall_and_list_deletable_files(&files).len()
                 == files.len())
@@ -197,7 +192,7 @@ impl Delegations {
             .context
             .voter
             .read_local_state(|r| r.delegation_holder_by_id_except(dir, exempt_session));
-        Ok(holder.map_err(fs_error)??.map(|holder| {
+        Ok(holder??.map(|holder| {
             if holder != asker {
                 self.backoff.back_off_dir_for(dir, REDELEGATION_HOLD_OFF_TIME);
                 self.recall_timers.start_timer(holder, dir);
@@ -216,9 +211,7 @@ impl Delegations {
         inode: InodeId,
     ) -> FsResult<Vec<(SessionId, u64)>> {
         let volume = |r: StateReader<'_>| r.volume_of_inode(inode).unwrap_or(VolumeId::NONE);
-        self.recall_delegations_in_volume(
-            self.context.voter.read_local_state(|r| volume(r)).map_err(fs_error)?,
-        )
+        self.recall_delegations_in_volume(self.context.voter.read_local_state(|r| volume(r))?)
     }
 
     /// Recalls all delegations in a volume. That also frees the part of the volume's quota of names
@@ -269,10 +262,7 @@ impl Delegations {
                 && (holder != caller || begun.elapsed() < DELEGATION_RETURN_WAIT_MAX)
         };
         let is_blocked = |session| -> FsResult<bool> {
-            self.context
-                .voter
-                .read_local_state(|r| r.is_reply_cache_full(session))
-                .map_err(fs_error)?
+            self.context.read_state(|r| r.is_reply_cache_full(session))
         };
         let term = self.context.voter.leading_term();
         let are_returned = || {

@@ -4,7 +4,7 @@
 
 use super::NO_SESSION;
 use super::delegations::Delegations;
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use crate::bucket::BucketManager;
 use crate::bucket::evict::PinOnRepeat;
 use crate::prefetch::Prefetcher;
@@ -146,7 +146,7 @@ impl Lookups {
                 let lease = may_lease.then(|| self.grant_cache_lease(session, &[inode])).flatten();
                 Ok((attr, needs_s3_head, lease, covering.map(|dir| (dir, is_top))))
             });
-            let (attr, needs_s3_head, lease, covering) = read.await.map_err(fs_error)??;
+            let (attr, needs_s3_head, lease, covering) = read.await??;
             match covering {
                 Some((dir, false)) => {
                     Box::pin(self.delegations.recall_delegation_for_read(session, dir)).await?;
@@ -246,8 +246,7 @@ impl Lookups {
                     };
                     Ok((state, delegation_holder, is_delegated_dir, lease))
                 })
-                .await
-                .map_err(fs_error)??;
+                .await??;
             if delegation_holder.is_some() {
                 Box::pin(self.delegations.recall_delegation_for_read(session, parent)).await?;
                 continue;
@@ -329,13 +328,9 @@ impl Lookups {
         for _ in 0..S3_FETCH_ATTEMPTS_PER_QUERY_MAX {
             // A possibly stale read is enough, because the state machine checks the name again when
             // it applies the operation (R201).
-            let (state, sequence) = self
-                .context
-                .voter
-                .read_local_state(|r| {
-                    (r.lookup_without_s3(parent, name), r.last_applied_command_sequence())
-                })
-                .map_err(fs_error)?;
+            let (state, sequence) = self.context.voter.read_local_state(|r| {
+                (r.lookup_without_s3(parent, name), r.last_applied_command_sequence())
+            })?;
             let absent = LoadedName { inode: None, absent_at: sequence? };
             match state {
                 Ok(LookupWithoutS3Result::Found { attr, .. }) => {

@@ -4,7 +4,6 @@
 use super::lookups::{
     Lookups, is_dir_delegated_to_other_session, s3_fetch_retries_exhausted_error,
 };
-use crate::base::fs_error;
 use crate::bucket::evict::PinOnRepeat;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::query::{AttrCompleteness, DIR_PAGE_ENTRIES_MAX, LeasedDirPage};
@@ -107,8 +106,7 @@ impl Lookups {
                     }
                     FsResult::Ok((page, (prefix, listing), delegation_holder, changing, lease))
                 })
-                .await
-                .map_err(fs_error)??;
+                .await??;
             if delegation_holder.is_some() {
                 Box::pin(self.delegations.recall_delegation_for_read(session, dir)).await?;
                 continue;

@@ -1,6 +1,6 @@
 //! Finds the clients that ignore the recall of a delegation. `leader/users.rs` ends their sessions.
 
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_rpc::awake::Instant;
@@ -87,6 +87,6 @@ impl RecallTimers {
                 .filter(|(_, recall)| recall.excused_until.elapsed() >= DELEGATION_RETURN_TIMEOUT);
             late.map(|((holder, _), _)| *holder).collect()
         });
-        read.map_err(fs_error)
+        Ok(read?)
     }
 }

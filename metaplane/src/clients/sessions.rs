@@ -5,7 +5,7 @@
 //! leader's own stalls don't count against a session (R101).
 
 use super::renewals::SessionRenewals;
-use crate::base::{ShardContext, StopSignal, fs_error, increment_counter};
+use crate::base::{ShardContext, StopSignal, increment_counter};
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::shards::ShardCall;
@@ -69,7 +69,7 @@ impl Sessions {
         if !self.renewals.is_check_due(count, now) {
             return Ok(());
         }
-        let all = self.context.voter.read(|r| r.session_ids()).await.map_err(fs_error)??;
+        let all = self.context.voter.read(|r| r.session_ids()).await??;
         let gone = self.renewals.find_expired_sessions(all, now);
         if gone.is_empty() {
             return Ok(());
@@ -82,9 +82,7 @@ impl Sessions {
     }
 
     async fn end_session_in_steps(&self, session: SessionId) -> FsResult<()> {
-        let handles = || {
-            self.context.voter.read_local_state(|r| r.handle_count(session)).map_err(fs_error)?
-        };
+        let handles = || self.context.read_state(|r| r.handle_count(session));
         loop {
             let before = handles()?;
             let step = Command::EndSessions(vec![session]);
@@ -96,7 +94,7 @@ impl Sessions {
                 // delay them, and would then block the end of all other large sessions behind
                 // `many_handle_session_end_lock`.
                 let _alone = self.many_handle_session_end_lock.lock().await;
-                self.context.voter.submit_without_recall_wait(step).await.map_err(fs_error)?;
+                self.context.voter.submit_without_recall_wait(step).await?;
                 self.context.loop_wakeups.command_applied.notify_one();
             } else {
                 self.context.submit_command(step).await?;

@@ -5,7 +5,7 @@
 //! memory records the open. When such a file loses its last name, the leader first recalls the open
 //! leases, and then removes the file.
 
-use crate::base::{ShardContext, StopSignal, fs_error};
+use crate::base::{ShardContext, StopSignal};
 use crate::flush::Flusher;
 use crate::flush::order::Order;
 use ebb_dataplane_protocol::hash::HashSet;
@@ -58,12 +58,8 @@ impl UnlinkedFiles {
     /// as open.
     async fn wait_for_unlinked_file_removal(&self) -> FsResult<()> {
         let end = Instant::now() + 2 * CACHE_LEASE_DURATION;
-        let read = || {
-            self.context
-                .voter
-                .read_local_state(|r| r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE))
-                .map_err(fs_error)?
-        };
+        let read =
+            || self.context.read_state(|r| r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE));
         let first: HashSet<InodeId> = read()?.into_iter().collect();
         while Instant::now() < end && read()?.iter().any(|file| first.contains(file)) {
             self.context.loop_wakeups.leased_file_unlinked.notify_one();
@@ -93,7 +89,7 @@ impl UnlinkedFiles {
             .voter
             .read_local_state_then_yield(|r| r.s3_keys_of_unlinked_open_files())
             .await;
-        let mut left = found.map_err(fs_error)??;
+        let mut left = found??;
         left.retain(|_, key| which(key));
         let (mut progressed, mut move_at) = (Instant::now(), closed_by);
         while !left.is_empty() && progressed.elapsed() < timeout {
@@ -107,10 +103,7 @@ impl UnlinkedFiles {
             tokio::time::sleep(Duration::from_millis(20)).await;
             let before = left.len();
             let stays = |r: &StateReader<'_>, file| r.has_s3_object_or_upload(file).unwrap_or(true);
-            self.context
-                .voter
-                .read_local_state(|r| left.retain(|file, _| stays(&r, *file)))
-                .map_err(fs_error)?;
+            self.context.voter.read_local_state(|r| left.retain(|file, _| stays(&r, *file)))?;
             if left.len() < before {
                 progressed = Instant::now();
                 move_at = closed_by;
@@ -132,7 +125,7 @@ impl UnlinkedFiles {
                 r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE)?,
             ))
         });
-        let read: FsResult<_> = read.map_err(fs_error)?;
+        let read: FsResult<_> = read?;
         let (holders, lingering) = read?;
         let mut readers: HashSet<SessionId> = holders.into_iter().collect();
         if with_open_leases && !lingering.is_empty() {
@@ -177,8 +170,7 @@ impl UnlinkedFiles {
             // Use a linearizable read, so that the result includes everything that earlier leaders
             // have committed.
             let Some(term) = self.context.voter.leading_term() else { return Ok(()) };
-            let sessions =
-                self.context.voter.read(|r| r.open_lease_sessions()).await.map_err(fs_error)??;
+            let sessions = self.context.voter.read(|r| r.open_lease_sessions()).await??;
             leases.set_prior_term_lease_holders(term, sessions);
         }
         let waited_for = leases.sessions_with_open_leases();

@@ -6,7 +6,7 @@
 //! while it is idle lasts up to 40 s.
 
 use super::sessions::Sessions;
-use crate::base::{fs_error, increment_counter};
+use crate::base::increment_counter;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::lease::{
     OPEN_LEASE_RETURNS_PER_WATCH_MAX, RecallWatchReply, RecallWatchRequest,
@@ -40,7 +40,7 @@ impl Sessions {
             // is elected after that moment. A new leader waits one lease duration before it serves,
             // and by then the renewed lease has ended (R55).
             let lives = self.context.voter.read(|r| r.session_exists(session));
-            let lives = lives.await.map_err(fs_error)??;
+            let lives = lives.await??;
             // The session may exist in the first metadata shard and be unknown in this one.
             if !lives && !self.copy_session_from_first_shard(session).await? {
                 return Err(FsError::SessionExpired);

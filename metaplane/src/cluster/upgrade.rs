@@ -2,7 +2,7 @@
 //! (docs/change/PROTOCOL-VERSIONS.md, V5). The leader raises it when an operator asks, or when all
 //! servers have supported the next version for an hour.
 
-use crate::base::{ShardContext, StopSignal, fs_error};
+use crate::base::{ShardContext, StopSignal};
 use crate::clients::sessions::Sessions;
 use crate::nodes::DataNodeManager;
 use ebb_dataplane_protocol::ProtocolVersion;
@@ -89,7 +89,7 @@ impl Upgrade {
         status.older_client_count = older.len() as u64;
         drop(older);
         let lease = Duration::from_millis(self.context.config.timings.lease_ms);
-        let read = self.context.voter.read_local_state(|r| -> FsResult<()> {
+        self.context.read_state(|r| -> FsResult<()> {
             (status.cluster_version, status.is_held) = (r.cluster_version(), r.is_upgrade_held()?);
             for node in &self.context.cluster_map_in(r)?.nodes {
                 status.servers.push(ServerProgram {
@@ -105,8 +105,7 @@ impl Upgrade {
                 }
             }
             Ok(())
-        });
-        read.map_err(fs_error)??;
+        })?;
         let elapsed_ms = self.timer.elapsed().as_millis() as u64;
         let left_ms =
             self.context.config.timings.finish_upgrade_after_ms.saturating_sub(elapsed_ms);
@@ -118,7 +117,7 @@ impl Upgrade {
     /// Raises the first shard's cluster version. The other shards learn it from their next poll,
     /// and nodes and clients from their next reply.
     async fn raise_cluster_version(&self, version: ProtocolVersion) -> FsResult<()> {
-        self.context.voter.raise_cluster_version(version).await.map_err(fs_error)?;
+        self.context.voter.raise_cluster_version(version).await?;
         tracing::info!(%version, "the upgrade is finished: the cluster version has risen");
         // The bucket's owner object names the version, too.
         self.context.loop_wakeups.bucket_ownership_check_due.notify_one();

@@ -3,7 +3,7 @@
 //! The zones in the servers' configurations are copied into the state. So a later leader knows the
 //! zone of a server that is down, and that it has never reached.
 
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use ebb_dataplane_protocol::ClusterMap;
 use ebb_metaplane_protocol::admin::VoterStatus;
 use ebb_metaplane_protocol::upgrade::{ServerId, ServerProgram};
@@ -44,7 +44,7 @@ impl Zones {
     }
 
     fn assigned_voter_zones(&self) -> FsResult<BTreeMap<u64, String>> {
-        self.context.voter.read_local_state(|r| r.assigned_voter_zones()).map_err(fs_error)?
+        self.context.read_state(|r| r.assigned_voter_zones())
     }
 
     /// Deletes the zones of removed metadata servers. Call it before a voter is added, which may
@@ -80,8 +80,7 @@ impl Zones {
 
     /// Returns the zones of the metadata servers that have one (R257).
     pub(super) fn voter_zones(&self, all: &[Vec<VoterStatus>]) -> FsResult<BTreeMap<u64, String>> {
-        let assigned = self.context.voter.read_local_state(|r| r.assigned_voter_zones());
-        let mut zones = assigned.map_err(fs_error)??;
+        let mut zones = self.context.read_state(|r| r.assigned_voter_zones())?;
         let configured = all.iter().flatten().filter(|voter| !voter.zone.is_empty());
         zones.extend(configured.map(|voter| (voter.id, voter.zone.clone())));
         Ok(zones)

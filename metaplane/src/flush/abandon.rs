@@ -8,7 +8,7 @@
 //! remaining files' data.
 
 use super::Flusher;
-use crate::base::{fs_error, retry_later_error};
+use crate::base::retry_later_error;
 use crate::nodes::abandon::INODES_ABANDONED_PER_COMMAND_MAX;
 use ebb_dataplane_protocol::{InodeId, NodeId};
 use ebb_metaplane_protocol::admin::{FileAtRiskOfLoss, NodeAbandonReport};
@@ -40,7 +40,7 @@ impl Flusher {
         node: NodeId,
         is_confirmed: bool,
     ) -> FsResult<NodeAbandonReport> {
-        let map = self.voter.read(|r| r.cluster_map()).await.map_err(fs_error)??;
+        let map = self.voter.read(|r| r.cluster_map()).await??;
         if map.node(node).is_none() {
             return Err(FsError::Invalid(format!("there is no node {node}")));
         }
@@ -175,7 +175,7 @@ impl Flusher {
     /// Removes a data node from the cluster map. The node's lease must have ended, and it must be a
     /// member of no placement group.
     pub(crate) async fn forget_node(&self, node: NodeId) -> FsResult<()> {
-        let map = self.voter.read(|r| r.cluster_map()).await.map_err(fs_error)??;
+        let map = self.voter.read(|r| r.cluster_map()).await??;
         if map.pgs_of_node(node).next().is_some() {
             return Err(FsError::Invalid(format!("node {node} still holds groups")));
         }
@@ -224,10 +224,7 @@ impl Flusher {
         small_file_bytes: SmallFileBytes,
     ) -> FsResult<()> {
         for inode in inodes_at_risk {
-            let found = self
-                .voter
-                .read_local_state(|r| r.preview_file_data_loss(*inode, small_file_bytes))
-                .map_err(fs_error)??;
+            let found = self.read_state(|r| r.preview_file_data_loss(*inode, small_file_bytes))?;
             let Some(file) = found else { continue };
             match file.recoverable_size_bytes.filter(|_| file.has_dir_entry) {
                 Some(_) => report.reverted += 1,

@@ -20,7 +20,7 @@ use super::order::Order;
 use super::result::FlushResult;
 use super::store::{UploadWithUnknownOutcome, is_precondition_enforced_by_s3};
 use super::waiting_deletes::DeletePass;
-use crate::base::{StopSignal, fs_error};
+use crate::base::StopSignal;
 use crate::bucket::open::OpenBucket;
 use ebb_bucket::{Etag, SHORT_LIVED_SIGNATURE_TTL};
 use ebb_dataplane_protocol::BucketId;
@@ -116,8 +116,7 @@ impl Flusher {
                         ebb_voter::raft::clock::now(),
                     )
                 })
-                .await
-                .map_err(fs_error)??;
+                .await??;
             let Some(last) = work.last() else { break };
             after = Some(last.key.clone());
             let mut new = Vec::new();
@@ -147,7 +146,7 @@ impl Flusher {
                     r.flushes_in_progress(PENDING_S3_KEYS_PER_BATCH, after)
                 })
                 .await;
-            let flushes = flushes.map_err(fs_error)??;
+            let flushes = flushes??;
             let Some(last) = flushes.last() else { return Ok(unanswered) };
             after = Some((last.dirtied_at, last.inode));
             let sealing = flushes.iter().filter(|d| matches!(d.stage, FlushStage::Sealing(_)));
@@ -248,8 +247,7 @@ impl Flusher {
                         ebb_voter::raft::clock::now(),
                     )
                 })
-                .await
-                .map_err(fs_error)??;
+                .await??;
             let Some(last) = work.last() else {
                 if !pass.has_skipped {
                     pass.delayed_keys = self.report_deletes_blocked_by_puts(bucket.id())?;
@@ -325,7 +323,7 @@ impl Flusher {
         let work = self.voter.read_local_state_then_yield(|r| {
             r.pending_s3_key_ops(Some(&after), PENDING_S3_KEYS_PER_BATCH, false, now)
         });
-        work.await.map_err(fs_error)?
+        work.await?
     }
 
     fn may_delete_now(&self, key: &str) -> bool {
@@ -339,10 +337,8 @@ impl Flusher {
     /// A delete is postponed while S3 may still apply an unanswered PUT to the same key, because
     /// that PUT would bring the object back (R33).
     fn report_deletes_blocked_by_puts(&self, bucket: BucketId) -> FsResult<Vec<String>> {
-        let delayed = self
-            .voter
-            .read_local_state(|r| r.s3_keys_with_delayed_delete(bucket, PENDING_S3_KEYS_PER_BATCH))
-            .map_err(fs_error)??;
+        let delayed =
+            self.read_state(|r| r.s3_keys_with_delayed_delete(bucket, PENDING_S3_KEYS_PER_BATCH))?;
         let now = ebb_voter::raft::clock::now();
         for (key, until) in &delayed {
             let seconds = until.0.saturating_sub(now.0).max(0) / 1_000_000_000 + 1;
@@ -396,7 +392,7 @@ impl Flusher {
                 )
                 .await?;
                 let results = some.into_iter().map(|o| (o.request_nonce, o.result)).collect();
-                self.voter.submit(Command::KeyDone(results)).await.map_err(fs_error)?;
+                self.voter.submit(Command::KeyDone(results)).await?;
                 // The S3 keys of the committed requests are no longer busy. Wake the flush loop,
                 // because uploads may have been waiting for those keys.
                 self.loop_wakeups.flush_due.notify_one();

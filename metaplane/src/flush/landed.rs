@@ -6,7 +6,7 @@
 
 use super::Flusher;
 use super::store::UploadWithUnknownOutcome;
-use crate::base::{fs_error, retry_later_error};
+use crate::base::retry_later_error;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_metaplane_protocol::flush::{
@@ -23,7 +23,7 @@ impl Flusher {
     /// that request's outcome decides what becomes of the file.
     pub(crate) async fn record_landed_upload(&self, inode: InodeId) -> FsResult<()> {
         let unsettled = self.voter.read_local_state(|r| r.unsettled_backing_object(inode));
-        let Ok(Some(old)) = unsettled.map_err(fs_error)? else { return Ok(()) };
+        let Ok(Some(old)) = unsettled? else { return Ok(()) };
         let upload = UploadWithUnknownOutcome {
             s3_key: &old.s3_key,
             request_nonces: old.in_flight_nonce.as_slice(),

@@ -6,7 +6,6 @@ use super::Flusher;
 use super::failures::{FailureCause, S3WriteFailure};
 use super::flusher::FLUSH_BATCH_INODES_MAX;
 use super::result::FlushResult;
-use crate::base::fs_error;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict, WriteBackProblems};
 use ebb_metaplane_protocol::user_table::VolumeUsageInShard;
@@ -137,7 +136,7 @@ impl Flusher {
             let read = self.voter.read_local_state_then_yield(|r| {
                 some.iter().map(|id| r.unflushed_change(*id)).collect()
             });
-            let now: FsResult<Vec<Option<UnflushedInodeChange>>> = read.await.map_err(fs_error)?;
+            let now: FsResult<Vec<Option<UnflushedInodeChange>>> = read.await?;
             let mut failed = self.lock_failed_changes_by_inode();
             for (inode, now) in some.iter().zip(now?) {
                 let failure = self.flush_tracker.flush_failures.get(inode);
@@ -296,7 +295,7 @@ impl Flusher {
     /// Returns the usage of this shard's volumes, each with a warning about one overdue file. Its
     /// users read the warning, so it says nothing of other volumes.
     pub(crate) async fn volume_usage_with_warnings(&self) -> FsResult<Vec<VolumeUsageInShard>> {
-        let mut uses = self.voter.read(|r| r.usage_of_all_volumes()).await.map_err(fs_error)??;
+        let mut uses = self.voter.read(|r| r.usage_of_all_volumes()).await??;
         let (now, tracker) = (Instant::now(), &self.flush_tracker);
         let (_, failed) =
             tracker.flush_failures.list_failures_to_warn_about(FLUSH_BATCH_INODES_MAX, now);

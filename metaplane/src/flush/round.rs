@@ -14,7 +14,6 @@ use super::lanes::UploadSizeClass;
 use super::order::{Order, OrderCheck, Turn};
 use super::pace::DirtyFile;
 use super::result::FlushResult;
-use crate::base::fs_error;
 use crate::bucket::open::OpenBucket;
 use ebb_dataplane_protocol::{InodeId, VolumeId};
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
@@ -242,7 +241,7 @@ impl Flusher {
                 scan.time_spent_reading_queue += begun.elapsed();
                 Ok(is_at_end)
             });
-            let is_at_end = is_at_end.await.map_err(fs_error)??;
+            let is_at_end = is_at_end.await??;
             self.record_flush_results(&scan.new_failures);
             for (inode, _) in scan.new_failures.drain(..) {
                 self.flush_tracker.flush_failures.mark_as_held_up(&inode);
@@ -294,7 +293,7 @@ impl Flusher {
                 scan.time_spent_reading_queue += begun.elapsed();
                 Ok(())
             });
-            step.await.map_err(fs_error)??;
+            step.await??;
         }
         scan.young_due_inodes = Some(inodes);
         Ok(())

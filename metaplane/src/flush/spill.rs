@@ -12,7 +12,7 @@ use super::Flusher;
 use super::flusher::FLUSH_BATCH_INODES_MAX;
 use super::order::{Order, OrderCheck, Turn};
 use super::result::FlushResult;
-use crate::base::{StopSignal, fs_error};
+use crate::base::StopSignal;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{CoreRef, InodeId};
 use ebb_metaplane_protocol::FsResult;
@@ -176,7 +176,7 @@ impl Flusher {
                     || matches!(turn, Turn::After(_)) && has_data()
             })
         });
-        read.map_err(fs_error)?;
+        read?;
         let results = self.flush_batch(inodes, Order::Spill).await;
         self.record_flush_results(&results);
         let mut failed = 0;

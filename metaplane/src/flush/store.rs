@@ -11,7 +11,7 @@
 
 use super::Flusher;
 use super::parts::MultipartUploadSource;
-use crate::base::{fs_error, increment_counter};
+use crate::base::increment_counter;
 use crate::bucket::attributes;
 use crate::nodes::cores;
 use crate::nodes::seal::SealedGenerationRanges;
@@ -584,7 +584,7 @@ impl Flusher {
     pub(crate) async fn reconcile_file_with_dirty_attrs(&self, inode: InodeId) -> FsResult<()> {
         let read_layout = || -> FsResult<_> {
             let read = self.voter.read_local_state(|r| r.layout_if_only_attrs_are_dirty(inode));
-            Ok(read.map_err(fs_error)?.ok().flatten())
+            Ok(read?.ok().flatten())
         };
         let Some(layout) = read_layout()? else { return Ok(()) };
         let Some(base) = &layout.backing_object else { return Ok(()) };
@@ -694,10 +694,7 @@ impl Flusher {
         if tag.cluster != self.cluster_id.0 {
             return Ok(None);
         }
-        let ours = self
-            .voter
-            .read_local_state(|r| r.is_dangling_s3_request(key, tag.nonce))
-            .map_err(fs_error)??;
+        let ours = self.read_state(|r| r.is_dangling_s3_request(key, tag.nonce))?;
         Ok(ours.then(|| LateWrittenS3Object {
             request_nonce: tag.nonce,
             etag: info.etag.as_str().to_owned(),

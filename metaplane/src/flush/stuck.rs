@@ -8,7 +8,6 @@
 use super::Flusher;
 use super::abandon::RestoredFiles;
 use super::flusher::FLUSH_BATCH_INODES_MAX;
-use crate::base::fs_error;
 use crate::nodes::abandon::INODES_ABANDONED_PER_COMMAND_MAX;
 use ebb_dataplane_protocol::{BucketId, InodeId, VolumeId};
 use ebb_metaplane_protocol::admin::NodeAbandonReport;
@@ -214,7 +213,7 @@ impl Flusher {
                 }
                 Ok(())
             });
-            step.await.map_err(fs_error)??;
+            step.await??;
         }
         Ok(found)
     }

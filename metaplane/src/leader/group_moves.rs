@@ -2,7 +2,7 @@
 //! [`crate::nodes::members`] plans. Each step is valid only for the group's epoch for which it was
 //! planned (R43). All lasting state is in the cluster map, so a new leader plans again and goes on.
 
-use crate::base::{ShardContext, StopSignal, fs_error, increment_counter, retry_later_error};
+use crate::base::{ShardContext, StopSignal, increment_counter, retry_later_error};
 use crate::flush::Flusher;
 use crate::nodes::DataNodeManager;
 use crate::nodes::members::PgMembershipChange;
@@ -118,14 +118,13 @@ impl GroupMover {
     /// membership change for each group that differs.
     async fn reconcile_pg_members(self: &Arc<Self>, stop: &StopSignal) -> FsResult<()> {
         let asked = self.nodes.pg_migrations.state().operator_requested_members.clone();
-        let read = self.context.voter.read_local_state(|r| -> FsResult<_> {
+        let (current_replication, map, status) = self.context.read_state(|r| {
             Ok((
                 r.replica_and_min_in_sync_counts()?,
                 self.context.cluster_map_in(r)?,
                 r.namespace_status()?,
             ))
-        });
-        let (current_replication, map, status) = read.map_err(fs_error)??;
+        })?;
         if map.pgs.is_empty() {
             return Ok(());
         }

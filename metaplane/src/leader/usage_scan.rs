@@ -1,7 +1,7 @@
 //! Regularly asks the data nodes how many bytes they hold of each volume, for the bill (R124) and
 //! for the quotas (R123).
 
-use crate::base::{ShardContext, StopSignal, fs_error};
+use crate::base::{ShardContext, StopSignal};
 use crate::nodes::DataNodeManager;
 use crate::users::bill::{Billing, CONCURRENT_USAGE_READS_MAX};
 use crate::users::limits::PerUserLimiter;
@@ -67,10 +67,9 @@ impl UsageScanner {
     }
 
     async fn scan_usage_on_data_nodes(&self) -> FsResult<()> {
-        let read = self.context.voter.read_local_state(|r| -> FsResult<_> {
+        let (map, jobs) = self.context.read_state(|r| {
             Ok((self.context.cluster_map_in(r)?, r.namespace_status()?.job_totals.jobs))
-        });
-        let (map, jobs) = read.map_err(fs_error)??;
+        })?;
         let has_users = self.context.user_table()?.version > 0;
         if jobs == 0 && !has_users {
             return Ok(());
@@ -99,7 +98,7 @@ impl UsageScanner {
                     *dirty += file.dirty_bytes;
                 }
             });
-            step.await.map_err(fs_error)?;
+            step.await?;
             // Find deleted files that still have dirty data on this data node, and repeat the order
             // to drop these files. Data nodes remember a deletion only for a limited time. After
             // that, a client with an old signed access grant can write to the deleted file again.
@@ -110,7 +109,7 @@ impl UsageScanner {
                     .filter(|inode| r.was_inode_deleted_in_this_shard(*inode) == Ok(true))
                     .collect()
             });
-            self.nodes.revoke_write_grants(read.map_err(fs_error)?).await?;
+            self.nodes.revoke_write_grants(read?).await?;
         }
         volumes.remove(&VolumeId::NONE);
         let replica_count =

@@ -3,7 +3,7 @@
 //! - updating each inode's volume id after volumes have changed;
 //! - removing the temporary directories of jobs that have ended.
 
-use crate::base::{StopSignal, fs_error};
+use crate::base::StopSignal;
 use crate::service::MetadataShardService;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_rpc::awake;
@@ -30,27 +30,19 @@ impl MetadataShardService {
     }
 
     async fn advance_background_tree_walks(&self, stop: &StopSignal) -> FsResult<()> {
-        while !stop.is_set()
-            && self.voter.read_local_state(|r| r.pending_dir_rename_count()).map_err(fs_error)?? > 0
-        {
+        while !stop.is_set() && self.read_state(|r| r.pending_dir_rename_count())? > 0 {
             self.voter
                 .submit(Command::ContinueDirRenames(INODES_PER_TREE_WALK_COMMAND_MAX))
-                .await
-                .map_err(fs_error)?;
+                .await?;
         }
-        while !stop.is_set()
-            && self
-                .voter
-                .read_local_state(|r| r.is_reassigning_inode_volumes())
-                .map_err(fs_error)??
-        {
+        while !stop.is_set() && self.read_state(|r| r.is_reassigning_inode_volumes())? {
             self.submit_server_command(Command::UpdateVolumeIds(INODES_PER_TREE_WALK_COMMAND_MAX))
                 .await?;
         }
         while !stop.is_set() {
             let at = now();
             self.postpone_job_expiry_by_stall_time().await?;
-            if !self.voter.read_local_state(|r| r.has_jobs_to_clean_up(at)).map_err(fs_error)?? {
+            if !self.read_state(|r| r.has_jobs_to_clean_up(at))? {
                 break;
             }
             self.submit_server_command(Command::CleanUpJobs(INODES_PER_TREE_WALK_COMMAND_MAX))
@@ -69,15 +61,7 @@ impl MetadataShardService {
         let mut added = self.compensated_leader_stall_time.lock().await;
         let stalled = awake::total_stall_time();
         let ms = stalled.saturating_sub(*added).as_millis() as u64;
-        if ms > 0
-            && self
-                .voter
-                .read_local_state(|r| r.namespace_status())
-                .map_err(fs_error)??
-                .job_totals
-                .jobs
-                > 0
-        {
+        if ms > 0 && self.read_state(|r| r.namespace_status())?.job_totals.jobs > 0 {
             self.submit_server_command(Command::ExtendHolds(ms)).await?;
         }
         *added = stalled;

@@ -3,7 +3,7 @@
 //! needs an operator's consent (`flush/abandon.rs`).
 
 use super::DataNodeManager;
-use crate::base::{StopSignal, fs_error};
+use crate::base::StopSignal;
 use ebb_dataplane_protocol::{InodeId, NodeId};
 use ebb_metaplane_protocol::job::LOST_NODE_JOB_FILE_GRACE_MS;
 use ebb_metaplane_protocol::shards::ShardCall;
@@ -100,7 +100,7 @@ impl DataNodeManager {
                     r.attr_and_is_incomplete(*inode).is_ok_and(|(attr, _)| attr.is_in_job_dir)
                 });
             });
-            read.await.map_err(fs_error)?;
+            read.await?;
             if !inodes.is_empty() {
                 files += inodes.len();
                 self.submit_server_command(Command::AbandonInodes {
@@ -126,7 +126,7 @@ impl DataNodeManager {
         node: NodeId,
         sequence_at_expiry: u64,
     ) -> FsResult<BTreeSet<InodeId>> {
-        let found = self.voter.read_local_state(|r| -> FsResult<_> {
+        self.read_state(|r| {
             let mut found = BTreeSet::new();
             for (pg, _) in r.cluster_map()?.pgs_in_sync_only_on_node(node) {
                 found.extend(r.dirty_inodes_only_on_lost_member(
@@ -137,7 +137,6 @@ impl DataNodeManager {
                 )?);
             }
             Ok(found)
-        });
-        found.map_err(fs_error)?
+        })
     }
 }

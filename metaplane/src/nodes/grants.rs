@@ -2,7 +2,6 @@
 //! `notices.rs` sends.
 
 use super::DataNodeManager;
-use crate::base::fs_error;
 use ebb_dataplane_protocol::{BucketId, InodeId, VolumeId};
 use ebb_metaplane_protocol::{Command, FsResult};
 
@@ -21,7 +20,7 @@ impl DataNodeManager {
             let step = self.voter.read_local_state_then_yield(|r| {
                 r.scan_files_open_for_write(&mut from, GRANT_REVOCATION_BATCH_FILES)
             });
-            let mut files = step.await.map_err(fs_error)??;
+            let mut files = step.await??;
             files.retain(|(_, bucket, volume)| selects(*bucket, *volume));
             self.revoke_write_grants(files.into_iter().map(|(file, ..)| file).collect()).await?;
             if from.is_none() {

@@ -10,7 +10,7 @@ use super::DataNodeManager;
 use super::cores;
 use super::seal;
 use super::seal::GenerationToSeal;
-use crate::base::{StopSignal, fs_error};
+use crate::base::StopSignal;
 use ebb_dataplane_protocol::control::{
     ControlReply, ControlRequest, FlushCommitNotification, INODES_PER_REQUEST_MAX,
 };
@@ -176,12 +176,9 @@ impl DataNodeManager {
             if stop.is_set() {
                 return Ok(false);
             }
-            let page = self
-                .voter
-                .read_local_state(|r| {
-                    r.queued_notifications_to_primaries(after, PRIMARY_NOTIFICATIONS_PER_PAGE)
-                })
-                .map_err(fs_error)??;
+            let page = self.read_state(|r| {
+                r.queued_notifications_to_primaries(after, PRIMARY_NOTIFICATIONS_PER_PAGE)
+            })?;
             let Some((last, _)) = page.last() else { break };
             after = *last;
             let n = page.len();
@@ -194,7 +191,7 @@ impl DataNodeManager {
                 .notifications_to_nodes_delivered
                 .fetch_add(acked.len() as u64, Ordering::Relaxed);
             if !acked.is_empty() {
-                self.voter.submit(Command::NoticesDone(acked)).await.map_err(fs_error)?;
+                self.voter.submit(Command::NoticesDone(acked)).await?;
                 // The primaries may have just acknowledged a truncate. Wakes the truncate calls
                 // that wait for this acknowledgement, and the flush loop, which may now flush those
                 // files. A wakeup after each flush would make many small batches, which is worth
@@ -299,11 +296,7 @@ impl DataNodeManager {
                 NotificationPayload::Aborted(vec![(*inode, *generation)])
             }
             NotificationToPrimary::ApplyLayout { inode, .. } => {
-                match self
-                    .voter
-                    .read_local_state(|r| r.make_read_grant_for_leader(*inode))
-                    .map_err(fs_error)?
-                {
+                match self.voter.read_local_state(|r| r.make_read_grant_for_leader(*inode))? {
                     Ok(grant) => NotificationPayload::Layouts(vec![self.sign_grant(&grant)]),
                     // The inode was deleted, so the primaries needn't learn of its truncates any
                     // more. A later `Drop` notification tells them to drop the inode's data.

@@ -3,7 +3,6 @@
 
 use super::DataNodeManager;
 use super::members::{PgMembershipChange, PgMembershipPlanInput};
-use crate::base::fs_error;
 use ebb_dataplane_protocol::{
     ClusterMap, NodeId, NodeState, PgCount, PgEntry, PgId, StorageMedium,
 };
@@ -96,7 +95,7 @@ impl DataNodeManager {
 
     /// Answers [`ebb_metaplane_protocol::AdminCall::UnsyncedPgs`].
     pub(crate) async fn count_unsynced_pgs(&self, node: NodeId) -> FsResult<u32> {
-        let map = self.voter.read(|r| self.cluster_map_in(r)).await.map_err(fs_error)??;
+        let map = self.voter.read(|r| self.cluster_map_in(r)).await??;
         let placement = self.placement_on_active_nodes(&map);
         let lost = map.nodes.iter().map(|n| n.id).filter(|id| self.has_lease_expired(*id));
         let lost = BTreeSet::from_iter(lost);

@@ -16,7 +16,7 @@
 
 use super::DataNodeManager;
 use super::liveness::DenyLeaseRenewalGuard;
-use crate::base::{fs_error, increment_counter, retry_later_error};
+use crate::base::{increment_counter, retry_later_error};
 use ebb_dataplane_protocol::control::ControlRequest;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::admin::UnreachableNode;
@@ -73,8 +73,7 @@ impl DataNodeManager {
         // The count of applied commands will tell which files may have data on the lost node: those
         // that became dirty up to this count. The read is linearizable, so the count includes every
         // command that has let a client write so far.
-        let command_sequence =
-            self.voter.read(|r| r.last_applied_command_sequence()).await.map_err(fs_error)??;
+        let command_sequence = self.voter.read(|r| r.last_applied_command_sequence()).await??;
         Ok(self
             .liveness
             .record_expiry_command_sequence(node, wait, command_sequence)
@@ -260,7 +259,7 @@ impl DataNodeManager {
         }
         for (node, (since, _)) in &cut_off_nodes {
             let (node, since) = (*node, *since);
-            let waiting = self.voter.read_local_state(|r| -> FsResult<(Vec<PgId>, Vec<_>)> {
+            let (mut waiting, others) = self.read_state(|r| -> FsResult<(Vec<PgId>, Vec<_>)> {
                 let (mut waiting, mut others) = (Vec::new(), Vec::new());
                 for (pg, group) in map.pgs_of_node(node) {
                     // A placement group may have to wait for a lost node only if the leases of all
@@ -278,8 +277,7 @@ impl DataNodeManager {
                     }
                 }
                 Ok((waiting, others))
-            });
-            let (mut waiting, others) = waiting.map_err(fs_error)??;
+            })?;
             // A placement group must also wait for the lost node's return if another metadata shard
             // has dirty files in the group. If a shard doesn't answer, such groups are missing from
             // the result. That is safe, because `replace_lost_pg_members` asks again before it

@@ -12,7 +12,7 @@
 //! to the donor meanwhile.
 
 use super::DataNodeManager;
-use crate::base::{fs_error, retry_later_error};
+use crate::base::retry_later_error;
 use ebb_dataplane_protocol::control::{
     ControlReply, ControlRequest, DEDUP_ENTRIES_PER_PAGE_MAX, DedupEntry,
 };
@@ -41,12 +41,9 @@ impl DataNodeManager {
         loop {
             let page = match group.primary() {
                 Some(donor) => self.fetch_dedup_entries(map, donor, pg, group, after).await?,
-                None => self
-                    .voter
-                    .read_local_state(|r| {
-                        r.saved_pg_dedup_entries(pg, after, DEDUP_ENTRIES_PER_PAGE_MAX)
-                    })
-                    .map_err(fs_error)??,
+                None => self.read_state(|r| {
+                    r.saved_pg_dedup_entries(pg, after, DEDUP_ENTRIES_PER_PAGE_MAX)
+                })?,
             };
             let Some(last) = page.last() else { return Ok(()) };
             after = Some((last.session, last.request_sequence));

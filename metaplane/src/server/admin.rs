@@ -3,7 +3,6 @@
 //! `cache.rs`.
 
 use crate::admin::totals::count_totals;
-use crate::base::fs_error;
 use crate::leader::group_moves::check_cores_exist;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::auth::CallerRole;
@@ -56,7 +55,7 @@ impl MetadataShardService {
             AdminCall::Labels { prefix, is_cluster_key_required } => {
                 let labels =
                     self.voter.read(|r| r.session_labels(&prefix, is_cluster_key_required)).await;
-                let mut labels = labels.map_err(fs_error)??;
+                let mut labels = labels??;
                 labels.truncate(super::status::LISTED_SESSIONS_MAX);
                 Ok(AdminReply::Labels(labels))
             }
@@ -114,7 +113,7 @@ impl MetadataShardService {
                 self.set_node_state(node, state).await.map(|()| AdminReply::Done)
             }
             AdminCall::MovePg { pg, to } => {
-                let map = self.voter.read(|r| self.cluster_map_in(r)).await.map_err(fs_error)??;
+                let map = self.voter.read(|r| self.cluster_map_in(r)).await??;
                 if map.pg(pg).is_none() {
                     return Err(FsError::Invalid(format!("there is no placement group {pg}")));
                 }
@@ -124,7 +123,7 @@ impl MetadataShardService {
                 Ok(AdminReply::Done)
             }
             AdminCall::Flush { inode, wait } => {
-                self.voter.read(|r| r.attr_and_is_incomplete(inode)).await.map_err(fs_error)??;
+                self.voter.read(|r| r.attr_and_is_incomplete(inode)).await??;
                 if wait {
                     return Ok(AdminReply::Flushed(
                         self.admin.flushes.sync_subtree_and_report(inode).await?,
@@ -153,7 +152,7 @@ impl MetadataShardService {
                 self.evict_subtree_from_cache(inode).await.map(|()| AdminReply::Done)
             }
             AdminCall::Warm { inode } | AdminCall::WarmAs { inode, .. } => {
-                self.voter.read(|r| r.attr_and_is_incomplete(inode)).await.map_err(fs_error)??;
+                self.voter.read(|r| r.attr_and_is_incomplete(inode)).await??;
                 self.start_warming(inode, call.warming_user(), ());
                 Ok(AdminReply::Done)
             }
@@ -224,7 +223,7 @@ impl MetadataShardService {
                 Ok(AdminReply::Done)
             }
             AdminCall::Users => {
-                let table = self.voter.read(|r| r.user_table()).await.map_err(fs_error)??;
+                let table = self.voter.read(|r| r.user_table()).await??;
                 Ok(AdminReply::Users(table.users))
             }
             AdminCall::Usage { since, user } => self
@@ -277,7 +276,7 @@ impl MetadataShardService {
     /// Fails if a cluster of `nodes` data nodes couldn't accept writes, because writes need more
     /// in-sync replicas than that. Zero nodes are always allowed.
     async fn check_node_count_allows_writes(&self, nodes: u32) -> FsResult<()> {
-        let map = self.voter.read(|r| self.cluster_map_in(r)).await.map_err(fs_error)??;
+        let map = self.voter.read(|r| self.cluster_map_in(r)).await??;
         // A directory can demand more replicas than the cluster's default, with
         // `user.ebb.replicas`. So the highest minimum of all placement groups counts.
         let asked = map.pgs_in_use().map(|(_, g)| g.min_in_sync).max();
@@ -292,7 +291,7 @@ impl MetadataShardService {
 
     async fn set_node_state(&self, node: NodeId, state: NodeState) -> FsResult<()> {
         if state == NodeState::Gone {
-            let map = self.voter.read(|r| self.cluster_map_in(r)).await.map_err(fs_error)??;
+            let map = self.voter.read(|r| self.cluster_map_in(r)).await??;
             if map.node(node).is_none() {
                 return Ok(());
             }

@@ -1,7 +1,6 @@
 //! Prepares a client's batch of queued changes for the Raft log, and builds its reply. That
 //! includes the choice of the directories that are delegated to the client (PROTOCOL R49).
 
-use crate::base::fs_error;
 use crate::bucket::evict::EvictionPin;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{BucketId, InodeId, SessionId};
@@ -38,8 +37,7 @@ impl MetadataShardService {
         };
         let must_recall = self.check_disk_has_space().is_err()
             || self.bucket_manager.ownership.is_lost()
-            || !refusals.is_empty()
-                && self.voter.read_local_state(|r| has_refused_change(r)).map_err(fs_error)?;
+            || !refusals.is_empty() && self.voter.read_local_state(|r| has_refused_change(r))?;
         batch.must_recall_all_delegations = must_recall;
         let may_change = match batch.is_from_ended_session(session) {
             true => self.clients.delegations.recall_dirs_for_ended_session(session, batch)?,
@@ -121,10 +119,7 @@ impl MetadataShardService {
         batch: &ChangeBatch,
         pins: &mut Vec<EvictionPin<'a>>,
     ) -> FsResult<()> {
-        let dirs = self
-            .voter
-            .read_local_state(|r| r.dirs_to_list_for_ended_session(session, batch))
-            .map_err(fs_error)??;
+        let dirs = self.read_state(|r| r.dirs_to_list_for_ended_session(session, batch))?;
         pins.extend(dirs.iter().map(|dir| self.bucket_manager.pin_subtree(*dir)));
         for dir in dirs {
             let listed = self.bucket_manager.list_whole_directory(dir, None).await;

@@ -2,7 +2,6 @@
 //! subtree, and starts the nodes that [`crate::admin`] needs to warm one.
 
 use crate::admin::flush::FLUSH_RETRY_DELAY_MIN;
-use crate::base::fs_error;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, INODES_PER_REQUEST_MAX};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, NodeId, NodeState};
@@ -26,15 +25,12 @@ impl MetadataShardService {
     /// Evicts a subtree's clean data on each core, because also a core without groups may have
     /// parked data (R284). Fails if a core doesn't answer, after all others have evicted.
     pub(super) async fn evict_subtree_from_cache(&self, root: InodeId) -> FsResult<()> {
-        let map = self.voter.read(|r| r.cluster_map()).await.map_err(fs_error)??;
+        let map = self.voter.read(|r| r.cluster_map()).await??;
         let mut failures = BTreeMap::new();
         if root == InodeId::ROOT {
             self.evict_on_cores(&map, Vec::new(), &mut failures).await;
         } else {
-            let (mut walk, _) = self
-                .voter
-                .read_local_state(|r| r.begin_dirty_subtree_walk(root))
-                .map_err(fs_error)??;
+            let (mut walk, _) = self.read_state(|r| r.begin_dirty_subtree_walk(root))?;
             self.evict_on_cores(&map, vec![root], &mut failures).await;
             while !walk.is_done() {
                 let step = self
@@ -42,8 +38,7 @@ impl MetadataShardService {
                     .read_local_state_then_yield(|r| {
                         r.next_subtree_inodes_follow_links(&mut walk, INODES_PER_REQUEST_MAX)
                     })
-                    .await
-                    .map_err(fs_error)??;
+                    .await??;
                 if !step.is_empty() {
                     self.evict_on_cores(&map, step, &mut failures).await;
                 }
@@ -86,7 +81,7 @@ impl MetadataShardService {
     /// Executes `ebb cache clear` for one subtree: flushes it to S3, lists it again from the
     /// bucket, and evicts its cached data. No file is deleted.
     pub(super) async fn clear_subtree_cache(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
-        self.voter.read(|r| r.attr_and_is_incomplete(root)).await.map_err(fs_error)??;
+        self.voter.read(|r| r.attr_and_is_incomplete(root)).await??;
         self.flush_subtree_once(root).await?;
         self.bucket_manager.relist_subtree(root).await?;
         self.evict_subtree_from_cache(root).await

@@ -6,7 +6,6 @@
 //! S3, or recall another client's delegation. It chooses the files first, and then gets them all in
 //! one read of the state, under one cache lease.
 
-use crate::base::fs_error;
 use crate::clients::lookups::is_dir_delegated_to_other_session;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId};
@@ -110,7 +109,7 @@ impl MetadataShardService {
             let read = self
                 .voter
                 .read(|r| self.grant_leases_for_open_reply(r, requester, inode, place, &chosen));
-            match read.await.map_err(fs_error)?? {
+            match read.await?? {
                 OpenOutcome::Leased(cache_lease, files, prefetched_dirs) => {
                     for (dir, entries) in &prefetched_dirs {
                         self.bucket_manager.use_listed_entries(*dir, entries);
@@ -148,10 +147,8 @@ impl MetadataShardService {
         dir: InodeId,
         name: &[u8],
     ) -> FsResult<Option<QueryReply>> {
-        let found = self
-            .voter
-            .read_local_state(|r| r.lookup_with_delegation_holder(session, dir, name))
-            .map_err(fs_error)?;
+        let found =
+            self.voter.read_local_state(|r| r.lookup_with_delegation_holder(session, dir, name))?;
         // The file may lack its attributes: the open fetches them, and then checks the name again.
         let Ok((LookupWithoutS3Result::Found { attr, .. }, None)) = found else { return Ok(None) };
         if attr.kind != FileKind::File {
@@ -215,7 +212,7 @@ impl MetadataShardService {
         let seen = self
             .voter
             .read_local_state(|r| dir_entries_starting_at_name(r, session, dir, name, ahead));
-        let seen = seen.map_err(fs_error)?;
+        let seen = seen?;
         let ready = seen.iter().map(|entry| &entry.attr).take_while(is_ready);
         let chosen: Vec<InodeId> = ready.map(|attr| attr.inode).collect();
         if chosen.len() < 2 {
@@ -235,7 +232,7 @@ impl MetadataShardService {
                 is_revalidated_against_s3: false,
             })
         });
-        read.await.map_err(fs_error)
+        Ok(read.await?)
     }
 
     /// Chooses the files and directories to prefetch to a client, depth first. Stops at the first

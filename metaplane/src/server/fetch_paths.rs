@@ -14,7 +14,6 @@
 //! comparison, and the client gets it under the old name. One missing file fails the others.
 
 use super::fetch::{PREFETCH_INLINE_BYTES_MAX, PrefetchedFileOrListing, SessionWithRights};
-use crate::base::fs_error;
 use crate::bucket::outside::Use;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId};
@@ -85,10 +84,8 @@ impl MetadataShardService {
         }
         let requester = SessionWithRights(session, rights);
         // Each file needs several walks up to the root. The cache saves loading their inodes again.
-        let found = self.voter.read_local_state(|r| {
-            r.with_record_cache(|r| self.find_files(r, requester, dir, paths))
-        });
-        let (chosen, uses) = found.map_err(fs_error)??;
+        let (chosen, uses) = self
+            .read_state(|r| r.with_record_cache(|r| self.find_files(r, requester, dir, paths)))?;
         self.bucket_manager.revalidate_files_if_due(&uses).await;
         if chosen.iter().all(Option::is_none) || !self.register_for_open_leases(session).await? {
             return Ok(QueryReply::FetchedPaths(None));
@@ -96,7 +93,7 @@ impl MetadataShardService {
         let read = self.voter.read(|r| {
             r.with_record_cache(|r| self.grant_leases_for_paths(r, requester, dir, paths, &chosen))
         });
-        let reply = read.await.map_err(fs_error)?.map(|(cache_lease, files)| {
+        let reply = read.await?.map(|(cache_lease, files)| {
             let sign = |(attr, grant): (Attr, FileAccessGrant)| FileWithOpenLease {
                 attr,
                 grant: self.sign_grant(&grant),
@@ -137,7 +134,7 @@ impl MetadataShardService {
     /// Returns `false` if the session can get no lease now.
     async fn register_for_open_leases(self: &Arc<Self>, session: SessionId) -> FsResult<bool> {
         let is_registered = self.voter.read_local_state(|r| r.may_have_open_leases(session));
-        if is_registered.map_err(fs_error)? {
+        if is_registered? {
             return Ok(true);
         }
         if self.voter.leases().grant(session, &[]).is_none() {

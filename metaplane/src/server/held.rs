@@ -2,7 +2,6 @@
 //! Unlike a read of the file, this query doesn't wake a cluster that is scaled to zero nodes, and
 //! sends no request to S3.
 
-use crate::base::fs_error;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::{FileKind, FsResult, QueryReply};
@@ -14,8 +13,7 @@ const CACHE_USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl MetadataShardService {
     pub(super) async fn query_cached_bytes(&self, inode: InodeId) -> FsResult<QueryReply> {
-        let (attr, _) =
-            self.voter.read(|r| r.attr_and_is_incomplete(inode)).await.map_err(fs_error)??;
+        let (attr, _) = self.voter.read(|r| r.attr_and_is_incomplete(inode)).await??;
         if attr.kind != FileKind::File {
             return Ok(QueryReply::BytesOnNodes(attr, Some(0)));
         }

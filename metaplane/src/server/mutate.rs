@@ -7,7 +7,6 @@
 //! The futures of rare calls are boxed. Otherwise each request's future would be as large as the
 //! largest of them.
 
-use crate::base::fs_error;
 use crate::clients::lookups::LoadedName;
 use crate::retry::{Change, NextStep, Retries};
 use crate::service::{MetadataShardService, MutationRequestId};
@@ -176,10 +175,7 @@ impl MetadataShardService {
         if let Op::Lock { inode, lock, wait, .. } = op {
             Box::pin(self.wait_for_conflicting_locks(call.session, *inode, lock, *wait)).await?;
             if *wait && call.session.is_token_authenticated() {
-                let holder = self
-                    .voter
-                    .read_local_state(|r| r.session_token_info(call.session))
-                    .map_err(fs_error)??;
+                let holder = self.read_state(|r| r.session_token_info(call.session))?;
                 permits =
                     holder.map(|holder| self.users.limiter.concurrency_limits_of(holder.user));
             }
@@ -241,7 +237,7 @@ impl MetadataShardService {
             // may be a retry. If the state machine has stored a reply to the first attempt, return
             // that reply.
             let known = self.voter.read(|r| r.cached_reply(session, request_sequence)).await;
-            return Ok(known.map_err(fs_error)??.unwrap_or(Err(error)));
+            return Ok(known??.unwrap_or(Err(error)));
         }
         let _permit = self.command_permits.acquire().await;
         let refuse = ShardCommand::Refuse {
@@ -290,9 +286,7 @@ impl MetadataShardService {
         wait: bool,
     ) -> FsResult<()> {
         let lockers = |session, inode, lock: &RangeLockRequest| {
-            self.voter
-                .read_local_state(|r| r.conflicting_lock_owners(session, inode, lock))
-                .map_err(fs_error)?
+            self.read_state(|r| r.conflicting_lock_owners(session, inode, lock))
         };
         let waits = &self.clients.lock_waits;
         let deadline = Instant::now() + LOCK_WAIT_MAX;
@@ -350,13 +344,10 @@ impl MetadataShardService {
             // Subscribes to the wake-up before it checks for pending truncates. Otherwise the
             // primaries could acknowledge the truncate in between, and the wake-up would be missed.
             let acked = self.loop_wakeups.notifications_to_nodes_acked.notified();
-            let waits = self
-                .voter
-                .read_local_state(|r| -> FsResult<bool> {
-                    Ok(r.has_pending_truncates(inode)?
-                        && r.has_writer_in_other_session(inode, session)?)
-                })
-                .map_err(fs_error)??;
+            let waits = self.read_state(|r| -> FsResult<bool> {
+                Ok(r.has_pending_truncates(inode)?
+                    && r.has_writer_in_other_session(inode, session)?)
+            })?;
             if !waits {
                 return Ok(());
             }
@@ -509,10 +500,7 @@ impl MetadataShardService {
         let existing_inode = added.inode;
         if let Some(place) = touches.removed_name
             && self.bucket_manager.bucket_of_entries(place.dir).probed_capabilities().delete_denied
-            && self
-                .voter
-                .read_local_state(|r| r.would_op_delete_s3_object(&touches))
-                .map_err(fs_error)?
+            && self.voter.read_local_state(|r| r.would_op_delete_s3_object(&touches))?
         {
             return Err(FsError::NotPermitted(DELETE_DENIED_MESSAGE.into()));
         }
@@ -568,8 +556,7 @@ impl MetadataShardService {
     ) -> FsResult<()> {
         match self
             .voter
-            .read_local_state(|r| self.clients.lookups.getattr_from_state_machine(r, inode))
-            .map_err(fs_error)?
+            .read_local_state(|r| self.clients.lookups.getattr_from_state_machine(r, inode))?
         {
             Ok((_, true)) => {
                 let fetch = self.prefetcher.load_attrs(inode, is_for_reading);

@@ -2,7 +2,6 @@
 //! node's lease for all its placement groups, and carries the cluster map's changes if the node's
 //! map is outdated.
 
-use crate::base::fs_error;
 use crate::nodes::liveness::LastHeartbeat;
 use crate::nodes::tally::ReportingProcessId;
 use crate::service::MetadataShardService;
@@ -31,7 +30,7 @@ impl MetadataShardService {
                     RequestTotals::default(),
                 );
                 self.loop_wakeups.former_pg_member_cleanup_due.notify_one();
-                let map = self.voter.read(|r| r.cluster_map()).await.map_err(fs_error)??;
+                let map = self.voter.read(|r| r.cluster_map()).await??;
                 self.count_map_entries_sent(map.pgs.len());
                 tracing::info!(%node, "a data node registered");
                 let bucket_config = self.bucket_manager.bucket_config_json_for_nodes()?;
@@ -43,7 +42,7 @@ impl MetadataShardService {
             }
             NodeCall::Buckets => {
                 let table = self.voter.read(|r| self.load_user_table_cached(r)).await;
-                let table = table.map_err(fs_error)??;
+                let table = table??;
                 let verified = table.buckets.iter().filter(|bucket| !bucket.is_unverified);
                 let usable = verified.filter_map(|entry| {
                     let config = self.bucket_manager.config_of_added_bucket(entry).ok()?;
@@ -96,8 +95,7 @@ impl MetadataShardService {
                             r.session_list_update(sessions, &user_table)?,
                         ))
                     })
-                    .await
-                    .map_err(fs_error)??;
+                    .await??;
                 let stop = registered_boot_id != Some(boot);
                 if !stop {
                     self.nodes.cluster_counters.record_process_totals(

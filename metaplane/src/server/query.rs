@@ -1,6 +1,6 @@
 //! Answers clients' metadata reads. [`crate::clients::lookups`] does those of names and attributes.
 
-use crate::base::{UPLOAD_PROGRESS_COUNTER_NAME, fs_error};
+use crate::base::UPLOAD_PROGRESS_COUNTER_NAME;
 use crate::peers::FORWARDED_ADMIN_CALL_TIMEOUT;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::token::Claims;
@@ -51,7 +51,7 @@ impl MetadataShardService {
                 let claims = Claims::parse(text).map_err(|e| FsError::Denied(e.to_string()))?;
                 // A linearizable read confirms the leadership first. A deposed leader may not know
                 // that the token was revoked.
-                self.voter.read(|_| ()).await.map_err(fs_error)?;
+                self.voter.read(|_| ()).await?;
                 let rights = self
                     .users
                     .tokens
@@ -95,24 +95,21 @@ impl MetadataShardService {
                     Err(e @ (FsError::Elsewhere { .. } | FsError::Again { .. })) => Err(e),
                     _ => r.conflicting_lock(session, *inode, lock),
                 });
-                Ok(QueryReply::Locked(read.await.map_err(fs_error)??))
+                Ok(QueryReply::Locked(read.await??))
             }
             Query::AnnounceClose(inode) => {
-                let holder = self
-                    .voter
-                    .read_local_state(|r| r.session_token_info(session))
-                    .map_err(fs_error)??;
+                let holder = self.read_state(|r| r.session_token_info(session))?;
                 let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
                 self.clients.lock_waits.record_locked_file_close(user, session, *inode);
                 Ok(QueryReply::Locked(None))
             }
             Query::Jobs => {
                 let jobs = self.voter.read(|r| r.jobs_at(ebb_voter::raft::clock::now())).await;
-                Ok(QueryReply::Jobs(jobs.map_err(fs_error)??))
+                Ok(QueryReply::Jobs(jobs??))
             }
             Query::Handles { after, .. } => {
                 let page = self.voter.read(|r| r.session_handles_page(session, *after)).await;
-                Ok(QueryReply::Handles(page.map_err(fs_error)??))
+                Ok(QueryReply::Handles(page??))
             }
             Query::BytesOnNodes(inode) => Box::pin(self.query_cached_bytes(*inode)).await,
             Query::FetchPaths { dir, paths } => {
@@ -158,10 +155,7 @@ impl MetadataShardService {
             }
             Query::StatFs => match self.query_state_machine(&query).await? {
                 QueryReply::StatFs(mut s) => {
-                    let mut counts = self
-                        .voter
-                        .read_local_state(|r| r.namespace_status())
-                        .map_err(fs_error)??;
+                    let mut counts = self.read_state(|r| r.namespace_status())?;
                     let others = Box::pin(self.add_stats_of_other_shards(&mut counts)).await?;
                     (s.used_inode_count, s.used_bytes) =
                         (counts.inode_count, counts.total_file_bytes);
@@ -200,17 +194,12 @@ impl MetadataShardService {
 
     /// Answers a query from the state machine alone.
     async fn query_state_machine(&self, query: &Query) -> FsResult<QueryReply> {
-        self.voter
-            .read(|r| NamespaceStateMachine::answer_query(r.0, query))
-            .await
-            .map_err(fs_error)?
+        self.voter.read(|r| NamespaceStateMachine::answer_query(r.0, query)).await?
     }
 
     fn is_parent_delegated_to_other(&self, session: SessionId, inode: InodeId) -> FsResult<bool> {
-        let covering = self
-            .voter
-            .read_local_state(|r| r.delegated_dir_blocking_inode_id(inode, session))
-            .map_err(fs_error)?;
+        let covering =
+            self.voter.read_local_state(|r| r.delegated_dir_blocking_inode_id(inode, session))?;
         Ok(matches!(covering, Ok(Some(dir)) if dir != inode))
     }
 }

@@ -1,7 +1,6 @@
 //! The cluster's state, for `ebb status` and the controller.
 
 use crate::admin::keep::kept_path_warnings;
-use crate::base::fs_error;
 use crate::nodes::liveness::S3_FAILURE_WARNING_TTL_MS;
 use crate::nodes::placement::too_few_pgs_warning;
 use crate::nodes::tally::ReportingProcessId;
@@ -155,8 +154,7 @@ impl MetadataShardService {
                     r.replica_and_min_in_sync_counts()?,
                 ))
             })
-            .await
-            .map_err(fs_error)??;
+            .await??;
         let (mut warnings, session_count) = (Vec::new(), counts.session_count);
         let others = self.add_stats_of_other_shards(&mut counts).await;
         let are_shards_silent = others.is_err();
@@ -233,7 +231,7 @@ impl MetadataShardService {
             let name = |id| r.node_process(id).ok().flatten().map(|p| p.name).unwrap_or_default();
             ids.map(|id| self.nodes.liveness.status(id, name(id))).collect()
         });
-        let nodes: Vec<NodeStatus> = nodes.map_err(fs_error)?;
+        let nodes: Vec<NodeStatus> = nodes?;
         // Compare the system clock with `now()`, the leader's clock for timestamps in the Raft log,
         // which never jumps back. The two differ if the system clock has jumped, or if the clock of
         // an earlier leader was ahead.

@@ -6,7 +6,6 @@
 //! names a nonexistent inode is refused here, too. Otherwise the inode could be created before the
 //! request is applied, and would escape the check.
 
-use crate::base::fs_error;
 use crate::clients::NO_SESSION;
 use crate::service::{MetadataShardService, MutationRequestId};
 use crate::users::tokens::AuthenticatedCaller;
@@ -54,8 +53,7 @@ impl MetadataShardService {
         caller: &AuthenticatedCaller,
         session: SessionId,
     ) -> FsResult<bool> {
-        let opener =
-            || self.voter.read_local_state(|r| r.session_token_info(session)).map_err(fs_error)?;
+        let opener = || self.voter.read_local_state(|r| r.session_token_info(session))?;
         let opener = match opener()? {
             None if session != NO_SESSION
                 && Box::pin(self.clients.sessions.copy_session_from_first_shard(session))
@@ -83,7 +81,7 @@ impl MetadataShardService {
         session: SessionId,
         needs: impl IntoIterator<Item = RequiredRight>,
     ) -> FsResult<()> {
-        let read = self.voter.read_local_state(|r| {
+        self.read_state(|r| {
             needs.into_iter().enumerate().try_for_each(|(i, need)| {
                 match caller.check_right(r, session, need) {
                     // A request such as a rename names several inodes. The first one is in this
@@ -93,8 +91,7 @@ impl MetadataShardService {
                     checked => checked,
                 }
             })
-        });
-        read.map_err(fs_error)?
+        })
     }
 
     /// Checks that the caller's token allows an operation, and that the user is within the limits
@@ -116,7 +113,7 @@ impl MetadataShardService {
             Some(RequiredRight::Handle(handle, _)) => r.volume_of_handle(session, *handle),
             _ => Ok(VolumeId::NONE),
         });
-        self.users.limiter.check_dirty_data_quota(volume.map_err(fs_error)??)
+        self.users.limiter.check_dirty_data_quota(volume??)
     }
 
     /// Checks the rights of a request that was sent with a user's token, and answers it.
@@ -296,7 +293,7 @@ impl MetadataShardService {
         let job = text.strip_prefix(JOBS_PATH).and_then(|rest| rest.strip_prefix('/'));
         let number = job.and_then(|rest| rest.split('/').next()?.rsplit_once('-')?.1.parse().ok());
         let number = number.ok_or(FsError::NotFound)?;
-        match self.voter.read_local_state(|r| r.volume_of_job(number)).map_err(fs_error)? {
+        match self.voter.read_local_state(|r| r.volume_of_job(number))? {
             Ok(volume) if rights.right_in(volume).is_some() => Ok(3),
             Ok(_) | Err(FsError::NoJob(_)) => Err(FsError::NotFound),
             Err(e) => Err(e),

@@ -5,7 +5,6 @@
 //! For file data, the client requests the upload, because only the client knows when the program
 //! calls fsync or close. In both cases the program doesn't wait for uploads of unrelated files.
 
-use crate::base::fs_error;
 use crate::bucket::path_prefix::S3PathPrefix;
 use crate::flush::REQUESTED_FLUSH_STALL_TIMEOUT;
 use crate::flush::failures::S3WriteFailure;
@@ -73,7 +72,7 @@ impl MetadataShardService {
         let read = self
             .voter
             .read(|r| r.attr_and_is_incomplete(inode).and_then(|_| r.is_write_through(inode)));
-        if !read.await.map_err(fs_error)?? {
+        if !read.await?? {
             return Ok(());
         }
         // A call that waits holds one of the slots of its client's connection (R243).
@@ -124,8 +123,7 @@ impl MetadataShardService {
         since: std::time::Instant,
     ) -> FsResult<()> {
         for (inode, text) in self.flusher.s3_conflict_messages_since(since) {
-            let file =
-                self.voter.read_local_state(|r| r.resolve_hard_link(inode)).map_err(fs_error)?;
+            let file = self.voter.read_local_state(|r| r.resolve_hard_link(inode))?;
             if inode == root
                 || file == Ok(root)
                 || self.path_text(inode).starts_with(&(self.path_text(root) + "/"))
@@ -217,7 +215,7 @@ impl MetadataShardService {
             .chain(touches.removed_name.filter(|_| touches.exchanges_names))
         {
             let found = self.voter.read_local_state(|r| r.lookup_without_s3(place.dir, place.name));
-            if let LookupWithoutS3Result::Found { attr, .. } = found.map_err(fs_error)?? {
+            if let LookupWithoutS3Result::Found { attr, .. } = found?? {
                 if touches.is_rename() && attr.kind == FileKind::Directory {
                     self.clients
                         .delegations
@@ -259,11 +257,7 @@ impl MetadataShardService {
         place: NameInDir<'_>,
         asked: std::time::Instant,
     ) -> FsResult<()> {
-        let prefix = match self
-            .voter
-            .read_local_state(|r| r.s3_prefix_of_dir(place.dir))
-            .map_err(fs_error)?
-        {
+        let prefix = match self.voter.read_local_state(|r| r.s3_prefix_of_dir(place.dir))? {
             Ok(prefix) => prefix,
             // The parent directory has been removed meanwhile, so there is no need to wait for S3
             // here. The request that removed the parent itself waits until all S3 objects below it
@@ -305,7 +299,7 @@ impl MetadataShardService {
                     owner.map(|inode| r.s3_key_of_inode_id(inode)).transpose()?.flatten().is_some();
                 Ok((owner, has_name, keys.first_key_pending_delete(r)?))
             });
-            let key = match read.map_err(fs_error)?? {
+            let key = match read?? {
                 // The object at this key belongs to a file that now has a different path, through a
                 // rename or another hard link. Flushing the file stores the object under that path,
                 // and frees this key.

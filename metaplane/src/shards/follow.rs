@@ -5,7 +5,7 @@
 //! and a client's access grants name the map version that they are based on. A primary refuses them
 //! if it became the primary in a later version (PROTOCOL R26).
 
-use crate::base::{StopSignal, fs_error};
+use crate::base::StopSignal;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::MapVersion;
 use ebb_metaplane_protocol::command::ShardCommand;
@@ -41,16 +41,14 @@ impl MetadataShardService {
         let is_newer = |r: ebb_namespace::StateReader<'_>| -> FsResult<bool> {
             Ok(r.map_version()? > known_map_version || r.user_table_version()? > table_version)
         };
-        while Instant::now() < until
-            && !self.voter.read_local_state(|r| is_newer(r)).map_err(fs_error)??
-        {
+        while Instant::now() < until && !self.read_state(|r| is_newer(r))? {
             tokio::time::sleep(MAP_POLL_INTERVAL).await;
         }
         let read = self.voter.read(|r| -> FsResult<_> {
             let update = self.map_update_for_peer(r, known_map_version)?;
             Ok((update, self.cluster_map_in(r)?.incarnation, r.namespace_status()?))
         });
-        let (map, cluster_incarnation, counts) = read.await.map_err(fs_error)??;
+        let (map, cluster_incarnation, counts) = read.await??;
         let present = self.user_table()?;
         Ok(ClusterWideState {
             user_table: (present.version > table_version).then(|| Arc::unwrap_or_clone(present)),
@@ -76,8 +74,7 @@ impl MetadataShardService {
         &self,
         known_map_version: MapVersion,
     ) -> FsResult<ClusterWideState> {
-        let table_version =
-            self.voter.read_local_state(|r| r.user_table_version()).map_err(fs_error)??;
+        let table_version = self.read_state(|r| r.user_table_version())?;
         let call = ShardCall::Follow(known_map_version, table_version);
         Ok(self.call_shard_leader(0, call).await?.into_first_shard_state()?)
     }
@@ -155,15 +152,14 @@ impl MetadataShardService {
     /// Long-polls the first metadata shard once for changes to the cluster-wide state, such as the
     /// cluster map, and applies them in this shard. `uploaded` is its last count of upload steps.
     async fn sync_cluster_state_from_first_shard(&self, uploaded: &mut u64) -> FsResult<()> {
-        let read = self.voter.read_local_state(|r| -> FsResult<_> {
+        let (version, incarnation, known) = self.read_state(|r| {
             let counts = r.namespace_status()?;
             Ok((
                 r.map_version()?,
                 self.cluster_map_in(r)?.incarnation,
                 (counts.desired_node_count, counts.last_nonzero_desired_node_count),
             ))
-        });
-        let (version, incarnation, known) = read.map_err(fs_error)??;
+        })?;
         let asked = Instant::now();
         let ClusterWideState {
             map,
@@ -226,7 +222,7 @@ impl MetadataShardService {
     /// with `Again` after two seconds.
     pub(super) async fn wait_for_map(&self, wanted: MapVersion) -> FsResult<()> {
         let until = Instant::now() + CLUSTER_STATE_POLL_WAIT_MAX * 4;
-        while self.voter.read_local_state(|r| r.map_version()).map_err(fs_error)?? < wanted {
+        while self.read_state(|r| r.map_version())? < wanted {
             if Instant::now() > until {
                 return Err(ebb_namespace::retry_later_error("a metadata shard's map is old"));
             }

@@ -2,7 +2,6 @@
 //! other calls of operators.
 
 use crate::admin::totals::count_totals;
-use crate::base::fs_error;
 use crate::peers::FORWARDED_ADMIN_CALL_TIMEOUT;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::InodeId;
@@ -39,8 +38,7 @@ impl MetadataShardService {
                 self.counters(r)?,
             ))
         });
-        let (c, incoming_cross_shard_rename_count, map, counters) =
-            read.await.map_err(fs_error)??;
+        let (c, incoming_cross_shard_rename_count, map, counters) = read.await??;
         Ok(ShardStats {
             inode_count: c.inode_count,
             directory_count: c.directory_count,

@@ -21,7 +21,6 @@ pub(crate) mod follow;
 mod gather;
 mod transfer;
 
-use crate::base::fs_error;
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::ShardCommand;
@@ -68,11 +67,11 @@ impl MetadataShardService {
                 .map(|()| ShardReply::Done)?,
             ShardCall::Session(session) => {
                 let client = self.voter.read(|r| r.session_client_info(session)).await;
-                ShardReply::Session(client.map_err(fs_error)??)
+                ShardReply::Session(client??)
             }
             ShardCall::Ended(asked, known) => {
                 let read = self.voter.read(|r| r.ended_sessions_for_shard(&asked, known));
-                ShardReply::Sessions(read.await.map_err(fs_error)??)
+                ShardReply::Sessions(read.await??)
             }
             ShardCall::OpenPool(pool) => {
                 let open = Command::Shard(ShardCommand::OpenPool(pool));
@@ -108,7 +107,7 @@ impl MetadataShardService {
                 // node. The read is linearizable, so the count misses no command that has made a
                 // file dirty so far.
                 let sequence = self.voter.read(|r| r.last_applied_command_sequence()).await;
-                ShardReply::Number(sequence.map_err(fs_error)??)
+                ShardReply::Number(sequence??)
             }
             ShardCall::GroupsAwaitingLostMember(groups) => {
                 let read = self.voter.read(|r| -> FsResult<Vec<_>> {
@@ -121,7 +120,7 @@ impl MetadataShardService {
                     }
                     Ok(held)
                 });
-                ShardReply::Groups(read.await.map_err(fs_error)??)
+                ShardReply::Groups(read.await??)
             }
             ShardCall::Flush(inodes) => {
                 ShardReply::Number(self.flusher.flush_in_shard_counting_failures(inodes).await?)
@@ -147,7 +146,7 @@ impl MetadataShardService {
                     };
                     pg_inode_pairs.into_iter().map(one).collect()
                 });
-                ShardReply::Dirty(read.await.map_err(fs_error)??)
+                ShardReply::Dirty(read.await??)
             }
             ShardCall::Abandon {
                 node,
@@ -210,7 +209,7 @@ impl MetadataShardService {
                 let read = self
                     .voter
                     .read(|_| self.voter.leases().recall_and_list_deletable_files(&files));
-                let free = read.await.map_err(fs_error)?;
+                let free = read.await?;
                 files.retain(|file| !free.contains(file));
                 ShardReply::Inodes(files)
             }

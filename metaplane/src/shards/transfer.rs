@@ -5,7 +5,7 @@
 //! All lasting state is in the two state machines. So a new leader of either shard can continue
 //! from any step.
 
-use crate::base::{StopSignal, fs_error};
+use crate::base::StopSignal;
 use crate::retry::{Change, NextStep, Retries};
 use crate::service::{MetadataShardService, MutationRequestId};
 use ebb_dataplane_protocol::SessionId;
@@ -43,11 +43,7 @@ impl MetadataShardService {
         let touches = op.effects();
         let is_rename = self.shard.has_other_shards() && touches.is_rename();
         let Some(from) = touches.removed_name.filter(|_| is_rename) else { return Ok(None) };
-        match self
-            .voter
-            .read_local_state(|r| r.check_shard_owns_dir_entry(from.dir, from.name))
-            .map_err(fs_error)?
-        {
+        match self.voter.read_local_state(|r| r.check_shard_owns_dir_entry(from.dir, from.name))? {
             Err(FsError::Elsewhere { shard, .. }) => Ok(Some(shard)),
             // The source name is in this metadata shard, or its lookup has failed. A lookup error
             // can be ignored here, because the rename's Raft command will run into the same error
@@ -81,7 +77,7 @@ impl MetadataShardService {
         let read = self.voter.read(|s| -> FsResult<_> {
             Ok((s.cached_reply(session, request_sequence)?, s.last_applied_command_sequence()?))
         });
-        let (known, start_sequence) = read.await.map_err(fs_error)??;
+        let (known, start_sequence) = read.await??;
         if let Some(decided) = known {
             return Ok(decided);
         }
@@ -163,7 +159,7 @@ impl MetadataShardService {
         let refusals = |r: StateReader<'_>| {
             [false, true].map(|is_dir| r.refusal_of_incoming_rename(session, to, flags, is_dir))
         };
-        let before = self.voter.read_local_state(|r| refusals(r)).map_err(fs_error)?;
+        let before = self.voter.read_local_state(|r| refusals(r))?;
         if before.iter().all(Option::is_none) {
             return Ok(());
         }
@@ -172,7 +168,7 @@ impl MetadataShardService {
         let found = self.send_request_to_shard_leader(source, &request, SOURCE_LOOKUP_TIMEOUT);
         // The prepare step reports what is wrong with the old name.
         let Ok(Response::Query(Ok(QueryReply::Attr(attr)))) = found.await else { return Ok(()) };
-        let after = self.voter.read(|r| refusals(r)).await.map_err(fs_error)?;
+        let after = self.voter.read(|r| refusals(r)).await?;
         match &after[usize::from(attr.kind == FileKind::Directory)] {
             Some((error, _)) if before == after => Err(error.clone()),
             _ => Ok(()),
@@ -251,11 +247,8 @@ impl MetadataShardService {
         retries.end_departures();
         loop {
             self.loop_wakeups.notifications_to_nodes_pending.notify_one();
-            let payload = self
-                .voter
-                .read(|r| r.encode_cross_shard_rename(p.transaction_id))
-                .await
-                .map_err(fs_error)?;
+            let payload =
+                self.voter.read(|r| r.encode_cross_shard_rename(p.transaction_id)).await?;
             let error = match payload {
                 Ok(payload) => return Ok(payload),
                 Err(e) => e,
@@ -303,12 +296,9 @@ impl MetadataShardService {
 
     async fn finish_interrupted_renames(&self) -> FsResult<()> {
         let old = UnixNanos(now().0.saturating_sub(RENAME_OUTCOME_QUERY_DELAY_NS));
-        let undecided = self
-            .voter
-            .read_local_state(|r| {
-                r.undecided_cross_shard_renames(old, RENAME_OR_MESSAGE_BATCH_SIZE_MAX)
-            })
-            .map_err(fs_error)??;
+        let undecided = self.read_state(|r| {
+            r.undecided_cross_shard_renames(old, RENAME_OR_MESSAGE_BATCH_SIZE_MAX)
+        })?;
         for (tx, OutgoingCrossShardRename { destination_shard, .. }) in undecided {
             match self.call_shard_leader(destination_shard, ShardCall::Decide(tx)).await {
                 Ok(reply) => {
@@ -323,11 +313,7 @@ impl MetadataShardService {
         // outcome. Send the outcome of each such rename again. Usually the task that executed the
         // rename is sending it at the same time, but a duplicate has no effect.
         for (tx, source) in self
-            .voter
-            .read_local_state(|r| {
-                r.committed_rename_ids_and_sources(RENAME_OR_MESSAGE_BATCH_SIZE_MAX)
-            })
-            .map_err(fs_error)??
+            .read_state(|r| r.committed_rename_ids_and_sources(RENAME_OR_MESSAGE_BATCH_SIZE_MAX))?
         {
             self.send_rename_outcome_to_source(source, tx, true).await;
         }
@@ -336,10 +322,8 @@ impl MetadataShardService {
 
     async fn send_messages_to_other_shards(&self) -> FsResult<()> {
         let mut by_shard: BTreeMap<u8, Vec<ShardMessage>> = BTreeMap::new();
-        for message in self
-            .voter
-            .read_local_state(|r| r.outgoing_shard_messages(RENAME_OR_MESSAGE_BATCH_SIZE_MAX))
-            .map_err(fs_error)??
+        for message in
+            self.read_state(|r| r.outgoing_shard_messages(RENAME_OR_MESSAGE_BATCH_SIZE_MAX))?
         {
             by_shard.entry(message.destination_shard).or_default().push(message);
         }

@@ -3,7 +3,7 @@
 //! Each metadata shard writes one JSON object per hour: `.ebb/usage/HOUR-INCARNATION.SHARD`. The
 //! incarnation is a number that differs for each successive cluster on the bucket.
 
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use crate::bucket::BucketManager;
 use ebb_bucket::ListRequest;
 use ebb_dataplane_protocol::UserId;
@@ -81,8 +81,7 @@ impl Billing {
         self.context
             .voter
             .read(|r| r.bill_lines_by_hour(now().max(r.latest_log_entry_time()?)))
-            .await
-            .map_err(fs_error)?
+            .await?
     }
 
     /// Writes this metadata shard's usage records for billing to the bucket, one object per hour.

@@ -4,7 +4,7 @@
 //! Each user's handles, locks and cached replies are counted once a second, not at each request. So
 //! a user can exceed these limits by as many as the user can acquire in one second.
 
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use crate::nodes::DataNodeManager;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{UserId, VolumeId};
@@ -213,7 +213,7 @@ impl PerUserLimiter {
             });
             over.collect::<HashMap<_, _>>()
         });
-        let mut over = read.map_err(fs_error)?;
+        let mut over = read?;
         let before = std::mem::replace(&mut self.state().volumes_over_dirty_quota, over.clone());
         over.retain(|id, is_far| *is_far && before.get(id) != Some(&true));
         if over.is_empty() {
@@ -245,7 +245,7 @@ impl PerUserLimiter {
             let has_room = |count| is_user_within_table_fair_share(size, used, used.min(count));
             Ok(r.has_session_of_client(client) || bound.try_add_session(term, has_room, own)?)
         });
-        match read.map_err(fs_error)?? {
+        match read?? {
             true => Ok(()),
             false => Err(FsError::TooManyClients(
                 "this user has too many sessions: end some clients, or raise the metadata servers' \

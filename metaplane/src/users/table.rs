@@ -2,7 +2,7 @@
 //! act on the user table: they import volumes from S3, end the sessions of users who have lost a
 //! right, and upload the table to the bucket (PROTOCOL R114, R118, R119).
 
-use crate::base::{ShardContext, StopSignal, fs_error};
+use crate::base::{ShardContext, StopSignal};
 use crate::bucket::BucketManager;
 use crate::clients::lookups::Lookups;
 use crate::clients::sessions::Sessions;
@@ -95,14 +95,7 @@ impl UserTableAdmin {
     ) -> FsResult<()> {
         {
             let _alone = self.change_lock.lock().await;
-            if self
-                .context
-                .voter
-                .read(|r| r.namespace_status())
-                .await
-                .map_err(fs_error)??
-                .is_cluster_shutting_down
-            {
+            if self.context.voter.read(|r| r.namespace_status()).await??.is_cluster_shutting_down {
                 return Err(FsError::ShuttingDown);
             }
             let before = self.context.user_table()?;
@@ -146,7 +139,7 @@ impl UserTableAdmin {
                     r.find_hard_link_crossing_subtree(path, &mut from, HARD_LINKS_PER_SCAN_STEP)
                 })
                 .await;
-            if let Some(link) = found.map_err(fs_error)?? {
+            if let Some(link) = found?? {
                 return Err(FsError::Invalid(format!(
                     "the file /{link} has names inside and outside of /{path}: replace one with a copy"
                 )));
@@ -172,7 +165,7 @@ impl UserTableAdmin {
     /// Issues a token without restrictions (caveats) for the user `name`, and returns the token's
     /// text.
     pub(crate) async fn issue_token(&self, name: &str) -> FsResult<String> {
-        let table = self.context.voter.read(|r| r.user_table()).await.map_err(fs_error)??;
+        let table = self.context.voter.read(|r| r.user_table()).await??;
         let user = table.user_by_name(name)?;
         if user.is_revoked {
             let why = format!("{name} was revoked: `ebb user add {name}` allows new tokens");
@@ -186,7 +179,7 @@ impl UserTableAdmin {
     pub(crate) async fn token_statuses(&self) -> FsResult<Vec<TokenStatus>> {
         let sessions = self.context.voter.read(|r| r.token_authenticated_sessions()).await;
         let (table, mut counts) = (self.context.user_table()?, BTreeMap::new());
-        for (_, token, _) in sessions.map_err(fs_error)?? {
+        for (_, token, _) in sessions?? {
             if !table.has_session_user_lost_rights(&token) {
                 *counts.entry((token.user, token.id)).or_insert(0) += 1;
             }

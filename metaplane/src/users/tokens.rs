@@ -2,7 +2,7 @@
 //! while this metadata shard's table may lack a revocation. `server/token_check.rs` checks each
 //! request against the rights.
 
-use crate::base::{ShardContext, fs_error};
+use crate::base::ShardContext;
 use ebb_dataplane_protocol::SessionId;
 use ebb_dataplane_protocol::token::{Caveat, Claims, MACHINE_ID_PREFIX};
 use ebb_metaplane_protocol::rights::{
@@ -170,7 +170,7 @@ impl TokenAuthenticator {
         token_identity_hash: u128,
         request: Option<&Request>,
     ) -> FsResult<AuthenticatedCaller> {
-        let read = self.context.voter.read_local_state(|r| {
+        self.context.read_state(|r| {
             if self.may_lack_change_of_users(r)? {
                 return Err(crate::base::retry_later_error(
                     "this read-only cluster can't tell whether the token was revoked",
@@ -190,8 +190,7 @@ impl TokenAuthenticator {
                             .all(|need| caller.check_right(r, *session, need).is_ok());
             }
             Ok(caller)
-        });
-        read.map_err(fs_error)?
+        })
     }
 
     fn validate_token_and_get_rights(

@@ -15,7 +15,7 @@ use ebb_dataplane_protocol::version::AtomicVersion;
 use ebb_dataplane_protocol::{ProtocolVersion, codec};
 use ebb_metaplane_protocol::batch::DelegatedChange;
 use ebb_metaplane_protocol::command::ShardCommand;
-use ebb_metaplane_protocol::{Command, CommandReply, LogEntry, Op, UnixNanos};
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, LogEntry, Op, UnixNanos};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
@@ -65,6 +65,18 @@ pub enum ProposeError {
     /// The cluster version doesn't have this command yet, so it is not in the log.
     #[error(transparent)]
     VersionTooLow(#[from] codec::VersionTooLow),
+}
+
+/// The error that a client gets.
+impl From<ProposeError> for FsError {
+    fn from(e: ProposeError) -> Self {
+        match e {
+            ProposeError::NotLeader(hint) => Self::NotLeader(hint),
+            ProposeError::Stopped(why) => Self::Again { retry_after_ms: 100, why },
+            ProposeError::Busy => Self::Again { retry_after_ms: 200, why: e.to_string() },
+            ProposeError::VersionTooLow(e) => Self::NotSupported(e.to_string()),
+        }
+    }
 }
 
 /// A function that returns the timestamp for a new Raft log entry.
