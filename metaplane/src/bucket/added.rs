@@ -4,10 +4,10 @@
 //! has that id. The first bucket's own owner object admits one cluster at a time. So a cluster that
 //! wakes there finds the added buckets to be its own, even after a crash. One on a copy doesn't.
 
-use super::BucketManager;
 use super::open::{AddedBucketOwnership, OpenBucket, parse_bucket_config};
 use super::own_objects::BucketOwnerObject;
 use super::owner::{OWNER_OBJECT_REWRITE_INTERVAL, await_ownership_check, now_ms};
+use super::{BucketManager, fs_error};
 use crate::error::endpoint_for_display;
 use ebb_bucket::probe::probe_s3_capabilities;
 use ebb_bucket::{
@@ -266,7 +266,7 @@ impl BucketManager {
     async fn take_added_bucket(&self, bucket: &OpenBucket, steals: bool) -> FsResult<()> {
         let _alone = bucket.owner_object_lock.lock().await;
         let term = self.voter.leading_term();
-        let found = bucket.read_owner_object().await.map_err(|e| super::fs_error(&e))?;
+        let found = bucket.read_owner_object().await.map_err(fs_error)?;
         let is_ours = |owner: &BucketOwnerObject| self.is_named_as_owner(owner, bucket);
         let is_current = |owner: &BucketOwnerObject| {
             u128::from(now_ms().abs_diff(owner.renewed_ms))
@@ -330,7 +330,7 @@ impl BucketManager {
         let release = async {
             let _alone = bucket.owner_object_lock.lock().await;
             *bucket.ownership() = AddedBucketOwnership::Unknown;
-            match bucket.read_owner_object().await.map_err(|e| super::fs_error(&e))? {
+            match bucket.read_owner_object().await.map_err(fs_error)? {
                 Some(found) if self.is_named_as_owner(&found.0, bucket) => {
                     self.write_added_owner_object(bucket, Some(found), true).await
                 }
@@ -359,7 +359,7 @@ impl BucketManager {
         let next = BucketOwnerObject { n, asleep, added_as, added_to, root, ..first_version };
         let expected = found.as_ref().map(|(_, etag)| etag);
         let swapped = bucket.compare_and_swap_owner_object(expected, next).await;
-        match swapped.map_err(|e| super::fs_error(&e))? {
+        match swapped.map_err(fs_error)? {
             Some(_) => Ok(()),
             None => Err(ebb_namespace::retry_later_error("the bucket's owner has just changed")),
         }
@@ -398,13 +398,13 @@ impl BucketManager {
     async fn check_added_bucket(&self, bucket: &OpenBucket) -> FsResult<()> {
         if let Err(e) = self.probe_added_bucket(bucket).await {
             bucket.breaker().record_failure(&format!("{e} (in {})", bucket.config().url()));
-            return Err(super::fs_error(&e));
+            return Err(fs_error(e));
         }
         if bucket.config().read_only {
             // Perhaps nothing else asks the bucket, which would then count as failing for ever.
             return match bucket.breaker().is_failing() {
                 false => Ok(()),
-                true => bucket.check_access().await.map_err(|e| super::fs_error(&e)),
+                true => bucket.check_access().await.map_err(fs_error),
             };
         }
         if bucket.is_released.load(Ordering::Acquire)
@@ -449,7 +449,7 @@ impl BucketManager {
             page = self.list_through_fair_queue(&request) => page,
             error = self.wait_until_s3_ping_fails(&self.first_bucket) => Err(error),
         };
-        let mut keys = page.map_err(|e| super::fs_error(&e))?.objects.into_iter().map(|o| o.key);
+        let mut keys = page.map_err(fs_error)?.objects.into_iter().map(|o| o.key);
         Ok(keys.find(|key| *key != request.prefix))
     }
 }

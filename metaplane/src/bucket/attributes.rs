@@ -1,6 +1,6 @@
 //! Converts between object metadata and the state machine's attributes.
 
-use super::{headers, link_mark, policy_signature};
+use super::{fs_error, headers, link_mark, policy_signature};
 use ebb_bucket::attributes::{
     EBBTIDE_METADATA_KEYS, HARD_LINK_METADATA_KEY, USER_AGENT_METADATA_KEY, XATTRS_METADATA_KEY,
 };
@@ -107,7 +107,7 @@ pub async fn attrs_from_head_reply(
         0 => Some(Vec::new()),
         1..=SYMLINK_TARGET_BYTES_MAX => {
             let text = bucket.get_bytes(key, Some(&info.etag), 0..info.size).await;
-            Some(text.map_err(|e| super::fs_error(&e))?.to_vec())
+            Some(text.map_err(fs_error)?.to_vec())
         }
         _ => None,
     };

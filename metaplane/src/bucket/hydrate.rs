@@ -2,9 +2,9 @@
 //! Sends one HEAD for each inode, many at once. If S3 refuses one HEAD, the other inodes still get
 //! their attributes.
 
-use super::BucketManager;
 use super::attributes;
 use super::open::OpenBucket;
+use super::{BucketManager, fs_error};
 use ebb_bucket::{ListPage, ObjectInfo, Operation, UNKNOWN_DIRECTORY_MODE};
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::flush::{AttrsFromS3Object, OutsideChangeToS3Object};
@@ -57,10 +57,7 @@ impl BucketManager {
     /// many calls do.
     pub(crate) fn begin_wait_for_attrs(&self, inode: InodeId) -> FsResult<()> {
         let bucket = self.bucket_of_object(inode);
-        bucket
-            .request_queue
-            .admit_call(Operation::Head, "", inode)
-            .map_err(|e| super::fs_error(&e))?;
+        bucket.request_queue.admit_call(Operation::Head, "", inode).map_err(fs_error)?;
         super::fair_queue::begin_wait_for_s3();
         Ok(())
     }
@@ -75,7 +72,7 @@ impl BucketManager {
         let Some((key, etag)) = source.filter(|(_, etag)| etag == info.etag.as_str()) else {
             return Ok(HeadOutcome::NotNeeded);
         };
-        self.prepare_metadata(&key, &mut info).await.map_err(|e| super::fs_error(&e))?;
+        self.prepare_metadata(&key, &mut info).await.map_err(fs_error)?;
         let attrs = attributes::attrs_from_head_reply(&self.bucket_of(&key), &key, &info).await?;
         Ok(HeadOutcome::Attrs(inode, etag, attrs))
     }
@@ -185,7 +182,7 @@ impl BucketManager {
         };
         let time = match (page.objects.first(), page.prefixes.first()) {
             (object, Some(below)) if object.is_none_or(|object| *below < object.key) => {
-                self.time_of_first_key(prefix).await.map_err(|e| super::fs_error(&e))?
+                self.time_of_first_key(prefix).await.map_err(fs_error)?
             }
             (object, _) => object.map(attributes::time_of_listed_object),
         };
@@ -221,7 +218,7 @@ impl BucketManager {
                 _ => (defaults.uid, defaults.gid),
             }
         } else {
-            read_owner.await.map_err(|e| super::fs_error(&e))?
+            read_owner.await.map_err(fs_error)?
         };
         Ok(AttrsFromS3Object { mode: UNKNOWN_DIRECTORY_MODE, uid, gid, ..defaults })
     }
@@ -233,10 +230,7 @@ impl BucketManager {
         let source = || self.voter.read_local_state(|r| r.key_and_etag_for_s3_head_request(inode));
         // The inode was removed meanwhile, which the caller will notice.
         let Ok(Some((key, _))) = source()? else { return Ok(HeadOutcome::NotNeeded) };
-        let permit = self
-            .acquire_request_permit(Operation::Head, &key)
-            .await
-            .map_err(|e| super::fs_error(&e))?;
+        let permit = self.acquire_request_permit(Operation::Head, &key).await.map_err(fs_error)?;
         // Check again whether the HEAD is needed. While this task waited in the queue for S3
         // requests, another request may have fetched the attributes (R150).
         let Ok(Some((key, etag))) = source()? else { return Ok(HeadOutcome::NotNeeded) };
@@ -244,7 +238,7 @@ impl BucketManager {
             true => self.send_head_request(permit, &key).await,
             false => self.send_head_confirming_404(permit, &key).await,
         };
-        match info.map_err(|e| super::fs_error(&e))? {
+        match info.map_err(fs_error)? {
             Some(info) if etag.is_empty() || info.etag.as_str() == etag => {
                 let attrs =
                     attributes::attrs_from_head_reply(&self.bucket_of(&key), &key, &info).await?;
@@ -258,7 +252,7 @@ impl BucketManager {
                 // Programs sort checkpoints by this time, so it must not be that of the lookup.
                 if bucket.id() == BucketId::of_key(&key) {
                     let time = match self.time_of_first_key(&key).await {
-                        Err(e) if !e.is_permanent() => return Err(super::fs_error(&e)),
+                        Err(e) if !e.is_permanent() => return Err(fs_error(e)),
                         time => time.unwrap_or(None),
                     };
                     attrs.mtime = time.unwrap_or(attrs.mtime);

@@ -5,8 +5,8 @@
 //! outdated or forged list costs some requests and nothing else. Each metadata shard writes one
 //! list to each bucket in which it has hard links, and reads those of all shards.
 
-use super::BucketManager;
 use super::open::OpenBucket;
+use super::{BucketManager, fs_error};
 use crate::base::StopSignal;
 use ebb_bucket::{ListRequest, S3Error};
 use ebb_dataplane_protocol::bucket_key::object_key;
@@ -68,7 +68,7 @@ impl BucketManager {
                 tracing::warn!(%error, "hard links are recognised only at a stat of each name");
                 Ok(HashMap::new())
             }
-            read => read.map_err(|e| super::fs_error(&e)),
+            read => read.map_err(fs_error),
         };
         let files = bucket.link_lists.files_by_key.get_or_try_init(read).await?;
         let Some(files) = files.get(object_key(key)) else {
@@ -168,10 +168,9 @@ impl BucketManager {
         if files.is_empty() {
             return Ok(());
         }
-        let (key, failed) =
-            (format!("{LINK_LISTS_PREFIX}{}", self.shard.index), |e| super::fs_error(&e));
+        let key = format!("{LINK_LISTS_PREFIX}{}", self.shard.index);
         let old =
-            bucket.read_internal_s3_object(&key, LINK_LISTS_BYTES_MAX).await.map_err(failed)?;
+            bucket.read_internal_s3_object(&key, LINK_LISTS_BYTES_MAX).await.map_err(fs_error)?;
         let listed = old.as_ref().map(|(json, _)| parse_list(json)).unwrap_or_default();
         // The state lacks the files that no program has used yet.
         for some in listed.chunks(FILES_PER_READ) {
@@ -189,7 +188,7 @@ impl BucketManager {
                 return Err(FsError::S3Unavailable(why));
             }
             let etag = old.as_ref().map(|(_, etag)| etag);
-            bucket.compare_and_swap_internal_object(&key, etag, json).await.map_err(failed)?;
+            bucket.compare_and_swap_internal_object(&key, etag, json).await.map_err(fs_error)?;
         }
         Ok(())
     }

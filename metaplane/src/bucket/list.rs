@@ -11,7 +11,7 @@
 //! in the middle, and a rename begins at the first key again (R202).
 
 use super::evict::PinOnRepeat;
-use super::{BucketManager, attributes, fair_queue};
+use super::{BucketManager, attributes, fair_queue, fs_error};
 use crate::base::increment_counter;
 use ebb_bucket::{BucketConfig, ListPage, ListRequest, ListedObject, Operation, S3Error};
 use ebb_dataplane_protocol::bucket_key::object_key;
@@ -175,13 +175,10 @@ impl BucketManager {
         listing: impl Future<Output = FsResult<()>>,
     ) -> FsResult<()> {
         let bucket = self.bucket_of_entries(dir);
-        bucket
-            .request_queue
-            .admit_call(Operation::List, "", dir)
-            .map_err(|e| super::fs_error(&e))?;
+        bucket.request_queue.admit_call(Operation::List, "", dir).map_err(fs_error)?;
         tokio::select! {
             listed = listing => listed,
-            error = self.wait_until_s3_ping_fails(&bucket) => Err(super::fs_error(&error)),
+            error = self.wait_until_s3_ping_fails(&bucket) => Err(fs_error(error)),
         }
     }
 
@@ -206,7 +203,7 @@ impl BucketManager {
             ..
         } = early.unwrap_or_else(|| self.spawn_list_request(&prefix, &continuation, sequence));
         let page = page.await.map_err(|e| FsError::Io(format!("a listing ended early: {e}")))?;
-        let page = page.and_then(|page| page).map_err(|e| super::fs_error(&e))?;
+        let page = page.and_then(|page| page).map_err(fs_error)?;
         let (entries, last) =
             dir_entries_from_listing_page(self.bucket_of(&prefix).config(), &page, &prefix);
         self.check_room_for_imports(dir, &entries).await?;

@@ -1,13 +1,13 @@
 //! Looks up a name in a directory that isn't completely listed: a HEAD of the file's key and a LIST
 //! below the directory's key. Commits what it finds.
 
-use super::BucketManager;
 use super::attributes;
 use super::fair_queue::S3Permit;
 use super::list::subdir_entry_from_prefix;
 use super::open::OpenBucket;
 use super::own_objects::BUCKET_OWNER_OBJECT_KEY;
 use super::policy_signature::drop_unsigned_policies;
+use super::{BucketManager, fs_error};
 use crate::base::increment_counter;
 use ebb_bucket::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
@@ -192,7 +192,7 @@ impl BucketManager {
     ) -> FsResult<bool> {
         let admitted =
             self.bucket_of_entries(dir).request_queue.admit_call(Operation::Head, "", (dir, name));
-        admitted.map_err(|e| super::fs_error(&e))?;
+        admitted.map_err(fs_error)?;
         // A lookup that began before an evicted file was made can't say that the file is missing.
         let oldest_usable = self.read_state(|r| r.oldest_usable_s3_read(dir))?;
         let lookup = Box::pin(self.send_lookup_and_import(dir, name, file_key, dir_key));
@@ -214,7 +214,6 @@ impl BucketManager {
             return self.advance_dir_listing(dir).await.map(|_| true);
         }
         self.load_directory_attrs(dir).await?;
-        let failed = |e: S3Error| super::fs_error(&e);
         let sequence_before_list = self.read_state(|r| r.last_applied_command_sequence())?;
         // The S3 requests below may have to wait in a queue, and meanwhile another client's lookup
         // may find the name. So each request checks just before it is sent that it is still needed
@@ -249,8 +248,8 @@ impl BucketManager {
         if !is_file.load(Relaxed) && !is_unknown() {
             return Ok(true);
         }
-        let below = below.map_err(failed)?;
-        let file = match file.map_err(failed) {
+        let below = below.map_err(fs_error)?;
+        let file = match file.map_err(fs_error) {
             // The LIST found keys below the name, so it exists as a directory. Ignore a refused
             // HEAD for a file of the same name: a bucket policy may refuse the HEAD of a key that
             // has no object.
@@ -285,7 +284,7 @@ impl BucketManager {
         else {
             return Ok(true);
         };
-        if !self.has_key_with_prefix(&dir_key).await.map_err(|e| super::fs_error(&e))? {
+        if !self.has_key_with_prefix(&dir_key).await.map_err(fs_error)? {
             return Ok(true);
         }
         let bucket = self.bucket_of(&dir_key);
@@ -330,7 +329,7 @@ impl BucketManager {
             true => self.has_key_with_prefix(key).await,
             false => self.head_object(key).await.map(|info| info.is_some()),
         };
-        if there.map_err(|e| super::fs_error(&e))? {
+        if there.map_err(fs_error)? {
             let why = format!(
                 "'{}' is in the bucket, but no path can show it: remove or rename it with an S3 tool first",
                 self.key_text(key)
@@ -364,7 +363,7 @@ impl BucketManager {
         dir_key: &str,
         time_of_first_key: UnixNanos,
     ) -> FsResult<DirEntryFromS3> {
-        let marker = match self.head_object(dir_key).await.map_err(|e| super::fs_error(&e)) {
+        let marker = match self.head_object(dir_key).await.map_err(fs_error) {
             // S3 refuses the HEAD of the object `dir/`, which carries the directory's attributes.
             // Import the directory with default attributes, so that the names in it stay visible.
             Err(FsError::S3Refused(_)) => {

@@ -166,7 +166,7 @@ impl BucketManager {
 }
 
 /// The error that a client gets for a failed S3 call.
-pub(crate) fn fs_error(e: &S3Error) -> FsError {
+pub(crate) fn fs_error(e: S3Error) -> FsError {
     match e.kind {
         ErrorKind::NotFound => FsError::NotFound,
         ErrorKind::Integrity | ErrorKind::Corrupt => FsError::Io(e.to_string()),

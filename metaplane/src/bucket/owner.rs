@@ -9,9 +9,9 @@
 //! - If another program deletes the object, the owning cluster writes it again.
 //! - A read-only cluster owns nothing, and reads only the root's attributes there (R105).
 
-use super::BucketManager;
 use super::open::OpenBucket;
 use super::own_objects::{BUCKET_OWNER_OBJECT_KEY, BucketOwnerObject};
+use super::{BucketManager, fs_error};
 use crate::base::StopSignal;
 use crate::config::MetaConfig;
 use crate::error::{MetaError, endpoint_for_display};
@@ -123,12 +123,12 @@ impl BucketManager {
         key: &str,
         body: Vec<u8>,
     ) -> FsResult<()> {
-        let found = self.head_object(key).await.map_err(|e| super::fs_error(&e))?;
+        let found = self.head_object(key).await.map_err(fs_error)?;
         let swapped = self
             .first_bucket
             .compare_and_swap_internal_object(key, found.as_ref().map(|info| &info.etag), body)
             .await;
-        swapped.map(drop).map_err(|e| super::fs_error(&e))
+        swapped.map(drop).map_err(fs_error)
     }
 
     /// Takes ownership of the bucket by writing `.ebb/owner`. Retries for up to
@@ -569,7 +569,7 @@ impl BucketManager {
                 Err(ebb_namespace::retry_later_error("the new leader doesn't own the bucket yet"))
             }
             Ok(OwnershipRenewalOutcome::Lost) => Err(FsError::Io(BUCKET_LOST_MESSAGE.into())),
-            Err(e) => Err(super::fs_error(&e)),
+            Err(e) => Err(fs_error(e)),
         }
     }
 

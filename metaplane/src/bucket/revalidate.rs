@@ -5,10 +5,10 @@
 //! waits for its permit for as long as S3 answers other requests. *Prevents*: Under load, such an
 //! open gets old metadata, and a healthy S3 counts as unavailable.
 
-use super::BucketManager;
 use super::attributes;
 use super::fair_queue::S3Permit;
 use super::lookup::HEAD_TIMEOUT;
+use super::{BucketManager, fs_error};
 use crate::base::increment_counter;
 use ebb_bucket::{ListRequest, Operation};
 use ebb_dataplane_protocol::InodeId;
@@ -34,7 +34,7 @@ impl BucketManager {
         };
         tokio::select! {
             permit = bucket.request_queue.acquire_permit(Operation::Head, key) => {
-                permit.map(Some).map_err(|e| super::fs_error(&e))
+                permit.map(Some).map_err(fs_error)
             }
             () = silence => Ok(None),
         }

@@ -1,10 +1,10 @@
 //! Lists pages of the bucket, compares them with the known files, and applies other S3 writers'
 //! changes to the state machine (PROTOCOL R37, R189). `ranges/` decides which page is next.
 
-use super::BucketManager;
 use super::keys::{key_after, keys_below, start_after_to_include_key};
 use super::open::OpenBucket;
 use super::ranges::{Page, Position};
+use super::{BucketManager, fs_error};
 use super::{attributes, list};
 use crate::base::{StopSignal, increment_counter};
 use ebb_bucket::{ListPage, ListRequest, ListedObject};
@@ -146,7 +146,7 @@ impl BucketManager {
             page = self.list_through_fair_queue(&request) => page,
             error = self.wait_until_s3_ping_fails(&bucket) => Err(error),
         };
-        let page = page.map_err(|e| super::fs_error(&e))?;
+        let page = page.map_err(fs_error)?;
         // If an eviction has overtaken the LIST, a lookup of the name asks S3 again (R202).
         self.import_new_names(&bucket, sequence_before_list, &page).await.map(drop)
     }
@@ -275,7 +275,7 @@ impl BucketManager {
             continuation_token: None,
             max_keys: Some(list::LIST_PAGE_KEYS_MAX),
         };
-        self.list_through_fair_queue(&request).await.map_err(|e| super::fs_error(&e))
+        self.list_through_fair_queue(&request).await.map_err(fs_error)
     }
 
     /// Finds the known files from `start` up to `end` that differ from `page`. Confirms each

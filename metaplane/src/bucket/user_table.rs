@@ -13,9 +13,9 @@
 //! A signature doesn't show that a table is the newest one. So the leader also keeps a *local copy*
 //! beside the cluster key, which outlives `ebb down`.
 
-use super::BucketManager;
 use super::open::OpenBucket;
 use super::own_objects::{first_version, refuse_newer_object};
+use super::{BucketManager, fs_error};
 use crate::error::MetaError;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ProtocolChange, ProtocolVersion};
@@ -254,7 +254,7 @@ impl BucketManager {
             .first_bucket
             .read_internal_s3_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX)
             .await
-            .map_err(|e| super::fs_error(&e))?;
+            .map_err(fs_error)?;
         // Read the user table from Raft only after reading the etag of `.ebb/users`. A deposed
         // leader then fails either this read or the compare-and-swap below, so it can't overwrite a
         // newer table.
@@ -271,7 +271,7 @@ impl BucketManager {
                     body,
                 )
                 .await;
-            swapped.map_err(|e| super::fs_error(&e))?;
+            swapped.map_err(fs_error)?;
         }
         *stored = table.version;
         Ok(())

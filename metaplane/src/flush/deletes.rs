@@ -19,8 +19,8 @@ use super::order::{Blocker, Order, OrderCheck, Turn, is_reached};
 use super::store::is_precondition_enforced_by_s3;
 use super::waiting_deletes::DeletePass;
 use crate::base::increment_counter;
-use crate::bucket::attributes;
 use crate::bucket::open::OpenBucket;
+use crate::bucket::{attributes, fs_error};
 use ebb_bucket::{ErrorKind, Etag, S3Error, fits_in_batch_delete};
 use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::control::PutPrecondition;
@@ -350,11 +350,7 @@ impl Flusher {
         key: &str,
         expected: Option<&Etag>,
     ) -> FsResult<S3MutationResult> {
-        let found = self
-            .bucket_manager
-            .head_object_confirming_404(key)
-            .await
-            .map_err(|e| crate::bucket::fs_error(&e))?;
+        let found = self.bucket_manager.head_object_confirming_404(key).await.map_err(fs_error)?;
         let Some(info) = found else { return Ok(S3MutationResult::Deleted) };
         if expected.is_none_or(|e| *e == info.etag) {
             return Ok(S3MutationResult::Failed("the object is still there".into()));

@@ -12,7 +12,7 @@
 use super::Flusher;
 use super::parts::MultipartUploadSource;
 use crate::base::increment_counter;
-use crate::bucket::attributes;
+use crate::bucket::{attributes, fs_error};
 use crate::nodes::cores;
 use crate::nodes::seal::SealedGenerationRanges;
 use ebb_bucket::{
@@ -604,11 +604,8 @@ impl Flusher {
         inode: InodeId,
         base: &BackingObject,
     ) -> FsResult<Option<BackingObjectChange>> {
-        let info = self
-            .bucket_manager
-            .head_object_confirming_404(&base.key)
-            .await
-            .map_err(|e| crate::bucket::fs_error(&e))?;
+        let info =
+            self.bucket_manager.head_object_confirming_404(&base.key).await.map_err(fs_error)?;
         let found = match info {
             None => UnexpectedS3KeyContent::Gone,
             Some(info) if info.etag.as_str() == base.etag => return Ok(None),
@@ -633,11 +630,7 @@ impl Flusher {
         &self,
         attempt: &UploadWithUnknownOutcome<'_>,
     ) -> FsResult<S3MutationResult> {
-        let found = self
-            .bucket_manager
-            .head_object(attempt.s3_key)
-            .await
-            .map_err(|e| crate::bucket::fs_error(&e))?;
+        let found = self.bucket_manager.head_object(attempt.s3_key).await.map_err(fs_error)?;
         let not_done = |why: &str| {
             // If S3 refused the upload, the upload has certainly failed. If the upload got no
             // reply, it may still be in flight, so its outcome stays unknown.

@@ -4,7 +4,7 @@
 //! incarnation is a number that differs for each successive cluster on the bucket.
 
 use crate::base::ShardContext;
-use crate::bucket::BucketManager;
+use crate::bucket::{BucketManager, fs_error};
 use ebb_bucket::ListRequest;
 use ebb_dataplane_protocol::UserId;
 use ebb_metaplane_protocol::bill::{BILL_LINES_MAX, BillLine, BillLinesByHour, hours_since_epoch};
@@ -159,7 +159,7 @@ impl Billing {
         };
         loop {
             let page = self.bucket_manager.first_bucket.list(&request).await;
-            let page = page.map_err(|e| crate::bucket::fs_error(&e))?;
+            let page = page.map_err(fs_error)?;
             let keys = page.objects.into_iter().map(|object| object.key);
             let reads: Vec<_> = keys
                 .filter(|key| !known.contains(key))
@@ -183,7 +183,7 @@ impl Billing {
             .first_bucket
             .read_internal_s3_object(&key, BILLING_OBJECT_BYTES_MAX)
             .await;
-        let Some((bytes, _)) = found.map_err(|e| crate::bucket::fs_error(&e))? else {
+        let Some((bytes, _)) = found.map_err(fs_error)? else {
             return Ok(Vec::new());
         };
         serde_json::from_slice(&bytes).map_err(|e| {
