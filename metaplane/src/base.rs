@@ -13,11 +13,11 @@ use ebb_metaplane_protocol::shards::ShardIdentity;
 use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, UnixNanos};
 use ebb_namespace::StateReader;
-use ebb_voter::Voter;
 use ebb_voter::raft::clock::now;
+use ebb_voter::{Mutex, Voter};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -182,7 +182,7 @@ pub(crate) struct SessionContacts(Mutex<HashMap<SessionId, UnixNanos>>);
 impl SessionContacts {
     /// The table forgets the sessions that were silent for a minute before it would grow.
     pub(crate) fn record_contact(&self, session: SessionId) {
-        let (mut all, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), now());
+        let (mut all, now) = (self.0.lock(), now());
         if all.len() == all.capacity() && !all.contains_key(&session) {
             all.retain(|_, at| now.0.abs_diff(at.0) < 60_000_000_000);
         }
@@ -190,7 +190,7 @@ impl SessionContacts {
     }
 
     pub(crate) fn last_heard_at(&self, session: SessionId) -> Option<UnixNanos> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&session).copied()
+        self.0.lock().get(&session).copied()
     }
 }
 
@@ -268,7 +268,7 @@ impl ShardContext {
 
     /// Returns the user table of the state `r`. Decodes it only if its version has changed.
     pub(crate) fn load_user_table_cached(&self, r: StateReader<'_>) -> FsResult<Arc<UserTable>> {
-        let mut decoded = self.decoded_user_table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut decoded = self.decoded_user_table.lock();
         if decoded.version != r.user_table_version()? {
             *decoded = Arc::new(r.user_table()?);
         }
@@ -289,7 +289,7 @@ impl ShardContext {
     /// since the last call (R210).
     pub(crate) fn cluster_map_in(&self, r: StateReader<'_>) -> FsResult<Arc<ClusterMap>> {
         let edit_count = r.map_edit_count()?;
-        let mut decoded = self.decoded_map.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut decoded = self.decoded_map.lock();
         if decoded.0 < edit_count || edit_count == 0 {
             let map = match decoded.1.updated(r.map_update(decoded.1.version)?) {
                 Some(map) => map,

@@ -11,8 +11,9 @@ use ebb_metaplane_protocol::dump::{DUMP_RECORDS_PER_PAGE_MAX, DumpLoadStep, Dump
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::{StateReader, SubtreeWalkCursor};
 use ebb_rpc::awake::Instant;
+use ebb_voter::Mutex;
 use ebb_voter::raft::kv::PointInTimeStateView;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The point-in-time view of the metadata that `ebb meta dump` reads is dropped if no page is
@@ -106,7 +107,7 @@ impl MetadataDump {
     /// identify the dump. Fails while another dump is running.
     fn keep_snapshot(&self, frozen_state: PointInTimeStateView) -> FsResult<u64> {
         let dump_number = {
-            let mut slot = lock_dump_state(&self.state);
+            let mut slot = self.state.lock();
             if slot
                 .snapshot_and_last_read_at
                 .as_ref()
@@ -125,7 +126,7 @@ impl MetadataDump {
 
     /// Returns the snapshot of a dump, and restarts its timeout. `None`: the dump has ended.
     fn use_snapshot(&self, dump_number: u64) -> Option<Arc<PointInTimeStateView>> {
-        let mut slot = lock_dump_state(&self.state);
+        let mut slot = self.state.lock();
         let current = slot.dump_number == dump_number;
         slot.snapshot_and_last_read_at.as_mut().filter(|_| current).map(|(frozen_state, asked)| {
             *asked = Instant::now();
@@ -135,7 +136,7 @@ impl MetadataDump {
 
     /// Drops the snapshot of a dump.
     fn drop_snapshot(&self, dump_number: u64) {
-        let mut slot = lock_dump_state(&self.state);
+        let mut slot = self.state.lock();
         if slot.dump_number == dump_number {
             slot.snapshot_and_last_read_at = None;
         }
@@ -165,10 +166,6 @@ fn read_dump_page(
     Ok(DumpPage { dump_id, cluster_id, started_at, inode_count, records, next_cursor })
 }
 
-fn lock_dump_state(slot: &Mutex<MetadataDumpState>) -> MutexGuard<'_, MetadataDumpState> {
-    slot.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Drops the snapshot of a metadata dump once no client has read it for `DUMP_IDLE_TIMEOUT`. While
 /// a snapshot exists, the state database can't reuse freed space, so its file keeps growing.
 async fn drop_dump_snapshot_when_idle(
@@ -178,7 +175,7 @@ async fn drop_dump_snapshot_when_idle(
     loop {
         tokio::time::sleep(DUMP_IDLE_TIMEOUT / 3).await;
         let Some(slot) = slot.upgrade() else { return };
-        let mut slot = lock_dump_state(&slot);
+        let mut slot = slot.lock();
         let asked = slot.snapshot_and_last_read_at.as_ref().map(|(_, asked)| asked.elapsed());
         match asked {
             Some(age) if slot.dump_number == dump_number && age < DUMP_IDLE_TIMEOUT => {}

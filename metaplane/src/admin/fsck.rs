@@ -18,9 +18,10 @@ use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{NamespaceChecker, StateReader};
 use ebb_rpc::awake::Instant;
+use ebb_voter::Mutex;
 use ebb_voter::raft::kv::PointInTimeStateView;
 use futures::StreamExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -50,12 +51,8 @@ struct FsckState {
 }
 
 impl FsckRun {
-    fn state(&self) -> MutexGuard<'_, FsckState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn is_over(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.progress.is_done || state.last_polled_at.elapsed() > FSCK_IDLE_TIMEOUT
     }
 
@@ -72,7 +69,7 @@ impl FsckRun {
                 (Err(e), _) => Err(e.to_string()),
                 (_, Err(e)) => Err(e.to_string()),
             };
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let capacity = BUFFERED_FSCK_FINDINGS_MAX
                 .saturating_sub(state.progress.findings.len())
                 .min(found.len());
@@ -113,10 +110,6 @@ impl Fsck {
         }
     }
 
-    fn lock_latest_run(&self) -> MutexGuard<'_, Option<Arc<FsckRun>>> {
-        self.latest_run.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts a consistency check (`ebb fsck`) if `fsck_number` is `None`. Otherwise polls the
     /// running check with that number. Returns the check's progress, and the findings that the
     /// caller hasn't fetched yet.
@@ -127,7 +120,7 @@ impl Fsck {
         let running = match fsck_number {
             None => self.start_fsck().await?,
             Some(number) => {
-                let running = self.lock_latest_run().clone().filter(|r| r.run_id == number);
+                let running = self.latest_run.lock().clone().filter(|r| r.run_id == number);
                 running.ok_or_else(|| {
                     FsError::Invalid(
                         "this check ended (new leader, or a timeout): start again".into(),
@@ -138,12 +131,12 @@ impl Fsck {
         let finished = running.finished.notified();
         tokio::pin!(finished);
         finished.as_mut().enable();
-        if !running.state().progress.is_done {
+        if !running.state.lock().progress.is_done {
             // Holds the reply for `FSCK_POLL_WAIT_MAX`, unless the consistency check finishes
             // earlier. So the client polls only about once a second.
             drop(tokio::time::timeout(FSCK_POLL_WAIT_MAX, finished).await);
         }
-        let mut state = running.state();
+        let mut state = running.state.lock();
         state.last_polled_at = Instant::now();
         if let Some(why) = &state.error_text {
             return Err(FsError::Io(format!("the check failed: {why}")));
@@ -161,7 +154,7 @@ impl Fsck {
         let inodes =
             self.context.voter.read(|r| r.namespace_status().map(|c| c.inode_count)).await??;
         let frozen_state = self.context.voter.point_in_time_view().await?;
-        let mut current = self.lock_latest_run();
+        let mut current = self.latest_run.lock();
         if current.as_ref().is_some_and(|r| !r.is_over()) {
             return Err(FsError::Again {
                 retry_after_ms: 1_000,

@@ -26,9 +26,10 @@ use ebb_metaplane_protocol::user_table::{UserTable, is_path_within};
 use ebb_metaplane_protocol::warm::WarmProgress;
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_rpc::awake::Instant;
+use ebb_voter::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -97,10 +98,6 @@ impl Keeper {
         }
     }
 
-    fn tasks(&self) -> MutexGuard<'_, BTreeMap<String, KeepTask>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A read-only cluster has the table of the cluster that writes, and doesn't keep its paths.
     fn kept_paths<'a>(&self, table: &'a UserTable) -> &'a [KeptPath] {
         if self.context.config.bucket.read_only { &[] } else { &table.kept_paths }
@@ -126,7 +123,11 @@ impl Keeper {
     pub(crate) fn record_eviction(&self, root: InodeId) {
         let path = self.context.path_text(root);
         let path = path.trim_start_matches('/');
-        if self.tasks().keys().any(|kept| is_path_within(kept, path) || is_path_within(path, kept))
+        if self
+            .tasks
+            .lock()
+            .keys()
+            .any(|kept| is_path_within(kept, path) || is_path_within(path, kept))
         {
             self.eviction_count.fetch_add(1, Relaxed);
         }
@@ -155,7 +156,7 @@ impl Keeper {
                 }
             }
         }
-        self.tasks().clear();
+        self.tasks.lock().clear();
     }
 
     fn update_tasks(
@@ -165,7 +166,7 @@ impl Keeper {
         settled: &watch::Sender<MarkConditions>,
         stop: &StopSignal,
     ) {
-        let (mut tasks, shard) = (self.tasks(), self.context.shard);
+        let (mut tasks, shard) = (self.tasks.lock(), self.context.shard);
         let mut old_tasks = std::mem::take(&mut *tasks);
         // Each shard has a part of the root directory.
         let is_here = |kept: &&KeptPath| {
@@ -301,7 +302,7 @@ impl Keeper {
             let age_ms = began.map_or(0, |at| at.elapsed().as_millis() as u64);
             KeptStatus { path: path.clone(), requested_at: task.requested_at, progress, age_ms }
         };
-        Ok(self.tasks().iter().map(status).collect())
+        Ok(self.tasks.lock().iter().map(status).collect())
     }
 
     /// Returns the status of all kept paths, sorted. `others` has the other shards' reports.

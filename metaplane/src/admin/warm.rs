@@ -34,9 +34,10 @@ use ebb_metaplane_protocol::warm::WarmProgress;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult};
 use ebb_namespace::{DirPage, S3ListingState};
 use ebb_rpc::awake::Instant;
+use ebb_voter::Mutex;
 use futures::future::join_all;
 use std::collections::{BTreeMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -482,8 +483,7 @@ impl Warmer {
             if cores::primary_of_stripe(&map, grant.inode, stripe) != primary {
                 continue;
             }
-            let lock_failures = || failures.lock().unwrap_or_else(PoisonError::into_inner);
-            let may_succeed_later = lock_failures().record(map.version, unreachable);
+            let may_succeed_later = failures.lock().record(map.version, unreachable);
             match may_succeed_later {
                 true => tokio::time::sleep(WARM_RETRY_DELAY).await,
                 false => refused_object = Some(grant.layout.backing_object),

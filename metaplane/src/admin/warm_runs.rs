@@ -4,8 +4,9 @@
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::mount_user::MountUser;
 use ebb_metaplane_protocol::warm::WarmProgress;
+use ebb_voter::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 /// Maximum number of runs whose progress is kept. At the limit, the ended runs are forgotten.
 const REMEMBERED_WARM_RUNS_MAX: usize = 4_096;
@@ -16,7 +17,7 @@ pub(crate) struct WarmRun(Arc<Mutex<WarmProgress>>);
 
 impl WarmRun {
     pub(crate) fn progress(&self) -> MutexGuard<'_, WarmProgress> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn add_file(&self, size: u64) {
@@ -69,7 +70,7 @@ impl WarmRuns {
     /// Records a new run, in place of the last. Whoever waited for that one now waits
     /// for the new run, which covers the same files.
     pub(crate) fn begin(&self, key: RunKey) -> WarmRun {
-        let mut runs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut runs = self.0.lock();
         if runs.len() >= REMEMBERED_WARM_RUNS_MAX {
             runs.retain(|_, run| !run.progress().is_done);
         }
@@ -79,7 +80,7 @@ impl WarmRuns {
     }
 
     pub(crate) fn progress_of(&self, key: &RunKey) -> Option<WarmProgress> {
-        let runs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let runs = self.0.lock();
         runs.get(key).map(|run| run.progress().clone())
     }
 }

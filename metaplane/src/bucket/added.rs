@@ -20,7 +20,6 @@ use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::BucketRecord;
 use ebb_rpc::awake::{Instant, timeout_excluding_stalls};
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -254,8 +253,8 @@ impl BucketManager {
         let bucket = self.bucket_by_id(tested.id());
         let _alone = bucket.owner_object_lock.lock().await;
         if bucket.is_lost() {
-            let ownership = tested.ownership().clone();
-            *bucket.ownership() = ownership;
+            let ownership = tested.ownership.lock().clone();
+            *bucket.ownership.lock() = ownership;
             bucket.flush_due.notify_one();
         }
         Ok(())
@@ -288,7 +287,7 @@ impl BucketManager {
                     bucket.config().url(),
                     owner.describe()
                 );
-                *bucket.ownership() = AddedBucketOwnership::Lost(why.clone());
+                *bucket.ownership.lock() = AddedBucketOwnership::Lost(why.clone());
                 return Err(FsError::Invalid(why));
             }
             // The other cluster may still run, and will write its object again (R39).
@@ -308,7 +307,7 @@ impl BucketManager {
                 self.write_added_owner_object(bucket, found, false).await?;
             }
         }
-        *bucket.ownership() = term.map(AddedBucketOwnership::Owned).unwrap_or_default();
+        *bucket.ownership.lock() = term.map(AddedBucketOwnership::Owned).unwrap_or_default();
         Ok(())
     }
 
@@ -329,7 +328,7 @@ impl BucketManager {
         }
         let release = async {
             let _alone = bucket.owner_object_lock.lock().await;
-            *bucket.ownership() = AddedBucketOwnership::Unknown;
+            *bucket.ownership.lock() = AddedBucketOwnership::Unknown;
             match bucket.read_owner_object().await.map_err(fs_error)? {
                 Some(found) if self.is_named_as_owner(&found.0, bucket) => {
                     self.write_added_owner_object(bucket, Some(found), true).await
@@ -386,7 +385,7 @@ impl BucketManager {
                 && self.first_bucket.breaker().is_closed()
                 && let Ok(found) = self.first_bucket_key_below(directory).await
             {
-                *bucket.hidden_key.lock().unwrap_or_else(PoisonError::into_inner) = found;
+                *bucket.hidden_key.lock() = found;
                 hidden_key_checked_at = Some(Instant::now());
                 // Where listings are enough for `stat`, nothing else gives the directory its owner.
                 let _ = self.load_directory_attrs(record.dir).await;

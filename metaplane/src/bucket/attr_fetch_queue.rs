@@ -1,8 +1,8 @@
 //! Bounds the HEADs that one bucket's flush loop has asked for (`flush/attr_fetches.rs`).
 
 use ebb_dataplane_protocol::InodeId;
+use ebb_voter::Mutex;
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
 /// Maximum number of inodes whose attributes the flush loop has asked for, and not yet got. One
@@ -14,7 +14,7 @@ const CONCURRENT_ATTR_FETCH_BATCHES_MAX: usize = 2;
 /// The inodes whose attributes are being fetched for one bucket's flush loop.
 #[derive(Debug)]
 pub(crate) struct AttrFetchQueue {
-    inodes: Mutex<HashSet<InodeId>>,
+    pub(crate) inodes: Mutex<HashSet<InodeId>>,
     pub(crate) batch_permits: Semaphore,
 }
 
@@ -24,13 +24,9 @@ impl AttrFetchQueue {
         Self { inodes: Mutex::default(), batch_permits }
     }
 
-    pub(crate) fn lock_inodes(&self) -> MutexGuard<'_, HashSet<InodeId>> {
-        self.inodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the queue has room for `inode`, and doesn't have it yet.
     pub(crate) fn accepts(&self, inode: InodeId) -> bool {
-        let inodes = self.lock_inodes();
+        let inodes = self.inodes.lock();
         inodes.len() < QUEUED_ATTR_FETCHES_MAX && !inodes.contains(&inode)
     }
 }

@@ -25,9 +25,9 @@ use crate::base::StopSignal;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::{Attr, Command, FileKind, FsResult, UnixNanos};
 use ebb_namespace::{EvictableFile, InodesByAge, StateReader};
+use ebb_voter::Mutex;
 use ebb_voter::raft::clock::now;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
@@ -93,10 +93,6 @@ impl Default for InodeEvictor {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Returns one metadata shard's limit of inodes. A `setting` of 0 follows the disk, and a
 /// `disk_bytes` of 0 means that the disk's size is unknown.
 fn inode_limit(setting: u64, disk_bytes: u64, shard_count: u8) -> u64 {
@@ -129,14 +125,14 @@ pub(crate) struct EvictionPin<'a> {
 
 impl<'a> EvictionPin<'a> {
     fn new(pinned: &'a Mutex<PinnedInodes>, inode: InodeId) -> Self {
-        lock(pinned).held.push(inode);
+        pinned.lock().held.push(inode);
         Self { pinned, inode, began_at: Instant::now() }
     }
 }
 
 impl Drop for EvictionPin<'_> {
     fn drop(&mut self) {
-        let mut pinned = lock(self.pinned);
+        let mut pinned = self.pinned.lock();
         if let Some(at) = pinned.held.iter().position(|inode| *inode == self.inode) {
             pinned.held.swap_remove(at);
         }
@@ -189,7 +185,7 @@ pub(crate) struct RunningRequest<'a> {
 
 impl Drop for RunningRequest<'_> {
     fn drop(&mut self) {
-        lock(self.looked_up_files).record_request_end(self.began_at, Instant::now());
+        self.looked_up_files.lock().record_request_end(self.began_at, Instant::now());
     }
 }
 
@@ -225,7 +221,7 @@ impl BucketManager {
     /// Files that were just looked up don't count: a request that waited for their eviction would
     /// keep them itself.
     fn has_more_inodes_than(&self, limit: u64) -> bool {
-        let kept = lock(&self.inode_evictor.looked_up_files).count();
+        let kept = self.inode_evictor.looked_up_files.lock().count();
         self.inode_count().is_ok_and(|count| count > limit + kept)
     }
 
@@ -238,12 +234,12 @@ impl BucketManager {
     /// than three quarters of the limit.
     pub(crate) fn record_file_opened(&self, inode: InodeId) {
         let files_max = self.inodes_max() / 4 * 3;
-        lock(&self.inode_evictor.opened_files).insert(inode, files_max);
+        self.inode_evictor.opened_files.lock().insert(inode, files_max);
     }
 
     /// Records a file of a kept path. Such files stay while they take an eighth of the limit.
     pub(crate) fn record_file_kept(&self, inode: InodeId) {
-        lock(&self.inode_evictor.kept_files).insert(inode, self.kept_files_max());
+        self.inode_evictor.kept_files.lock().insert(inode, self.kept_files_max());
     }
 
     pub(crate) fn kept_files_max(&self) -> u64 {
@@ -254,14 +250,14 @@ impl BucketManager {
     pub(crate) fn record_lookup(&self, attr: &Attr) {
         if attr.kind == FileKind::File {
             let limit = self.inodes_max();
-            lock(&self.inode_evictor.looked_up_files).insert(attr.inode, limit, Instant::now());
+            self.inode_evictor.looked_up_files.lock().insert(attr.inode, limit, Instant::now());
         }
     }
 
     /// Keeps the files that were just looked up from being evicted, while a request runs.
     pub(crate) fn keep_looked_up_files(&self) -> RunningRequest<'_> {
         let looked_up_files = &self.inode_evictor.looked_up_files;
-        lock(looked_up_files).record_request_start();
+        looked_up_files.lock().record_request_start();
         RunningRequest { looked_up_files, began_at: Instant::now() }
     }
 
@@ -392,13 +388,13 @@ impl BucketManager {
                 let mut inodes =
                     r.next_inodes_by_age(&mut pass.cursor, INODES_EXAMINED_PER_READ)?;
                 for spared in [&self.inode_evictor.opened_files, &self.inode_evictor.kept_files] {
-                    let spared = lock(spared);
+                    let spared = spared.lock();
                     inodes.retain(|inode| !spared.contains(*inode));
                 }
-                let pinned = lock(&self.inode_evictor.pinned_roots).all();
-                let pinned_dirs = lock(&self.inode_evictor.pinned_dirs).all();
+                let pinned = self.inode_evictor.pinned_roots.lock().all();
+                let pinned_dirs = self.inode_evictor.pinned_dirs.lock().all();
                 let young_since = UnixNanos(now().0 - EVICTED_FILE_AGE_MIN.as_nanos() as i64);
-                lock(&self.inode_evictor.looked_up_files).forget_unused(Instant::now());
+                self.inode_evictor.looked_up_files.lock().forget_unused(Instant::now());
                 for file in r.evictable_files(&inodes) {
                     let bucket = self.bucket_in_state(r, r.bucket_of_inode(file.parent)?);
                     if pinned.contains(&file.attr.inode)
@@ -409,7 +405,7 @@ impl BucketManager {
                         continue;
                     }
                     let is_in_use = file.loaded_at > young_since
-                        || lock(&self.inode_evictor.looked_up_files).contains(file.attr.inode);
+                        || self.inode_evictor.looked_up_files.lock().contains(file.attr.inode);
                     match is_in_use || !bucket.breaker().is_closed() {
                         true => pass.has_deferred_files = true,
                         false => chosen.push(file.attr.inode),

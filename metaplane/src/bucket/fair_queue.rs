@@ -17,9 +17,10 @@ use ebb_bucket::{ErrorKind, Operation, S3Error};
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_rpc::awake::Instant;
+use ebb_voter::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinHandle;
@@ -106,7 +107,7 @@ struct WaitingCall {
 
 impl Drop for WaitingCall {
     fn drop(&mut self) {
-        let mut state = self.fair_queue.state();
+        let mut state = self.fair_queue.state.lock();
         state.call_count -= 1;
         state.queues_by_user.entry(Some(self.user)).or_default().call_count -= 1;
         if self.has_reserved_slot {
@@ -138,7 +139,7 @@ impl S3Requester {
     }
 
     fn release_user_concurrency_permit(&self) {
-        self.user_concurrency_permit.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.user_concurrency_permit.lock().take();
     }
 }
 
@@ -271,7 +272,7 @@ pub(crate) struct S3Permit {
 
 impl Drop for S3Permit {
     fn drop(&mut self) {
-        let mut state = self.fair_queue.state();
+        let mut state = self.fair_queue.state.lock();
         state.running_request_count -= 1;
         state.queues_by_user.entry(self.user).and_modify(|queue| queue.running_request_count -= 1);
         self.fair_queue.grant_permits(state);
@@ -293,10 +294,6 @@ impl S3RequestFairQueue {
         self.permits_max
     }
 
-    fn state(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts the present task's call as one that waits for this bucket. Must come before each such
     /// wait. Fails with `Throttled` if the limit or its user's share is reached, and older calls
     /// have or need its connection's reserved slots. The client then asks again.
@@ -315,7 +312,7 @@ impl S3RequestFairQueue {
             let (user, connection_id) = (requester.user, requester.connection_id);
             let mut hasher = DefaultHasher::new();
             target.hash(&mut hasher);
-            let (target, mut state) = (hasher.finish(), self.state());
+            let (target, mut state) = (hasher.finish(), self.state.lock());
             state.expire_lines();
             let has_reserved_slot = state.line_of(connection_id).try_take_slot(target);
             let QueueState { call_count: all, queues_by_user, .. } = &mut *state;
@@ -357,11 +354,11 @@ impl S3RequestFairQueue {
         let (request, permit) = oneshot::channel();
         {
             let has_reserved_slot = call.as_ref().is_some_and(|call| call.has_reserved_slot);
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if !has_reserved_slot && !state.can_enqueue_request(account, connection) {
                 drop(state);
                 if let Some(call) = &call {
-                    call.fair_queue.state().line_of(connection).record_refusal(call.target);
+                    call.fair_queue.state.lock().line_of(connection).record_refusal(call.target);
                 }
                 return Err(refusal());
             }

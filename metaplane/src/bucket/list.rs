@@ -22,12 +22,13 @@ use ebb_metaplane_protocol::{
     Command, CommandReply, FileKind, FsError, FsResult, RetryAfter, RetryReason, UnixNanos,
 };
 use ebb_namespace::{ListingGoal, S3ListingState};
+use ebb_voter::Mutex;
 use ebb_voter::raft::clock::now;
 use futures::StreamExt;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
@@ -78,7 +79,7 @@ impl PrefetchedPagesByPrefixAndCursor {
     fn lock_unexpired_requests(
         &self,
     ) -> MutexGuard<'_, HashMap<(String, String), S3ListPageRequest>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, asked| asked.sent_at.elapsed() < PREFETCHED_PAGE_AGE_MAX);
         all
     }
@@ -100,7 +101,7 @@ impl<K, L> Default for ListingLocks<K, L> {
 
 impl<K: Eq + Hash, L: Default> ListingLocks<K, L> {
     pub(super) fn mutex_for_key(&self, what: K) -> Arc<L> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if let Some(lock) = all.get(&what).and_then(Weak::upgrade) {
             return lock;
         }

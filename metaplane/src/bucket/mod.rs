@@ -64,10 +64,11 @@ use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::command::FsAccessSettings;
 use ebb_metaplane_protocol::warning::Warning;
 use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_voter::Mutex;
 use open::OpenBucket;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 /// The leader's access to the buckets: their clients, and the state of listings, scans and bucket
 /// ownership. This part of the server never calls a data node.

@@ -12,8 +12,9 @@ use ebb_dataplane_protocol::{BucketId, FILE_BYTES_MAX, InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::buckets::AddedBucket;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{BucketRecord, StateReader};
+use ebb_voter::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore};
 
@@ -62,7 +63,7 @@ pub(crate) struct OpenBucket {
     pub(crate) why_no_view: OnceLock<String>,
     pub(super) request_queue: Arc<S3RequestFairQueue>,
     pub(crate) attr_fetches: AttrFetchQueue,
-    ranges: Mutex<RangeTable>,
+    pub(super) ranges: Mutex<RangeTable>,
     /// Wakes the loop that compares pages of this bucket.
     pub(super) page_due: Notify,
     /// Wakes this bucket's flush loop.
@@ -79,7 +80,7 @@ pub(crate) struct OpenBucket {
     /// Set when a shutdown has given this added bucket back.
     pub(super) is_released: AtomicBool,
     pub(crate) removal: tokio::sync::Mutex<RemovalProgress>,
-    ownership: Mutex<AddedBucketOwnership>,
+    pub(crate) ownership: Mutex<AddedBucketOwnership>,
     /// Held while an added bucket's owner object is read and then written.
     pub(super) owner_object_lock: tokio::sync::Mutex<()>,
     /// A key of the first bucket that this bucket's directory hides (R239).
@@ -116,7 +117,11 @@ impl OpenBucket {
             why_no_view: OnceLock::new(),
             request_queue,
             attr_fetches: AttrFetchQueue::new(),
-            ranges: RangeTable::new(age_max, config.outside_lists_per_s, Instant::now()).into(),
+            ranges: Mutex::new(RangeTable::new(
+                age_max,
+                config.outside_lists_per_s,
+                Instant::now(),
+            )),
             page_due: Notify::new(),
             flush_due: Notify::new(),
             key_ops_due: Notify::new(),
@@ -140,17 +145,9 @@ impl OpenBucket {
         self.capabilities.get().copied().unwrap_or_default()
     }
 
-    pub(super) fn ranges(&self) -> MutexGuard<'_, RangeTable> {
-        self.ranges.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn ownership(&self) -> MutexGuard<'_, AddedBucketOwnership> {
-        self.ownership.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether this is an added bucket that another cluster has taken.
     pub(crate) fn is_lost(&self) -> bool {
-        matches!(*self.ownership(), AddedBucketOwnership::Lost(_))
+        matches!(*self.ownership.lock(), AddedBucketOwnership::Lost(_))
     }
 
     /// Warnings about the features and rights that the store or the credentials lack. There are
@@ -226,7 +223,7 @@ impl BucketManager {
             let client = self.first_bucket.refuse_other(id, config, "its bucket was removed");
             return self.new_open_bucket(client, None);
         };
-        let mut all = self.added_buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.added_buckets.lock();
         if let Some(open) = all.get(&id).filter(|open| open.entry.as_ref() == Some(&record.entry)) {
             return Arc::clone(open);
         }
@@ -259,7 +256,7 @@ impl BucketManager {
 
     /// The first bucket, and the added ones that this process has used.
     pub(crate) fn open_buckets(&self) -> Vec<Arc<OpenBucket>> {
-        let added = self.added_buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let added = self.added_buckets.lock();
         [&self.first_bucket].into_iter().chain(added.values()).cloned().collect()
     }
 
@@ -287,7 +284,7 @@ impl BucketManager {
 
     /// Frees the memory of the added buckets that aren't among `records`.
     pub(crate) fn close_removed_buckets(&self, records: &[BucketRecord]) {
-        let mut added = self.added_buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut added = self.added_buckets.lock();
         added.retain(|id, _| records.iter().any(|record| record.entry.id == *id));
     }
 
@@ -296,7 +293,7 @@ impl BucketManager {
     pub(crate) fn owns(&self, bucket: &OpenBucket) -> bool {
         let owned = self.voter.leading_term().map(AddedBucketOwnership::Owned);
         self.is_bucket_owner()
-            && (bucket.id() == BucketId::FIRST || Some(&*bucket.ownership()) == owned.as_ref())
+            && (bucket.id() == BucketId::FIRST || Some(&*bucket.ownership.lock()) == owned.as_ref())
     }
 
     /// Whether this leader may upload files to `bucket`. It must own the bucket, and must have
@@ -339,7 +336,7 @@ impl BucketManager {
         if self.can_upload_to(bucket) {
             return None;
         }
-        Some(match &*bucket.ownership() {
+        Some(match &*bucket.ownership.lock() {
             AddedBucketOwnership::Lost(why) => why.clone(),
             _ => "the cluster doesn't own the bucket now".into(),
         })

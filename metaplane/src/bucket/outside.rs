@@ -138,7 +138,7 @@ impl BucketManager {
 
     /// The time within which the leader sees another writer's change of metadata that is in use.
     pub(crate) fn outside_age_ms(&self) -> u64 {
-        let age = |bucket: &Arc<OpenBucket>| bucket.ranges().age_max(Instant::now());
+        let age = |bucket: &Arc<OpenBucket>| bucket.ranges.lock().age_max(Instant::now());
         self.open_buckets().iter().map(age).max().unwrap_or_default().as_millis() as u64
     }
 
@@ -348,7 +348,10 @@ impl BucketManager {
                 && let Some((last, _)) = files().rev().find_map(keys_of)
                 && first.start < last.end
             {
-                self.bucket_of(&first.start).ranges().use_keys(&(first.start..last.end), access);
+                self.bucket_of(&first.start)
+                    .ranges
+                    .lock()
+                    .use_keys(&(first.start..last.end), access);
             }
         }
         false
@@ -420,7 +423,7 @@ impl BucketManager {
     /// A client that opens one file mostly opens the others next, in any order.
     fn begin_range_at_small_dir(&self, r: StateReader<'_>, file: &Use) {
         let Scope::Keys(keys) = &file.scope else { return };
-        let is_in_range = file.bucket.ranges().has_key(&keys.start);
+        let is_in_range = file.bucket.ranges.lock().has_key(&keys.start);
         if !is_in_range
             && let Some(dir) = r.dir_at_s3_prefix(parent_prefix(&keys.start))
             && let Some(used) = self.use_of_dir(r, dir)
@@ -429,7 +432,7 @@ impl BucketManager {
         {
             // The range is due when the file is, however long ago the directory was listed.
             let keys = keys_below(parent_prefix(&keys.start));
-            file.bucket.ranges().use_keys(&keys, file.access);
+            file.bucket.ranges.lock().use_keys(&keys, file.access);
         }
     }
 
@@ -450,12 +453,12 @@ impl BucketManager {
         let (tracker, bucket) = (&self.revalidation_tracker, &used.bucket);
         let access = Access { can_wait: can_wait && bucket.breaker().is_closed(), ..used.access };
         let freshness = match &used.scope {
-            Scope::Keys(keys) => bucket.ranges().use_keys(keys, access),
+            Scope::Keys(keys) => bucket.ranges.lock().use_keys(keys, access),
             Scope::Dir { prefix, has_subdirs } => {
-                bucket.ranges().use_dir(prefix, *has_subdirs, access)
+                bucket.ranges.lock().use_dir(prefix, *has_subdirs, access)
             }
             Scope::Names { prefix, keys } => {
-                bucket.ranges().use_listing(Some(prefix.as_str()), keys, access)
+                bucket.ranges.lock().use_listing(Some(prefix.as_str()), keys, access)
             }
         };
         match (freshness, used.inode) {
@@ -513,7 +516,7 @@ impl BucketManager {
         });
         for start in starts.ok().flatten().unwrap_or_default() {
             let access = Access { known_at: None, can_wait: true, ..access };
-            bucket.ranges().use_keys(&only_key(&start), access);
+            bucket.ranges.lock().use_keys(&only_key(&start), access);
         }
         bucket.page_due.notify_one();
     }

@@ -78,7 +78,7 @@ impl BucketManager {
         loop {
             // While the circuit breaker is open, it admits one page now and then.
             while bucket.breaker().admit_optional_request() {
-                let Some(page) = bucket.ranges().next_page(Instant::now()) else { break };
+                let Some(page) = bucket.ranges.lock().next_page(Instant::now()) else { break };
                 let is_awaited = page.is_awaited;
                 let scan = Arc::clone(self).scan_page(Arc::clone(bucket), page);
                 match is_awaited {
@@ -86,7 +86,7 @@ impl BucketManager {
                     false => drop(self.background_runtime.spawn(scan)),
                 }
             }
-            let tick = if bucket.ranges().is_in_use() { BUSY_TICK } else { IDLE_TICK };
+            let tick = if bucket.ranges.lock().is_in_use() { BUSY_TICK } else { IDLE_TICK };
             if stop.is_stopped_after_wakeup(&bucket.page_due, tick.min(tick_max)).await {
                 return;
             }
@@ -99,7 +99,7 @@ impl BucketManager {
         let end = end.inspect_err(|error| {
             tracing::debug!(start = ?page.start, %error, "comparing a page of the bucket failed");
         });
-        bucket.ranges().finish_page(&page, end.ok(), Instant::now());
+        bucket.ranges.lock().finish_page(&page, end.ok(), Instant::now());
         self.revalidation_tracker.page_finished.notify_waiters();
         bucket.page_due.notify_one();
     }

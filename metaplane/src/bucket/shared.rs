@@ -7,9 +7,10 @@
 
 use super::fair_queue;
 use ebb_dataplane_protocol::UserId;
+use ebb_voter::Mutex;
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::OnceCell;
 
 /// The requests under way, by what they ask for. Each entry belongs to a waiting call.
@@ -26,17 +27,13 @@ impl<K, V> Default for SharedRequests<K, V> {
 }
 
 impl<K: Clone + Eq + Hash, V: Clone> SharedRequests<K, V> {
-    fn lock(&self) -> MutexGuard<'_, Requests<K, V>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs `request`, unless one with the same key is under way. Returns the result of the one
     /// that ran. If its caller gives up, the next caller runs its own.
     pub(super) async fn run(&self, key: K, request: impl Future<Output = V>) -> V {
         let key = (fair_queue::begin_wait_for_s3(), key);
         // Declared before `result`, so that it is dropped after this caller's reference.
         let waiter = Waiter { requests: self, key };
-        let result = Arc::clone(self.lock().entry(waiter.key.clone()).or_default());
+        let result = Arc::clone(self.0.lock().entry(waiter.key.clone()).or_default());
         result.get_or_init(|| request).await.clone()
     }
 }
@@ -49,7 +46,7 @@ struct Waiter<'a, K: Clone + Eq + Hash, V: Clone> {
 
 impl<K: Clone + Eq + Hash, V: Clone> Drop for Waiter<'_, K, V> {
     fn drop(&mut self) {
-        let mut requests = self.requests.lock();
+        let mut requests = self.requests.0.lock();
         if requests.get(&self.key).is_some_and(|r| r.initialized() || Arc::strong_count(r) == 1) {
             requests.remove(&self.key);
         }
@@ -75,7 +72,7 @@ mod tests {
         assert_eq!(first.now_or_never(), Some(1));
         assert_eq!(requests.run("key", ready(4)).now_or_never(), Some(4));
         assert_eq!(second.now_or_never(), Some(1));
-        assert!(requests.lock().is_empty());
+        assert!(requests.0.lock().is_empty());
     }
 
     #[test]
@@ -87,6 +84,6 @@ mod tests {
         drop(first);
         assert_eq!(second.now_or_never(), Some(2));
         assert_eq!(requests.run("key", pending()).now_or_never(), None);
-        assert!(requests.lock().is_empty());
+        assert!(requests.0.lock().is_empty());
     }
 }

@@ -6,7 +6,6 @@ use ebb_bucket::BucketConfig;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::buckets::{BucketPhase, BucketState, BucketStatus};
 use ebb_namespace::BucketRecord;
-use std::sync::PoisonError;
 
 impl BucketManager {
     /// The status of this shard's added buckets, without counts of dirty inodes.
@@ -35,7 +34,8 @@ impl BucketManager {
         record: Option<&BucketRecord>,
     ) -> BucketStatus {
         let config = bucket.config();
-        let (ownership, phase) = (bucket.ownership().clone(), record.map(|record| record.phase));
+        let (ownership, phase) =
+            (bucket.ownership.lock().clone(), record.map(|record| record.phase));
         let no_view = bucket.why_no_view.get().filter(|_| bucket.capabilities.get().is_none());
         let closed = record.and_then(BucketRecord::why_closed).or(no_view.cloned());
         let has_started = match config.read_only {
@@ -56,7 +56,7 @@ impl BucketManager {
             _ => (BucketState::Ready, None),
         };
         let mut warnings = bucket.capability_warnings();
-        let hidden = bucket.hidden_key.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let hidden = bucket.hidden_key.lock().clone();
         warnings.extend(hidden.map(|key| format!("it hides the first bucket's key '{key}'")));
         let without_secret = BucketConfig { credentials: None, ..config.clone() };
         BucketStatus {

@@ -3,8 +3,8 @@
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::UnixNanos;
+use ebb_voter::Mutex;
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use tokio::sync::Notify;
 
@@ -21,16 +21,12 @@ impl<T: Copy> InodeMemo<T> {
         Self(Mutex::default())
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn get(&self, inode: InodeId) -> Option<T> {
-        self.lock().get(&inode).copied()
+        self.0.lock().get(&inode).copied()
     }
 
     pub(super) fn insert(&self, inode: InodeId, value: T) {
-        let mut values = self.lock();
+        let mut values = self.0.lock();
         if values.len() >= REVALIDATION_CACHE_INODES_MAX {
             values.clear();
         }
@@ -38,7 +34,7 @@ impl<T: Copy> InodeMemo<T> {
     }
 
     pub(super) fn clear(&self) {
-        self.lock().clear();
+        self.0.lock().clear();
     }
 }
 

@@ -4,8 +4,8 @@
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
+use ebb_voter::Mutex;
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long no new delegation is given after a request, such as the rename of a directory, had to
@@ -21,12 +21,8 @@ const DELEGATION_BACKOFF_TABLE_SIZE_MAX: usize = 65_536;
 pub(crate) struct DelegationBackoff(Mutex<HashMap<InodeId, Instant>>);
 
 impl DelegationBackoff {
-    fn backoff_deadlines_by_dir(&self) -> MutexGuard<'_, HashMap<InodeId, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn back_off_dir_for(&self, dir: InodeId, time: Duration) {
-        let mut all = self.backoff_deadlines_by_dir();
+        let mut all = self.0.lock();
         if all.len() >= DELEGATION_BACKOFF_TABLE_SIZE_MAX {
             all.clear();
         }
@@ -41,7 +37,7 @@ impl DelegationBackoff {
     }
 
     pub(crate) fn is_dir_backed_off(&self, dir: InodeId) -> bool {
-        let all = self.backoff_deadlines_by_dir();
+        let all = self.0.lock();
         all.get(&dir)
             .max(all.get(&ALL_DELEGATED_DIRS_WILDCARD))
             .is_some_and(|until| Instant::now() < *until)

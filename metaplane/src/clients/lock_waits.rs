@@ -13,8 +13,9 @@ use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
 use ebb_metaplane_protocol::lock::RangeLockRequest;
 use ebb_metaplane_protocol::{FsError, FsResult};
+use ebb_voter::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 /// After a client has closed a locked file, conflicting lock requests wait up to this long for the
@@ -75,7 +76,7 @@ impl Drop for LockWaitGuard<'_> {
 
 impl LockWaits {
     fn table(&self) -> MutexGuard<'_, LockWaitTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records that a session closed a descriptor of a file on which it has locks. Records nothing

@@ -4,8 +4,9 @@ use crate::base::ShardContext;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_rpc::awake::Instant;
+use ebb_voter::Mutex;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a client may keep a directory delegation after the leader has recalled it. After this
@@ -36,10 +37,6 @@ impl RecallTimers {
         Self { context: Arc::clone(context), recalls: Mutex::default() }
     }
 
-    fn lock_recalls(&self) -> MutexGuard<'_, HashMap<(SessionId, InodeId), DelegationRecall>> {
-        self.recalls.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts the timer after which a client that ignores the recall of its delegation of `dir`
     /// loses its session. A repeated recall doesn't restart the timer. Clients with the cluster key
     /// are trusted, so only sessions that authenticated with a user's token get a timer.
@@ -48,7 +45,7 @@ impl RecallTimers {
             && let Ok(Ok(Some(epoch))) =
                 self.context.voter.read_local_state(|r| r.delegation_epoch_if_held(holder, dir))
         {
-            let recalled = &mut *self.lock_recalls();
+            let recalled = &mut *self.recalls.lock();
             if recalled.get(&(holder, dir)).is_none_or(|known| known.epoch != epoch) {
                 let now = Instant::now();
                 let recall = DelegationRecall { epoch, began_at: now, excused_until: now };
@@ -62,7 +59,7 @@ impl RecallTimers {
     /// `is_node_silent` says that writes may be waiting for a silent data node.
     pub(crate) fn overdue_holders(&self, is_node_silent: bool) -> FsResult<HashSet<SessionId>> {
         let read = self.context.voter.read_local_state(|r| {
-            let recalled = &mut *self.lock_recalls();
+            let recalled = &mut *self.recalls.lock();
             recalled.retain(|(holder, dir), recall| {
                 r.delegation_epoch_if_held(*holder, *dir) == Ok(Some(recall.epoch))
             });

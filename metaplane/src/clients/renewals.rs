@@ -5,8 +5,9 @@ use ebb_dataplane_protocol::{ProtocolVersion, SessionId};
 use ebb_metaplane_protocol::history::ClientLoad;
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::awake::Instant;
+use ebb_voter::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 const SESSION_TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
@@ -52,18 +53,10 @@ pub(crate) struct SessionRenewals {
 }
 
 impl SessionRenewals {
-    fn lock_renewals(&self) -> MutexGuard<'_, HashMap<SessionId, Instant>> {
-        self.last_renewed_at_by_session.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_grace_period(&self) -> MutexGuard<'_, Option<GracePeriod>> {
-        self.grace_period.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The sessions whose clients have an older protocol version than this program. Some of them
     /// may have just ended.
     pub(crate) fn lock_older_clients(&self) -> MutexGuard<'_, BTreeSet<SessionId>> {
-        self.sessions_of_older_clients.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sessions_of_older_clients.lock()
     }
 
     /// Records the newest protocol version of a session's client. It changes when a mount is
@@ -71,27 +64,23 @@ impl SessionRenewals {
     pub(crate) fn record_client_version(&self, session: SessionId, version: ProtocolVersion) {
         if version >= ProtocolVersion::NEWEST {
             self.lock_older_clients().remove(&session);
-        } else if self.lock_renewals().contains_key(&session) {
+        } else if self.last_renewed_at_by_session.lock().contains_key(&session) {
             self.lock_older_clients().insert(session);
         }
-    }
-
-    fn lock_loads(&self) -> MutexGuard<'_, BTreeMap<SessionId, (ClientLoad, Instant)>> {
-        self.loads_by_session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the load that a session's client has reported.
     pub(crate) fn record_load(&self, session: SessionId, load: ClientLoad) {
         if load == ClientLoad::default() {
-            self.lock_loads().remove(&session);
-        } else if self.lock_renewals().contains_key(&session) {
-            self.lock_loads().insert(session, (load, Instant::now()));
+            self.loads_by_session.lock().remove(&session);
+        } else if self.last_renewed_at_by_session.lock().contains_key(&session) {
+            self.loads_by_session.lock().insert(session, (load, Instant::now()));
         }
     }
 
     /// The sessions with the highest load, in that order. Some of them may have just ended.
     pub(crate) fn busiest_sessions(&self) -> Vec<(SessionId, ClientLoad)> {
-        let loads = self.lock_loads();
+        let loads = self.loads_by_session.lock();
         let current = loads.iter().filter(|(_, (_, at))| at.elapsed() < LOAD_REPORT_TTL);
         let mut busiest = Vec::from_iter(current.map(|(session, (load, _))| (*session, *load)));
         drop(loads);
@@ -106,10 +95,10 @@ impl SessionRenewals {
 
     /// Forgets all renewals.
     pub(crate) fn clear(&self) {
-        self.lock_loads().clear();
+        self.loads_by_session.lock().clear();
         self.lock_older_clients().clear();
-        self.lock_renewals().clear();
-        *self.lock_grace_period() = None;
+        self.last_renewed_at_by_session.lock().clear();
+        *self.grace_period.lock() = None;
     }
 
     /// Records that the session's client has just been in contact, which restarts the session's
@@ -119,8 +108,8 @@ impl SessionRenewals {
     }
 
     fn renew_at(&self, session: SessionId, now: Instant) {
-        self.lock_renewals().insert(session, now);
-        if let Some(grace) = self.lock_grace_period().as_mut()
+        self.last_renewed_at_by_session.lock().insert(session, now);
+        if let Some(grace) = self.grace_period.lock().as_mut()
             && grace.awaited.remove(&session)
         {
             grace.last_return_at = now;
@@ -130,7 +119,7 @@ impl SessionRenewals {
     /// Whether [`Self::find_expired_sessions`] may have work at `now`: a renewal is overdue, or the
     /// state machine has `session_count` sessions and this table has not.
     pub(super) fn is_check_due(&self, session_count: u64, now: Instant) -> bool {
-        let all = self.lock_renewals();
+        let all = self.last_renewed_at_by_session.lock();
         all.len() as u64 != session_count || all.values().any(|at| *at + SESSION_TTL <= now)
     }
 
@@ -145,7 +134,8 @@ impl SessionRenewals {
         mut sessions: Vec<SessionId>,
         now: Instant,
     ) -> Vec<SessionId> {
-        let (mut all, mut grace) = (self.lock_renewals(), self.lock_grace_period());
+        let (mut all, mut grace) =
+            (self.last_renewed_at_by_session.lock(), self.grace_period.lock());
         let grace = grace.get_or_insert_with(|| GracePeriod {
             began_at: now,
             awaited: sessions.iter().copied().filter(|id| !all.contains_key(id)).collect(),
@@ -153,7 +143,7 @@ impl SessionRenewals {
         });
         *all = sessions.iter().map(|id| (*id, all.get(id).copied().unwrap_or(now))).collect();
         self.lock_older_clients().retain(|id| all.contains_key(id));
-        self.lock_loads().retain(|id, _| all.contains_key(id));
+        self.loads_by_session.lock().retain(|id, _| all.contains_key(id));
         sessions.retain(|id| all.get(id).is_some_and(|renewed| *renewed + SESSION_TTL <= now));
         sessions.retain(|id| !grace.protects(*id, now));
         sessions
@@ -170,7 +160,7 @@ mod tests {
     fn a_session_expires_a_lease_after_its_renewal_or_after_it_was_first_seen() {
         let (clock, renewed, unknown) = (SessionRenewals::default(), SessionId(1), SessionId(2));
         clock.renew(renewed);
-        let start = clock.lock_renewals()[&renewed];
+        let start = clock.last_renewed_at_by_session.lock()[&renewed];
         let find_expired =
             |after| clock.find_expired_sessions(vec![renewed, unknown], start + after);
         assert_eq!(find_expired(SESSION_TTL - SECOND), []);
@@ -180,7 +170,7 @@ mod tests {
         assert_eq!(find_expired(2 * (SESSION_TTL - SECOND)), [renewed]);
         assert_eq!(find_expired(2 * SESSION_TTL), [renewed, unknown]);
         assert_eq!(clock.find_expired_sessions(Vec::new(), start), []);
-        assert!(clock.lock_renewals().is_empty(), "ended sessions are forgotten");
+        assert!(clock.last_renewed_at_by_session.lock().is_empty(), "ended sessions are forgotten");
     }
 
     #[test]

@@ -11,9 +11,10 @@ use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{FsError, FsResult, Request, Response};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, Connection};
+use ebb_voter::Mutex;
 use ebb_voter::membership::can_take_over_leadership;
 use futures::future::join_all;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Pause between two checks whether the leader can use the first bucket.
@@ -152,14 +153,13 @@ impl Handover {
     }
 
     pub(crate) fn record_handover(&self, term: u64) {
-        let mut last = self.last_handover.lock().unwrap_or_else(PoisonError::into_inner);
-        *last = Some((term, Instant::now()));
+        *self.last_handover.lock() = Some((term, Instant::now()));
     }
 
     /// Whether it is too early for another handover. One that began in `present_term` has failed,
     /// and may be repeated.
     fn has_leadership_moved_lately(&self, present_term: Option<u64>) -> bool {
-        let last = *self.last_handover.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = *self.last_handover.lock();
         last.is_some_and(|(term, at)| {
             Some(term) != present_term && at.elapsed() < MOVE_INTERVAL_MIN
         })

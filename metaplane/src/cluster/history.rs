@@ -2,7 +2,7 @@
 //! and decisions about the number of data nodes.
 
 use ebb_metaplane_protocol::history::{AutoscaleDecision, ClusterLoadHistory, ClusterLoadSample};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use ebb_voter::Mutex;
 
 pub(crate) fn now_ms() -> u64 {
     (ebb_voter::raft::clock::now().0 / 1_000_000).max(0) as u64
@@ -17,12 +17,8 @@ pub(crate) struct LoadHistory {
 }
 
 impl LoadHistory {
-    fn lock_load_history(&self) -> MutexGuard<'_, ClusterLoadHistory> {
-        self.last_hour.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn load_history_snapshot(&self) -> ClusterLoadHistory {
-        ClusterLoadHistory { now_unix_ms: now_ms(), ..self.lock_load_history().clone() }
+        ClusterLoadHistory { now_unix_ms: now_ms(), ..self.last_hour.lock().clone() }
     }
 
     /// Records in the cluster's history that the desired number of data nodes has changed.
@@ -34,7 +30,7 @@ impl LoadHistory {
         dry_run: bool,
     ) {
         let reason = reason.to_owned();
-        self.lock_load_history().record_autoscale_decision(AutoscaleDecision {
+        self.last_hour.lock().record_autoscale_decision(AutoscaleDecision {
             at_ms: now_ms(),
             from: old_node_count,
             to: new_node_count,
@@ -44,14 +40,14 @@ impl LoadHistory {
     }
 
     pub(crate) fn record_load_sample(&self, sample: ClusterLoadSample) {
-        self.lock_load_history().record_sample(sample);
+        self.last_hour.lock().record_sample(sample);
     }
 
     pub(crate) fn resize_reason(&self) -> String {
-        self.resize_reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.resize_reason.lock().clone()
     }
 
     pub(crate) fn set_resize_reason(&self, reason: String) {
-        *self.resize_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+        *self.resize_reason.lock() = reason;
     }
 }

@@ -26,12 +26,13 @@ use crate::clients::sessions::Sessions;
 use crate::nodes::DataNodeManager;
 use ebb_bucket::BucketPinger;
 use ebb_rpc::CallerIdentity;
+use ebb_voter::Mutex;
 use faults::NetworkFaults;
 use handover::Handover;
 use history::LoadHistory;
 use network::NetworkWatch;
 use seating::Seating;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use upgrade::Upgrade;
 use zones::Zones;
 

@@ -17,10 +17,11 @@ use ebb_metaplane_protocol::shards::{NetworkFaultReport, ShardCall};
 use ebb_metaplane_protocol::warning::Warning;
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{LeaderClient, host};
+use ebb_voter::Mutex;
 use futures::future::{join_all, join4};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -78,10 +79,6 @@ impl NetworkWatch {
         }
     }
 
-    fn faults(&self) -> MutexGuard<'_, NetworkFaults> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs this process' watch of the network, on the first shard. `handovers` has those of all
     /// shards. Never returns.
     pub(crate) async fn run(self: Arc<Self>, handovers: Vec<Arc<Handover>>, leader: LeaderClient) {
@@ -104,7 +101,7 @@ impl NetworkWatch {
             });
         if !is_node_down {
             let client = client.to_canonical();
-            self.faults().failed_connects.record(client, server, Instant::now());
+            self.faults.lock().failed_connects.record(client, server, Instant::now());
         }
     }
 
@@ -114,7 +111,7 @@ impl NetworkWatch {
                 self.record_failed_connect(client, server);
             }
         }
-        let cut_off_at = &mut self.faults().cut_off_at_by_server_id;
+        let cut_off_at = &mut self.faults.lock().cut_off_at_by_server_id;
         cut_off_at.retain(|_, at| at.elapsed() < CUT_OFF_REPORT_TTL);
         if report.is_cut_off_from_bucket {
             cut_off_at.insert(report.server_id, Instant::now());
@@ -141,7 +138,7 @@ impl NetworkWatch {
             let report = NetworkFaultReport {
                 server_id: self.context.config.node_id,
                 is_cut_off_from_bucket: self.bucket_pinger.reach() == BucketReach::CutOff,
-                failed_connects: self.faults().failed_connects.take_all(),
+                failed_connects: self.faults.lock().failed_connects.take_all(),
             };
             if report.is_cut_off_from_bucket || !report.failed_connects.is_empty() {
                 let request = Request::Shard(ShardCall::ReportNetworkFaults(report));
@@ -180,7 +177,7 @@ impl NetworkWatch {
                     Err(error) => tracing::debug!(%error, "the kernel has no counters of TCP"),
                 }
             }
-            self.faults().packet_loss.add_sample(counters, &host_by_ip);
+            self.faults.lock().packet_loss.add_sample(counters, &host_by_ip);
         }
     }
 
@@ -201,13 +198,13 @@ impl NetworkWatch {
     }
 
     fn bucket_reach_warning(&self, map: &ClusterMap, voters: &[&VoterStatus]) -> Option<String> {
-        let reported_at = self.faults().cut_off_at_by_server_id.clone();
+        let reported_at = self.faults.lock().cut_off_at_by_server_id.clone();
         let is_cut_off = |id: u64| match id == self.context.config.node_id {
             true => self.bucket_pinger.reach() == BucketReach::CutOff,
             false => reported_at.get(&id).is_some_and(|at| at.elapsed() < CUT_OFF_REPORT_TTL),
         };
         let voters = voters.iter().filter(|voter| is_cut_off(voter.id));
-        let nodes = self.nodes.bucket_reach().nodes.cut_off.clone();
+        let nodes = self.nodes.bucket_reach.lock().nodes.cut_off.clone();
         let nodes = nodes.into_iter().filter_map(|id| map.node(id)).map(describe_node);
         let servers = list_some(voters.map(|voter| describe_voter(voter)).chain(nodes));
         (!servers.is_empty())
@@ -215,7 +212,7 @@ impl NetworkWatch {
     }
 
     fn packet_loss_warning(&self, map: &ClusterMap, voters: &[&VoterStatus]) -> Option<String> {
-        let judged = self.faults().packet_loss.loss_percent_by_host();
+        let judged = self.faults.lock().packet_loss.loss_percent_by_host();
         let lossy = Vec::from_iter(judged.iter().filter(|(_, percent)| percent.is_some()));
         let percent = lossy.iter().filter_map(|(_, percent)| **percent).max()?;
         let describe_machine = |host: &str| {
@@ -245,7 +242,7 @@ impl NetworkWatch {
             Some(leader) => Some(describe_voter(leader)),
             None => node_at(map, address).filter(|n| self.is_node_heard(n)).map(describe_node),
         };
-        let lasting = self.faults().failed_connects.lasting(Instant::now());
+        let lasting = self.faults.lock().failed_connects.lasting(Instant::now());
         let mut clients_by_servers = BTreeMap::<BTreeSet<String>, Vec<String>>::new();
         for (client, addresses) in lasting {
             let servers = BTreeSet::from_iter(addresses.iter().filter_map(describe));

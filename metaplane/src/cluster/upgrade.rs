@@ -12,9 +12,10 @@ use ebb_metaplane_protocol::upgrade::{
 };
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
+use ebb_voter::Mutex;
 use ebb_voter::membership::can_take_over_leadership;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Pause between two checks of the servers' programs, while this program is newer than the cluster.
@@ -28,12 +29,12 @@ struct UpgradeTimer(Mutex<Option<Instant>>);
 impl UpgradeTimer {
     /// Starts or continues the timer, or else resets it.
     fn set_running(&self, is_running: bool) {
-        let mut since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.0.lock();
         *since = is_running.then(|| since.unwrap_or_else(Instant::now));
     }
 
     fn elapsed(&self) -> Duration {
-        let since = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = *self.0.lock();
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 }

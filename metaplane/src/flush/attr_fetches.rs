@@ -20,7 +20,7 @@ impl Flusher {
         bucket: Arc<OpenBucket>,
         inodes: Vec<InodeId>,
     ) {
-        bucket.attr_fetches.lock_inodes().extend(&inodes);
+        bucket.attr_fetches.inodes.lock().extend(&inodes);
         let flusher = Arc::clone(self);
         tokio::spawn(async move {
             let queue = &bucket.attr_fetches;
@@ -28,7 +28,7 @@ impl Flusher {
             if flusher.bucket_manager.why_no_uploads_to(&bucket).is_none() {
                 flusher.fetch_missing_attrs_from_s3(inodes.clone()).await;
             }
-            let mut queued = queue.lock_inodes();
+            let mut queued = queue.inodes.lock();
             for inode in &inodes {
                 queued.remove(inode);
             }

@@ -232,13 +232,13 @@ impl<'a> BlockerSearch<'a> {
         refusals: &mut Refusals,
     ) -> FsResult<Option<InodeId>> {
         let tracker = &self.flusher.flush_tracker;
-        if waiter.change.removed_at.is_some() || !tracker.removals().is_finishing_any() {
+        if waiter.change.removed_at.is_some() || !tracker.removals.lock().is_finishing_any() {
             return Ok(None);
         }
         let mut places = dirs_above(self.r, waiter.change);
         places.push(&waiter.change.s3_key);
         for place in places {
-            let files = tracker.removals().files_finished_at(place);
+            let files = tracker.removals.lock().files_finished_at(place);
             for &inode in files.iter().flat_map(|files| files.iter()) {
                 if let Verdict::Blocks = self.judge(waiter, inode, Closed::Earlier, refusals)? {
                     return Ok(Some(inode));

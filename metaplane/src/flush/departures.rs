@@ -4,8 +4,8 @@
 //! its multipart upload gives way: that upload may take hours, and is for the old name.
 
 use ebb_dataplane_protocol::InodeId;
+use ebb_voter::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long an inode counts as departing after its rename's last attempt. This outlasts the pause
@@ -33,13 +33,9 @@ impl Departure {
 pub(crate) struct Departures(Mutex<BTreeMap<InodeId, Departure>>);
 
 impl Departures {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<InodeId, Departure>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a rename of these inodes has to wait for a flush.
     pub(crate) fn record_attempt(&self, inodes: &[InodeId]) {
-        let mut departures = self.lock();
+        let mut departures = self.0.lock();
         departures.retain(|_, departure| departure.is_current());
         let now = Instant::now();
         for inode in inodes {
@@ -50,21 +46,21 @@ impl Departures {
 
     /// Records that the rename of these inodes waits for no flush any more.
     pub(crate) fn forget(&self, inodes: &[InodeId]) {
-        let mut departures = self.lock();
+        let mut departures = self.0.lock();
         for inode in inodes {
             departures.remove(inode);
         }
     }
 
     pub(super) fn contains(&self, inode: InodeId) -> bool {
-        self.lock().get(&inode).is_some_and(Departure::is_current)
+        self.0.lock().get(&inode).is_some_and(Departure::is_current)
     }
 
     /// Returns when a rename has waited too long for the upload of `inode`.
     pub(super) async fn wait_until_upload_must_give_way(&self, inode: InodeId) {
         let is_overdue =
             |d: &Departure| d.is_current() && d.first_attempt_at.elapsed() >= UPLOAD_WAIT_MAX;
-        while !self.lock().get(&inode).is_some_and(is_overdue) {
+        while !self.0.lock().get(&inode).is_some_and(is_overdue) {
             tokio::time::sleep(GIVE_WAY_CHECK_INTERVAL).await;
         }
     }

@@ -10,9 +10,9 @@
 //! This module reads no clock: the caller passes the time. The records are only in memory, so a new
 //! leader begins without any.
 
+use ebb_voter::Mutex;
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
@@ -118,10 +118,6 @@ impl<K> Default for FailureTable<K> {
 }
 
 impl<K: Clone + Eq + Hash> FailureTable<K> {
-    fn lock_table(&self) -> MutexGuard<'_, HashMap<K, S3WriteFailure>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn record_failure(
         &self,
         key: K,
@@ -129,7 +125,7 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
         error_message: String,
         now: Instant,
     ) {
-        let mut all = self.lock_table();
+        let mut all = self.0.lock();
         if all.len() >= REMEMBERED_FAILURES_MAX {
             all.clear();
         }
@@ -152,20 +148,18 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<S3WriteFailure> {
-        self.lock_table().get(key).cloned()
+        self.0.lock().get(key).cloned()
     }
 
     /// Whether `key` has failed and is in its backoff, so that the next attempt isn't due yet.
     pub(crate) fn is_in_backoff(&self, key: &K, now: Instant) -> bool {
-        self.lock_table()
-            .get(key)
-            .is_some_and(|failure| failure.retry_at.is_none_or(|next| next > now))
+        self.0.lock().get(key).is_some_and(|failure| failure.retry_at.is_none_or(|next| next > now))
     }
 
     /// Ends the backoff of each failure for which `which` returns `true`, so that its retry is due
     /// at once.
     pub(crate) fn end_backoff_where(&self, which: impl Fn(&K) -> bool) {
-        let mut all = self.lock_table();
+        let mut all = self.0.lock();
         all.iter_mut()
             .filter(|(key, _)| which(key))
             .for_each(|(_, f)| f.retry_at = Some(f.last_failed_at));
@@ -174,47 +168,43 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
     /// Schedules the retry of a failed upload or delete for the time `at`, unless that retry is
     /// already due earlier.
     pub(crate) fn set_retry_deadline(&self, key: &K, at: Instant) {
-        if let Some(failure) = self.lock_table().get_mut(key) {
+        if let Some(failure) = self.0.lock().get_mut(key) {
             failure.retry_at = Some(failure.retry_at.map_or(at, |next| next.min(at)));
         }
     }
 
     pub(crate) fn forget(&self, key: &K) {
-        self.lock_table().remove(key);
+        self.0.lock().remove(key);
     }
 
     /// Records that the last failure of `key` was no attempt: the work could not begin.
     pub(crate) fn mark_as_held_up(&self, key: &K) {
-        if let Some(failure) = self.lock_table().get_mut(key) {
+        if let Some(failure) = self.0.lock().get_mut(key) {
             failure.is_held_up = true;
         }
     }
 
     pub(crate) fn forget_if_held_up(&self, key: &K) {
-        let mut all = self.lock_table();
+        let mut all = self.0.lock();
         if all.get(key).is_some_and(|failure| failure.is_held_up) {
             all.remove(key);
         }
     }
 
     pub(crate) fn retain(&self, keeps: impl Fn(&K) -> bool) {
-        self.lock_table().retain(|key, _| keeps(key));
+        self.0.lock().retain(|key, _| keeps(key));
     }
 
     pub(crate) fn keys_failed_with_cause(&self, cause: FailureCause) -> Vec<K> {
-        self.lock_table()
-            .iter()
-            .filter(|(_, f)| f.cause == cause)
-            .map(|(key, _)| key.clone())
-            .collect()
+        self.0.lock().iter().filter(|(_, f)| f.cause == cause).map(|(key, _)| key.clone()).collect()
     }
 
     pub(crate) fn has_permanent_s3_failure(&self) -> bool {
-        self.lock_table().values().any(|failure| failure.cause.is_refusal())
+        self.0.lock().values().any(|failure| failure.cause.is_refusal())
     }
 
     pub(crate) fn has_overdue_failure(&self, now: Instant) -> bool {
-        self.lock_table().values().any(|failure| failure.is_overdue(now))
+        self.0.lock().values().any(|failure| failure.is_overdue(now))
     }
 
     /// Returns the number of overdue failures (refused by S3, or failing for
@@ -224,7 +214,7 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
         limit: usize,
         now: Instant,
     ) -> (usize, Vec<(K, S3WriteFailure)>) {
-        let all = self.lock_table();
+        let all = self.0.lock();
         let mut overdue: Vec<_> = all.iter().filter(|(_, f)| f.is_overdue(now)).collect();
         let count = overdue.len();
         if count > limit {

@@ -30,8 +30,8 @@ use ebb_namespace::{DirtyInode, FlushStage, StateReader};
 use ebb_voter::raft::clock::now;
 use ebb_voter::random_u128;
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -114,15 +114,13 @@ impl PlannedFlushBatch<'_> {
 impl Flusher {
     /// Makes closed files and deletes due at once, for [`FLUSH_DELAY_SUSPENSION`].
     pub(crate) fn suspend_flush_delay(&self) {
-        let suspended_at = &self.flush_tracker.delay_suspended_at;
-        *suspended_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.flush_tracker.delay_suspended_at.lock() = Some(Instant::now());
         self.loop_wakeups.flush_due.notify_one();
         self.trigger_s3_deletes_now();
     }
 
     pub(super) fn is_flush_delay_suspended(&self) -> bool {
-        let suspended_at = self.flush_tracker.delay_suspended_at.lock();
-        let suspended_at = *suspended_at.unwrap_or_else(PoisonError::into_inner);
+        let suspended_at = *self.flush_tracker.delay_suspended_at.lock();
         suspended_at.is_some_and(|at| at.elapsed() < FLUSH_DELAY_SUSPENSION)
     }
 
@@ -222,7 +220,7 @@ impl Flusher {
                         flusher.loop_wakeups.flush_due.notify_one();
                     }
                     if matches!(result, FlushResult::Done(1..)) && again.contains(&inode) {
-                        flusher.flush_tracker.upload_throttle().start_cooldown_after_reupload(
+                        flusher.flush_tracker.upload_throttle.lock().start_cooldown_after_reupload(
                             inode,
                             now(),
                             &flusher.config.timings,

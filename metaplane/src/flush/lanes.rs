@@ -14,7 +14,7 @@ use ebb_dataplane_protocol::{InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::flush::{ObjectUploadPlan, UploadMethod};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 use ebb_namespace::StateReader;
-use std::sync::{Mutex, PoisonError};
+use ebb_voter::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// For each data node, the number of files that the flush loop uploads at once in
@@ -98,7 +98,7 @@ impl FlushBatchPermit {
 
     /// Releases the permit, so that the flush loop can begin its next batch.
     pub(super) fn release(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.0.lock().take();
     }
 }
 

@@ -19,8 +19,8 @@ use ebb_namespace::{ChangeId, CloseOrder, Rank, StateReader, UnstoredChange, Uns
 use ebb_voter::raft::clock::now;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::MutexGuard;
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The order of uploads gives way when a file has been refused, or rewritten, for this long.
@@ -196,7 +196,8 @@ impl<'a> OrderCheck<'a> {
         let (r, now) = (self.r, now());
         let Some(file) = &r.unstored_file(inode)? else { return self.turn_now() };
         let change = &file.change;
-        if change.removed_at.is_some() && !self.flusher.flush_tracker.removals().is_finishing(inode)
+        if change.removed_at.is_some()
+            && !self.flusher.flush_tracker.removals.lock().is_finishing(inode)
         {
             return Ok(Turn::After(None));
         }
@@ -396,7 +397,7 @@ impl<'a> OrderCheck<'a> {
 
 impl Flusher {
     pub(super) fn order_tracker(&self) -> MutexGuard<'_, OrderTracker> {
-        self.flush_tracker.order.lock().unwrap_or_else(PoisonError::into_inner)
+        self.flush_tracker.order.lock()
     }
 
     /// Decides which of these files may be stored now. A file that is missing has no order.
@@ -439,7 +440,7 @@ impl Flusher {
         let (exception_count, last_exception) = tracker.exceptions.clone();
         let (waits, mut oldest) = (tracker.waiting_scopes.clone(), Vec::new());
         drop(tracker);
-        oldest.extend(self.flush_tracker.removals().oldest_change);
+        oldest.extend(self.flush_tracker.removals.lock().oldest_change);
         let change_of = |id: &ChangeId| self.read_state(|r| r.unstored_change(id)).ok().flatten();
         let mut texts = Vec::new();
         for (scope, WaitingScope { waiter, blocker, .. }) in waits {

@@ -11,8 +11,8 @@ use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict, WriteBackProblem
 use ebb_metaplane_protocol::user_table::VolumeUsageInShard;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::UnflushedInodeChange;
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
-use std::sync::{MutexGuard, PoisonError};
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 /// Maximum number of warnings of each kind in `ebb status`. The kinds are: files whose flush keeps
@@ -85,7 +85,7 @@ impl Flusher {
     pub(super) fn lock_failed_changes_by_inode(
         &self,
     ) -> MutexGuard<'_, HashMap<InodeId, UnflushedInodeChange>> {
-        self.flush_tracker.failed_change_by_inode.lock().unwrap_or_else(PoisonError::into_inner)
+        self.flush_tracker.failed_change_by_inode.lock()
     }
 
     pub(super) fn pending_s3_change_of_inode(
@@ -206,14 +206,10 @@ impl Flusher {
         self.record_conflict(RecentConflict::renamed(text, inode, is_lost));
     }
 
-    fn lock_recent_conflicts(&self) -> MutexGuard<'_, VecDeque<RecentConflict>> {
-        self.flush_tracker.recent_s3_write_conflicts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reports a conflict in the log and in `ebb status`.
     pub(super) fn record_conflict(&self, recent: RecentConflict) {
         tracing::warn!("{}", recent.conflict.description);
-        let mut conflicts = self.lock_recent_conflicts();
+        let mut conflicts = self.flush_tracker.recent_s3_write_conflicts.lock();
         conflicts.truncate(REMEMBERED_CONFLICTS_MAX - 1);
         conflicts.push_front(recent);
     }
@@ -221,7 +217,7 @@ impl Flusher {
     /// Returns the messages about conflicts with other S3 writers that were detected at or after
     /// `since`, each with the affected inode.
     pub(crate) fn s3_conflict_messages_since(&self, since: Instant) -> Vec<(InodeId, String)> {
-        let conflicts = self.lock_recent_conflicts();
+        let conflicts = self.flush_tracker.recent_s3_write_conflicts.lock();
         let recent = conflicts.iter().take_while(|recent| recent.found_at >= since);
         recent.filter_map(|r| Some((r.inode?, r.conflict.description.clone()))).collect()
     }
@@ -234,7 +230,7 @@ impl Flusher {
         is_awaited: impl Fn(&str) -> bool,
     ) -> Vec<(String, String)> {
         let mut stopped = Vec::new();
-        for recent in self.lock_recent_conflicts().iter_mut() {
+        for recent in self.flush_tracker.recent_s3_write_conflicts.lock().iter_mut() {
             let is_news = !recent.is_reported || recent.found_at >= since;
             let key = recent.unchanged_keys.iter().find(|key| is_awaited(key));
             if let Some(key) = key.filter(|_| is_news) {
@@ -251,7 +247,7 @@ impl Flusher {
         since: Instant,
         is_awaited: impl Fn(&str) -> bool,
     ) -> FsResult<()> {
-        let conflicts = self.lock_recent_conflicts();
+        let conflicts = self.flush_tracker.recent_s3_write_conflicts.lock();
         let mut recent = conflicts.iter().take_while(|recent| recent.found_at >= since);
         match recent.find(|recent| recent.unchanged_keys.iter().any(|key| is_awaited(key))) {
             Some(found) => Err(FsError::S3Refused(found.conflict.description.clone())),
@@ -271,11 +267,7 @@ impl Flusher {
     /// aren't recorded as failures until they time out.
     fn flush_stall_warning(&self, now: Instant) -> Option<String> {
         let count = self.upload_progress();
-        let mut progress = self
-            .flush_tracker
-            .last_progress_count_and_time
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut progress = self.flush_tracker.last_progress_count_and_time.lock();
         if progress.0 != count {
             *progress = (count, now);
         }
@@ -376,7 +368,12 @@ impl Flusher {
         warnings.extend((more > 0).then(|| format!("{more} more files or keys are overdue")));
         warnings.extend(self.flush_stall_warning(now));
         let found = Vec::from_iter(
-            self.lock_recent_conflicts().iter().take(STATUS_WARNINGS_PER_KIND_MAX).cloned(),
+            self.flush_tracker
+                .recent_s3_write_conflicts
+                .lock()
+                .iter()
+                .take(STATUS_WARNINGS_PER_KIND_MAX)
+                .cloned(),
         );
         let has_conflict_name = |inode| path_has_conflict_suffix(inode, &self.path_text(inode));
         let key_conflicts = found

@@ -112,7 +112,8 @@ impl Decision<'_> {
                 continue;
             };
             let s3_key = file.change.s3_key.clone();
-            let former_place = self.flusher.flush_tracker.removals().places.get(&inode).cloned();
+            let former_place =
+                self.flusher.flush_tracker.removals.lock().places.get(&inode).cloned();
             if former_place.is_none_or(|at| at == s3_key) && r.is_path_of_key_taken(&s3_key)? {
                 match file.is_uploading && !self.is_hopeless(&file)? {
                     true => self.finished.push((s3_key, vec![file])),
@@ -121,7 +122,7 @@ impl Decision<'_> {
                 continue;
             }
             let dirs = dirs_above(r, &file.change);
-            let tracker = self.flusher.flush_tracker.removals();
+            let tracker = self.flusher.flush_tracker.removals.lock();
             let outer = dirs.iter().find(|dir| tracker.by_place.contains_key(**dir));
             let nearest = dirs.iter().rfind(|dir| r.dir_at_s3_prefix(dir).is_some());
             let place = outer.into_iter().chain(nearest).min().map_or("", |dir| *dir).to_owned();
@@ -167,7 +168,7 @@ impl Decision<'_> {
     ) -> FsResult<()> {
         files.sort_by_key(|file| file.change.closed);
         let (newest, skipping_since) = {
-            let tracker = self.flusher.flush_tracker.removals();
+            let tracker = self.flusher.flush_tracker.removals.lock();
             let newest = files.iter().rposition(|file| tracker.is_finishing(file.inode));
             (newest, tracker.skipping.get(&place).map(|(since, _)| *since))
         };
@@ -197,12 +198,12 @@ impl Decision<'_> {
             may_finish = may_finish && !self.is_hopeless(file)?;
         }
         if may_finish && self.is_worth_it(&place, &files)? {
-            self.flusher.flush_tracker.removals().skipping.remove(&place);
+            self.flusher.flush_tracker.removals.lock().skipping.remove(&place);
             self.finished.push((place, files));
             return Ok(());
         }
         self.end(&files);
-        let skipping = &mut self.flusher.flush_tracker.removals().skipping;
+        let skipping = &mut self.flusher.flush_tracker.removals.lock().skipping;
         if skipping_since.is_some() || skipping.len() < SKIPPING_PLACES_MAX {
             let since = files.iter().map(|file| file.change.first).chain(skipping_since).min();
             skipping.extend(since.map(|since| (place, (since, now()))));
@@ -212,7 +213,7 @@ impl Decision<'_> {
 
     /// Remembers the finished files, and makes them due.
     fn record(&self) {
-        let tracker = &mut *self.flusher.flush_tracker.removals();
+        let tracker = &mut *self.flusher.flush_tracker.removals.lock();
         // After a longer pause, the files that were left have become due by themselves.
         tracker.skipping.retain(|_, (_, last)| *last >= earlier(now(), 2 * self.flush_after));
         (tracker.by_place, tracker.places) = Default::default();
@@ -236,7 +237,7 @@ fn earlier(time: UnixNanos, by: Duration) -> UnixNanos {
 impl Flusher {
     /// The leader's loop that ends deferred removals, until `stop`.
     pub(crate) async fn run_deferred_removals(&self, stop: StopSignal) {
-        *self.flush_tracker.removals() = RemovalTracker::default();
+        *self.flush_tracker.removals.lock() = RemovalTracker::default();
         let mut pause = Duration::ZERO;
         while !stop.is_stopped_after_sleep(pause).await {
             pause = match self.decide_deferred_removals().await {

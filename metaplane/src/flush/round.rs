@@ -344,7 +344,7 @@ impl Flusher {
             is_reupload = r.has_s3_object_at_current_path(inode).unwrap_or(false)
                 && !self.is_flush_delay_suspended();
             let file = DirtyFile { inode, dirtied_at, is_open_for_writing: is_open, is_reupload };
-            let throttle = self.flush_tracker.upload_throttle();
+            let throttle = self.flush_tracker.upload_throttle.lock();
             if !has_failed
                 && !scan.pulled_files.contains(&inode)
                 && throttle.should_delay(file, now(), &self.config.timings)

@@ -15,7 +15,8 @@ use ebb_dataplane_protocol::BackingObject;
 use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
 use ebb_metaplane_protocol::FileKind;
 use ebb_metaplane_protocol::flush::{ObjectUploadPlan, UploadMethod};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use ebb_voter::Mutex;
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 /// For how long `ebb status` says that an object lacks a setting.
@@ -35,7 +36,7 @@ pub(super) struct LeftOutSettings(Mutex<Option<(u64, Instant, String)>>);
 
 impl LeftOutSettings {
     fn lock(&self) -> MutexGuard<'_, Option<(u64, Instant, String)>> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         last.take_if(|(_, at, _)| at.elapsed() >= LEFT_OUT_WARNING_RETENTION);
         last
     }

@@ -14,7 +14,7 @@ use ebb_metaplane_protocol::admin::NodeAbandonReport;
 use ebb_metaplane_protocol::{Command, FsResult, UnixNanos};
 use ebb_namespace::SmallFileBytes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 /// A share counts as stuck if it has this many bytes of stuck data.
@@ -80,7 +80,7 @@ fn inodes_of(files: &[StuckFile]) -> Vec<InodeId> {
 
 impl Flusher {
     pub(crate) fn share_states(&self) -> MutexGuard<'_, ShareStates> {
-        self.flush_tracker.share_states.lock().unwrap_or_else(PoisonError::into_inner)
+        self.flush_tracker.share_states.lock()
     }
 
     /// Updates [`ShareStates::stuck`].

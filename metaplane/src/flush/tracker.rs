@@ -10,9 +10,10 @@ use super::uploads::RunningMultipartUploads;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_namespace::UnflushedInodeChange;
+use ebb_voter::Mutex;
 use std::collections::{HashMap, VecDeque};
+use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -48,9 +49,9 @@ pub(crate) struct FlushTracker {
     /// the counters `flushed_inodes` and `upload_progress_count`. If the sum stops rising, `ebb
     /// status` warns of stalled flushes.
     pub(super) last_progress_count_and_time: Mutex<(u64, Instant)>,
-    upload_throttle: Mutex<UploadThrottle>,
+    pub(super) upload_throttle: Mutex<UploadThrottle>,
     pub(super) order: Mutex<OrderTracker>,
-    removals: Mutex<RemovalTracker>,
+    pub(super) removals: Mutex<RemovalTracker>,
     pub(crate) flush_failures: FailureTable<InodeId>,
     /// For each inode whose flush has failed, the unflushed change that the flush was trying to
     /// write to S3.
@@ -108,7 +109,7 @@ impl FlushTracker {
     pub(crate) fn reset_for_new_leadership(&self) {
         self.flush_failures.retain(|_| false);
         self.failures_by_s3_key.retain(|_| false);
-        *self.share_states.lock().unwrap_or_else(PoisonError::into_inner) = Default::default();
+        *self.share_states.lock() = Default::default();
         self.is_flushing_everything.store(false, Ordering::Release);
     }
 
@@ -119,15 +120,7 @@ impl FlushTracker {
     }
 
     pub(super) fn lock_active_flushes(&self) -> MutexGuard<'_, HashMap<InodeId, ActiveInodeFlush>> {
-        self.active_by_inode.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn removals(&self) -> MutexGuard<'_, RemovalTracker> {
-        self.removals.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn upload_throttle(&self) -> MutexGuard<'_, UploadThrottle> {
-        self.upload_throttle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.active_by_inode.lock()
     }
 
     /// Marks inodes as being flushed, and returns a guard that removes the marks. Skips inodes that

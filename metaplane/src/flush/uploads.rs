@@ -17,9 +17,9 @@ use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_metaplane_protocol::flush::MultipartUploadRef;
 use ebb_metaplane_protocol::{Command, FsResult};
+use ebb_voter::Mutex;
 use futures::StreamExt;
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The key prefix of temporary objects, which exist only until S3 has copied their bytes into the
 /// final object.
@@ -31,14 +31,7 @@ const MULTIPART_ABORTS_IN_FLIGHT_MAX: usize = 16;
 
 /// The multipart uploads that flushes of this process are using. The sweep of abandoned uploads
 /// skips them.
-#[derive(Debug, Default)]
-pub(super) struct RunningMultipartUploads(Mutex<HashSet<MultipartUploadRef>>);
-
-impl RunningMultipartUploads {
-    fn lock_uploads(&self) -> MutexGuard<'_, HashSet<MultipartUploadRef>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+pub(super) type RunningMultipartUploads = Mutex<HashSet<MultipartUploadRef>>;
 
 /// A multipart upload that a running flush is using. If this value is dropped before the upload has
 /// ended, the leader's periodic cleanup aborts the upload.
@@ -56,7 +49,7 @@ impl OpenMultipartUpload<'_> {
 
 impl Drop for OpenMultipartUpload<'_> {
     fn drop(&mut self) {
-        self.running_uploads.lock_uploads().remove(&self.upload_in_raft_log);
+        self.running_uploads.lock().remove(&self.upload_in_raft_log);
     }
 }
 
@@ -74,7 +67,7 @@ impl Flusher {
         };
         let id = self.send_with_allowed_settings(key, metadata, create).await?;
         let logged = MultipartUploadRef { key: key.to_owned(), upload_id: id.as_str().to_owned() };
-        self.flush_tracker.multipart_uploads.lock_uploads().insert(logged.clone());
+        self.flush_tracker.multipart_uploads.lock().insert(logged.clone());
         let begun = OpenMultipartUpload {
             running_uploads: &self.flush_tracker.multipart_uploads,
             upload_in_raft_log: logged.clone(),
@@ -181,7 +174,7 @@ impl Flusher {
         let mut left =
             self.bucket_manager.read_state(|r| r.unfinished_multipart_uploads(usize::MAX))?;
         left.retain(|upload| BucketId::of_key(&upload.key) == bucket);
-        left.retain(|upload| !self.flush_tracker.multipart_uploads.lock_uploads().contains(upload));
+        left.retain(|upload| !self.flush_tracker.multipart_uploads.lock().contains(upload));
         left.truncate(MULTIPART_CLEANUP_BATCH_MAX);
         let end = |upload| async move {
             self.clean_up_multipart_upload_by_ref(&upload, false).await;

@@ -76,7 +76,7 @@ impl GroupMover {
 
     /// The leader's loop that plans and changes the members of the placement groups.
     pub(super) async fn run_pg_membership_reconciler(self: Arc<Self>, stop: StopSignal) {
-        *self.nodes.pg_migrations.state() = Default::default();
+        *self.nodes.pg_migrations.lock() = Default::default();
         while !stop
             .is_stopped_after_wakeup(
                 &self.context.loop_wakeups.pg_membership_change_requested,
@@ -117,7 +117,7 @@ impl GroupMover {
     /// Compares each placement group's members with the desired members once, and executes the next
     /// membership change for each group that differs.
     async fn reconcile_pg_members(self: &Arc<Self>, stop: &StopSignal) -> FsResult<()> {
-        let asked = self.nodes.pg_migrations.state().operator_requested_members.clone();
+        let asked = self.nodes.pg_migrations.lock().operator_requested_members.clone();
         let (current_replication, map, status) = self.context.read_state(|r| {
             Ok((
                 r.replica_and_min_in_sync_counts()?,
@@ -151,7 +151,7 @@ impl GroupMover {
         self.nodes.update_bucket_reach(&map);
         let (targets, steps) = self.nodes.plan_pg_members(&map, &status, &lost_nodes);
         {
-            let mut moves = self.nodes.pg_migrations.state();
+            let mut moves = self.nodes.pg_migrations.lock();
             let is_done = |pg: &PgId, to: &[CoreRef]| {
                 !targets.contains_key(pg) || check_cores_exist(&map, to).is_err()
             };
@@ -237,7 +237,7 @@ impl GroupMover {
         match step {
             PgMembershipChange::Surplus(old) => {
                 let how = PgDataCleanupMode::Discard;
-                self.nodes.pg_migrations.state().ex_members_to_clean_up.push((pg, old, how));
+                self.nodes.pg_migrations.lock().ex_members_to_clean_up.push((pg, old, how));
                 self.context.loop_wakeups.former_pg_member_cleanup_due.notify_one();
             }
             PgMembershipChange::Lost(_)
@@ -259,7 +259,7 @@ impl GroupMover {
         step: PgMembershipChange,
         stop: &StopSignal,
     ) {
-        if !self.nodes.pg_migrations.state().migrating_pgs.insert(pg) {
+        if !self.nodes.pg_migrations.lock().migrating_pgs.insert(pg) {
             return;
         }
         let (mover, map, stop) = (Arc::clone(self), Arc::clone(map), stop.clone());
@@ -281,7 +281,7 @@ impl GroupMover {
             let is_urgent = map.replica_count_or_default(pg, mover.context.config.replica_count())
                 <= 1
                 || primary.is_none_or(|n| n.state.is_draining());
-            let mut moves = mover.nodes.pg_migrations.state();
+            let mut moves = mover.nodes.pg_migrations.lock();
             match result {
                 Err(_) if matches!(step, PgMembershipChange::HandOver(_)) && !is_urgent => {
                     moves.retry_at_by_pg.insert(pg, Instant::now() + PRIMARY_HANDOVER_RETRY_DELAY);
@@ -357,7 +357,7 @@ impl GroupMover {
         stop: &StopSignal,
     ) -> FsResult<()> {
         let group = pg_entry(map, pg)?;
-        let is_wanted = || match self.nodes.pg_migrations.state().target_members_by_pg.get(&pg) {
+        let is_wanted = || match self.nodes.pg_migrations.lock().target_members_by_pg.get(&pg) {
             Some(target) if target == to && !stop.is_set() => Ok(()),
             _ => Err(retry_later_error("the group has a new target, or the leader is changing")),
         };
@@ -404,7 +404,7 @@ impl GroupMover {
         };
         self.nodes
             .pg_migrations
-            .state()
+            .lock()
             .ex_members_to_clean_up
             .extend(group.in_sync_and_syncing_members().map(|m| (pg, m, how(m))));
         self.context.loop_wakeups.former_pg_member_cleanup_due.notify_one();
@@ -439,7 +439,7 @@ impl GroupMover {
             .await
         {
             let releases =
-                std::mem::take(&mut self.nodes.pg_migrations.state().ex_members_to_clean_up);
+                std::mem::take(&mut self.nodes.pg_migrations.lock().ex_members_to_clean_up);
             let Ok(map) = self.context.cluster_map() else { continue };
             join_all(releases.into_iter().map(|(pg, former_member, how)| {
                 self.drop_pg_data_on_former_member(&map, pg, former_member, how)
@@ -470,7 +470,7 @@ impl GroupMover {
             tracing::debug!(%pg, error = %e, "releasing a group failed");
             let lease = Duration::from_millis(self.context.config.timings.lease_ms);
             if self.nodes.liveness.has_heartbeat_within(former_member.node, lease * 10) {
-                self.nodes.pg_migrations.state().ex_members_to_clean_up.push((
+                self.nodes.pg_migrations.lock().ex_members_to_clean_up.push((
                     pg,
                     former_member,
                     how,

@@ -100,7 +100,7 @@ impl ShareEnforcer {
             if manager.must_give_way(&bucket) {
                 let why = format!("{url} doesn't answer, and the data nodes are half full");
                 full.0.insert(share, why);
-            } else if let AddedBucketOwnership::Lost(why) = &*bucket.ownership() {
+            } else if let AddedBucketOwnership::Lost(why) = &*bucket.ownership.lock() {
                 full.0.insert(share, no_uploads(&url, why));
             }
         }

@@ -14,9 +14,10 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::Attr;
 use ebb_rpc::awake::timeout_excluding_stalls;
 use ebb_rpc::{CallerIdentity, Connection, RpcError};
+use ebb_voter::Mutex;
 use futures::future::join_all;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -134,7 +135,7 @@ impl CoreConnections {
         request: &ControlRequest,
     ) -> Arc<CoreConnection> {
         let lane = Lane::of(request);
-        let mut slots = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.connections.lock();
         if !slots.contains_key(&(core, lane)) {
             let added = slots.keys().filter(|(_, lane)| lane.is_of_added_bucket()).count();
             let has_room = added < ADDED_BUCKET_CONNECTIONS_KEPT_MAX;

@@ -23,8 +23,9 @@ use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, Pg
 use ebb_metaplane_protocol::admin::NodeStatus;
 use ebb_metaplane_protocol::node::{BucketFailure, CachedPg};
 use ebb_rpc::awake::Instant;
+use ebb_voter::Mutex;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 /// How long the status keeps warning of a failed S3 request, in ms, unless a later request
@@ -194,7 +195,7 @@ impl Drop for DenyLeaseRenewalGuard<'_> {
 
 impl DataNodeLiveness {
     fn table(&self) -> MutexGuard<'_, LivenessTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Forgets all heartbeats and leases of data nodes. Called when a new leadership begins.

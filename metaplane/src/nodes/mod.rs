@@ -47,9 +47,10 @@ use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, PgDirtyState
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_rpc::CallerIdentity;
+use ebb_voter::Mutex;
 use liveness::DataNodeLiveness;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The default timeout of a control call from the leader to a data node's core.
@@ -65,8 +66,8 @@ pub(crate) struct DataNodeManager {
     /// Set when a client or a flush needs a placement group that has no data node. The controller
     /// then starts nodes.
     pub(crate) is_node_start_requested: AtomicBool,
-    pub(crate) pg_migrations: move_queue::PgMigrationTracker,
-    bucket_reach: Mutex<BucketReachTracker>,
+    pub(crate) pg_migrations: Mutex<move_queue::PgMigrationState>,
+    pub(crate) bucket_reach: Mutex<BucketReachTracker>,
 }
 
 impl std::ops::Deref for DataNodeManager {
@@ -79,21 +80,15 @@ impl std::ops::Deref for DataNodeManager {
 
 impl DataNodeManager {
     pub(crate) fn new(shard_context: Arc<ShardContext>, identity: CallerIdentity) -> Self {
-        let (liveness, tally, wake_wanted, pg_migrations) = Default::default();
-        let core_connections = CoreConnections::new(identity);
         Self {
             shard_context,
-            core_connections,
-            liveness,
-            cluster_counters: tally,
-            is_node_start_requested: wake_wanted,
-            pg_migrations,
-            bucket_reach: Mutex::default(),
+            core_connections: CoreConnections::new(identity),
+            liveness: Default::default(),
+            cluster_counters: Default::default(),
+            is_node_start_requested: Default::default(),
+            pg_migrations: Default::default(),
+            bucket_reach: Default::default(),
         }
-    }
-
-    pub(crate) fn bucket_reach(&self) -> MutexGuard<'_, BucketReachTracker> {
-        self.bucket_reach.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes in what the latest heartbeats say about the first bucket.
@@ -101,7 +96,9 @@ impl DataNodeManager {
         let lease = Duration::from_millis(self.config.timings.lease_ms);
         let reports = self.liveness.bucket_reach_by_node(lease);
         let is_in_cluster = |node| map.node(node).is_some();
-        for node in self.bucket_reach().update(&reports, is_in_cluster, &map.pgs, Instant::now()) {
+        for node in
+            self.bucket_reach.lock().update(&reports, is_in_cluster, &map.pgs, Instant::now())
+        {
             tracing::warn!(%node, "a node is cut off from S3: in-sync backups take its groups");
         }
     }

@@ -5,7 +5,6 @@ use super::planner::PgPlanner;
 use ebb_dataplane_protocol::{CoreRef, PgId};
 use ebb_metaplane_protocol::placement::TargetMembers;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 #[derive(Debug, Default)]
@@ -37,13 +36,4 @@ pub(crate) enum PgDataCleanupMode {
     /// - If the node was in sync, the remaining members have the dirty data.
     /// - Otherwise the node's backfill hadn't finished, so it had only a partial copy.
     Discard,
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct PgMigrationTracker(Mutex<PgMigrationState>);
-
-impl PgMigrationTracker {
-    pub(crate) fn state(&self) -> MutexGuard<'_, PgMigrationState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }

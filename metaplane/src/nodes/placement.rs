@@ -39,8 +39,8 @@ impl DataNodeManager {
     ) -> (TargetMembers, Vec<(PgId, PgMembershipChange)>) {
         let (liveness, lease) =
             (&self.liveness, Duration::from_millis(self.config.timings.lease_ms));
-        let bucket_reach = self.bucket_reach().nodes.clone();
-        let moves = &mut *self.pg_migrations.state();
+        let bucket_reach = self.bucket_reach.lock().nodes.clone();
+        let moves = &mut *self.pg_migrations.lock();
         moves.retry_at_by_pg.retain(|_, until| *until > Instant::now());
         let known = PgMembershipPlanInput {
             map,
@@ -76,7 +76,7 @@ impl DataNodeManager {
     }
 
     fn placement_on_active_nodes(&self, map: &ClusterMap) -> Arc<TargetMembers> {
-        let mut state = self.pg_migrations.state();
+        let mut state = self.pg_migrations.lock();
         let cached = self.liveness.cache_reports();
         state.planner.placement_on_active_nodes(map, self.config.replica_count(), &cached)
     }
@@ -84,7 +84,7 @@ impl DataNodeManager {
     /// Returns [`ebb_metaplane_protocol::ClusterStatus::misplaced_pgs`].
     pub(crate) fn count_misplaced_pgs(&self, map: &ClusterMap) -> u32 {
         let placement = self.placement_on_active_nodes(map);
-        let bucket_reach = self.bucket_reach().nodes.clone();
+        let bucket_reach = self.bucket_reach.lock().nodes.clone();
         let is_misplaced = |(pg, entry): &(PgId, &PgEntry)| {
             let target = placement.get(pg).filter(|_| entry.primary().is_some());
             let target = target.map(|target| bucket_reach.with_usable_primary(entry, target));

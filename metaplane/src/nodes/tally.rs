@@ -5,8 +5,8 @@
 
 use ebb_metaplane_protocol::admin::RequestTotals;
 use ebb_rpc::awake::Instant;
+use ebb_voter::Mutex;
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// A process's last counter values may be forgotten after it has reported nothing for this time.
@@ -48,13 +48,9 @@ fn add_counter_deltas(
 }
 
 impl ClusterCounters {
-    fn state(&self) -> MutexGuard<'_, ClusterCountersState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Resets the cluster-wide sum of counters to zero. Called when a new leadership begins.
     pub(crate) fn clear(&self) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.cluster_totals = RequestTotals::default();
         state.counted_totals_by_process.clear();
     }
@@ -69,7 +65,7 @@ impl ClusterCounters {
         current_totals: RequestTotals,
     ) {
         let ClusterCountersState { cluster_totals, counted_totals_by_process: counted, .. } =
-            &mut *self.state();
+            &mut *self.0.lock();
         if !counted.contains_key(&source) {
             counted.retain(|_, (_, at)| at.elapsed() < SILENT_PROCESS_TOTALS_TTL);
         }
@@ -81,7 +77,7 @@ impl ClusterCounters {
     /// Adds the hits in its local cache that a client has reported.
     pub(crate) fn add_local_cache_hits(&self, hits: u32) {
         if hits > 0 {
-            let sum = &mut self.state().cluster_totals.local_cache_hits;
+            let sum = &mut self.0.lock().cluster_totals.local_cache_hits;
             *sum = sum.saturating_add(hits.into());
         }
     }
@@ -90,7 +86,7 @@ impl ClusterCounters {
     /// their increase since the last call is added to the sum first.
     pub(crate) fn update_cluster_totals(&self, own_totals: RequestTotals) -> RequestTotals {
         let ClusterCountersState { cluster_totals, own_totals_already_counted: own, .. } =
-            &mut *self.state();
+            &mut *self.0.lock();
         add_counter_deltas(cluster_totals, own, own_totals);
         *cluster_totals
     }

@@ -1,12 +1,13 @@
 //! Logs the attributes of many fetched files with one command. They wait briefly for each other,
 //! unless a call waits for one of them.
 
+use super::Prefetcher;
 use super::fetches::RunningFetch;
-use super::{Prefetcher, lock};
 use crate::bucket::hydrate::HeadOutcome;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
-use std::sync::{Arc, Mutex};
+use ebb_voter::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
@@ -35,7 +36,7 @@ impl Default for UncommittedAttrs {
 impl UncommittedAttrs {
     /// Makes the batch due if it has `inode`.
     pub(super) fn hurry(&self, inode: InodeId) {
-        if lock(&self.batch).iter().any(|(_, running)| running.inode == inode) {
+        if self.batch.lock().iter().any(|(_, running)| running.inode == inode) {
             self.is_due.notify_one();
         }
     }
@@ -56,7 +57,7 @@ impl Prefetcher {
         if let Ok(place) = uncommitted.places.acquire().await {
             place.forget();
         }
-        let mut batch = lock(&uncommitted.batch);
+        let mut batch = uncommitted.batch.lock();
         if running.is_awaited() || batch.len() + 1 == BATCH_FILES_MAX {
             uncommitted.is_due.notify_one();
         }
@@ -71,7 +72,7 @@ impl Prefetcher {
         let uncommitted = &self.uncommitted;
         let _ = tokio::time::timeout(BATCH_DELAY_MAX, uncommitted.is_due.notified()).await;
         let _committing = uncommitted.committing.lock().await;
-        let batch = std::mem::take(&mut *lock(&uncommitted.batch));
+        let batch = std::mem::take(&mut *uncommitted.batch.lock());
         uncommitted.places.add_permits(batch.len());
         let (outcomes, _running): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         if let Err(error) = self.bucket_manager.commit_head_outcomes(outcomes).await {

@@ -2,7 +2,7 @@
 
 use super::credit::{Amount, Fetch, PERIOD_MS};
 use super::walk::PAUSE_AFTER_FAILURE_MS;
-use super::{Kind, Prefetcher, lock};
+use super::{Kind, Prefetcher};
 use crate::nodes::cores::{self, DataNodeCallError, unpack_reply};
 use ebb_bucket::ObjectInfo;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, FetchOutcome};
@@ -13,8 +13,9 @@ use ebb_dataplane_protocol::{
 };
 use ebb_metaplane_protocol::FileKind;
 use ebb_rpc::awake::timeout_excluding_stalls;
+use ebb_voter::Mutex;
 use std::collections::hash_map::Entry;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -47,7 +48,7 @@ pub(super) struct RunningFetch {
 impl RunningFetches {
     /// Returns `None` if another fetch of the inode is running.
     pub(super) fn try_begin(self: &Arc<Self>, inode: InodeId, kind: Kind) -> Option<RunningFetch> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         let Entry::Vacant(entry) = all.entry(inode) else { return None };
         entry.insert((kind, watch::Sender::new(())));
         Some(RunningFetch { all: Arc::clone(self), inode })
@@ -55,19 +56,19 @@ impl RunningFetches {
 
     /// Returns the kind of an inode's running fetch, and a channel that closes at its end.
     pub(super) fn join(&self, inode: InodeId) -> Option<(Kind, watch::Receiver<()>)> {
-        lock(&self.0).get(&inode).map(|(kind, ended)| (*kind, ended.subscribe()))
+        self.0.lock().get(&inode).map(|(kind, ended)| (*kind, ended.subscribe()))
     }
 }
 
 impl RunningFetch {
     pub(super) fn is_awaited(&self) -> bool {
-        lock(&self.all.0).get(&self.inode).is_some_and(|(_, ended)| !ended.is_closed())
+        self.all.0.lock().get(&self.inode).is_some_and(|(_, ended)| !ended.is_closed())
     }
 }
 
 impl Drop for RunningFetch {
     fn drop(&mut self) {
-        lock(&self.all.0).remove(&self.inode);
+        self.all.0.lock().remove(&self.inode);
     }
 }
 
@@ -84,7 +85,7 @@ pub(super) struct CoreWindows(Mutex<HashMap<(CoreRef, Window), Arc<Semaphore>>>)
 
 impl CoreWindows {
     fn of_core(&self, core: CoreRef, window: Window) -> Arc<Semaphore> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if !all.contains_key(&(core, window)) {
             all.retain(|_, window| Arc::strong_count(window) > 1);
         }
@@ -230,7 +231,7 @@ impl Prefetcher {
         };
         if is_prefetch && bytes > 0 {
             self.bucket_manager.record_file_opened(inode);
-            let mut totals = lock(&self.totals);
+            let mut totals = self.totals.lock();
             totals.files += u64::from(fetch.range.start == 0);
             totals.bytes += bytes;
         }

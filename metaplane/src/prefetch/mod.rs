@@ -34,9 +34,10 @@ use ebb_metaplane_protocol::prefetch::{PREFETCH_FACTOR_DEFAULT, PrefetchTotals};
 use ebb_metaplane_protocol::shards::shard_of_inode;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 use ebb_namespace::StateReader;
+use ebb_voter::Mutex;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -85,10 +86,6 @@ enum Kind {
     Listing,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Loads the attributes that clients wait for, and prefetches for one metadata shard.
 pub(crate) struct Prefetcher {
     context: Arc<ShardContext>,
@@ -134,7 +131,7 @@ impl Prefetcher {
     }
 
     fn credit(&self, kind: Kind) -> MutexGuard<'_, CreditTable> {
-        let mut table = lock(&self.credit[kind as usize]);
+        let mut table = self.credit[kind as usize].lock();
         table.advance_to(self.now_ms());
         table
     }
@@ -142,8 +139,8 @@ impl Prefetcher {
     /// Returns what this process has prefetched for the shard.
     pub(crate) fn totals(&self) -> PrefetchTotals {
         let wasted_bytes = self.credit(Kind::Bytes).wasted_bytes
-            + lock(&self.model_guesses).wasted_bytes(self.now_ms());
-        PrefetchTotals { wasted_bytes, ..*lock(&self.totals) }
+            + self.model_guesses.lock().wasted_bytes(self.now_ms());
+        PrefetchTotals { wasted_bytes, ..*self.totals.lock() }
     }
 
     /// Loads the missing attributes of an inode. If a client is opening the file for reading, they
@@ -218,7 +215,7 @@ impl Prefetcher {
         if self.context.config.prefetch_factor == 0 {
             return;
         }
-        lock(&self.room_bytes_by_node).insert(node, room_bytes_per_core);
+        self.room_bytes_by_node.lock().insert(node, room_bytes_per_core);
         let shard = self.context.shard;
         let is_own =
             |read: &&FirstRead| shard_of_inode(read.inode, shard.shard_count) == shard.index;
@@ -231,7 +228,7 @@ impl Prefetcher {
                 continue;
             }
             if was_prefetched {
-                lock(&self.totals).used_bytes += amount.bytes;
+                self.totals.lock().used_bytes += amount.bytes;
             }
             self.record_use(Kind::Bytes, used);
             if !is_near_inode_limit && !self.credit(Kind::Bytes).is_stopped_near(used.places) {
@@ -258,7 +255,7 @@ impl Prefetcher {
     /// the cores, so the fullest core decides.
     fn room_bytes(&self) -> u64 {
         let Ok(map) = self.context.cluster_map() else { return 0 };
-        let mut by_node = lock(&self.room_bytes_by_node);
+        let mut by_node = self.room_bytes_by_node.lock();
         by_node.retain(|node, _| map.node(*node).is_some());
         let cores = by_node.keys().filter_map(|node| map.node(*node)).map(|node| node.ports.len());
         let least = by_node.values().min().copied().unwrap_or(0);

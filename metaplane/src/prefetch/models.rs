@@ -6,7 +6,7 @@
 
 use super::credit::{PERIOD_MS, Use, scope_of};
 use super::fetches::{Fetched, Window};
-use super::{Kind, Prefetcher, lock};
+use super::{Kind, Prefetcher};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ByteRange, InodeId, STRIPE_BYTES};
 use ebb_namespace::NextEntry;
@@ -94,10 +94,10 @@ impl Prefetcher {
     pub(super) fn record_read_of_model(self: &Arc<Self>, used: Use<'_>) -> bool {
         let Some((dir, name)) = used.places.first() else { return false };
         let Some(names) = other_shard_names(name) else { return false };
-        let (mut guesses, scope) = (lock(&self.model_guesses), scope_of(used.places));
+        let (mut guesses, scope) = (self.model_guesses.lock(), scope_of(used.places));
         if let Some((is_read, bytes)) = guesses.shard_mut(used.inode) {
             if !std::mem::replace(is_read, true) {
-                lock(&self.totals).used_bytes += *bytes;
+                self.totals.lock().used_bytes += *bytes;
             }
             return true;
         }
@@ -132,14 +132,15 @@ impl Prefetcher {
             left_bytes = left_bytes.checked_sub(size)?;
             Some((inode, size))
         }));
-        lock(&self.model_guesses).by_first_shard.entry(first).and_modify(|guess| {
+        self.model_guesses.lock().by_first_shard.entry(first).and_modify(|guess| {
             guess.shards.extend(shards.iter().map(|(inode, _)| (*inode, (false, 0))));
         });
         let stripes = shards.into_iter().flat_map(stripes_of_file);
         let fetches = futures::stream::iter(stripes).map(|stripe| self.fetch_stripe(stripe));
         let mut results = fetches.buffer_unordered(STRIPES_IN_FLIGHT_MAX);
         while let Some(Fetched::Bytes(_)) = results.next().await {}
-        lock(&self.model_guesses)
+        self.model_guesses
+            .lock()
             .by_first_shard
             .entry(first)
             .and_modify(|guess| guess.is_fetching = false);
@@ -152,10 +153,10 @@ impl Prefetcher {
         let running = (range.start == 0).then(|| self.running.try_begin(inode, Kind::Bytes));
         let fetched = self.send_fetch(admitted, running.flatten()).await;
         if let Fetched::Bytes(bytes) = fetched
-            && let Some((is_read, all)) = lock(&self.model_guesses).shard_mut(inode)
+            && let Some((is_read, all)) = self.model_guesses.lock().shard_mut(inode)
         {
             *all += bytes;
-            lock(&self.totals).used_bytes += if *is_read { bytes } else { 0 };
+            self.totals.lock().used_bytes += if *is_read { bytes } else { 0 };
         }
         fetched
     }

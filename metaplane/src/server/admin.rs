@@ -14,8 +14,8 @@ use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Command, FsError, FsResult, check};
 use ebb_namespace::NamespaceStatus;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 impl MetadataShardService {
     pub(crate) async fn handle_admin_call(
@@ -104,9 +104,7 @@ impl MetadataShardService {
                 Ok(AdminReply::Done)
             }
             AdminCall::SetWarnings(warnings) => {
-                let mut known =
-                    self.controller_warnings.lock().unwrap_or_else(PoisonError::into_inner);
-                *known = warnings;
+                *self.controller_warnings.lock() = warnings;
                 Ok(AdminReply::Done)
             }
             AdminCall::SetNodeState { node, state } => {
@@ -118,7 +116,7 @@ impl MetadataShardService {
                     return Err(FsError::Invalid(format!("there is no placement group {pg}")));
                 }
                 check_cores_exist(&map, &to)?;
-                self.nodes.pg_migrations.state().operator_requested_members.insert(pg, to);
+                self.nodes.pg_migrations.lock().operator_requested_members.insert(pg, to);
                 self.loop_wakeups.pg_membership_change_requested.notify_one();
                 Ok(AdminReply::Done)
             }

@@ -134,7 +134,7 @@ impl MetadataShardService {
                     }
                 }
                 let lease_ms = if leased && !stop { self.config.timings.lease_ms } else { 0 };
-                let must_ping_bucket = self.nodes.bucket_reach().needs_pings;
+                let must_ping_bucket = self.nodes.bucket_reach.lock().needs_pings;
                 let lease = Duration::from_millis(self.config.timings.lease_ms);
                 Ok(NodeReply::Lease {
                     lease_ms,

@@ -14,8 +14,8 @@ use ebb_metaplane_protocol::shards::ShardStats;
 use ebb_metaplane_protocol::warning::Warning;
 use ebb_metaplane_protocol::{ClusterStatus, FsResult};
 use ebb_voter::raft::clock::{now, wall_clock};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 /// How long a new leader may take to get ownership of the bucket before the status warns.
@@ -303,7 +303,7 @@ impl MetadataShardService {
         ] {
             counters.push((name.to_owned(), value.load(Ordering::Relaxed)));
         }
-        let planned = self.nodes.pg_migrations.state().planner.counts;
+        let planned = self.nodes.pg_migrations.lock().planner.counts;
         counters.push(("pg_placements".into(), planned.placements));
         counters.push(("pg_plans".into(), planned.plans));
         counters.push(("log_entries".into(), self.voter.last_log_index()));
@@ -332,8 +332,7 @@ impl MetadataShardService {
             map.pgs_in_use().map(|(pg, _)| map.replica_count_or_default(pg, replicas)).max();
         let voters = self.voter.voters().into_iter().filter(|v| v.role != VoterRole::Learner);
         warnings.extend(format_single_voter_warning(copies.unwrap_or(replicas), voters.count()));
-        let controller_warnings =
-            self.controller_warnings.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let controller_warnings = self.controller_warnings.lock().clone();
         warnings.extend_from_slice(&controller_warnings);
         Ok(ClusterStatus {
             replicas,

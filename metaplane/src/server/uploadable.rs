@@ -110,7 +110,7 @@ impl MetadataShardService {
         if self.bucket_manager.ownership.is_lost() {
             return Some(BUCKET_LOST_MESSAGE.into());
         }
-        match &*self.bucket_manager.bucket_by_id(id).ownership() {
+        match &*self.bucket_manager.bucket_by_id(id).ownership.lock() {
             AddedBucketOwnership::Lost(why) => Some(why.clone()),
             _ => None,
         }

@@ -35,7 +35,8 @@ use crate::users::UserServices;
 use ebb_dataplane_protocol::{Sequence, SessionId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_namespace::StateReader;
-use std::sync::{Arc, Mutex};
+use ebb_voter::Mutex;
+use std::sync::Arc;
 
 /// Serves one metadata shard in this process. Holds its layers, and the state of its own methods.
 pub(crate) struct MetadataShardService {

@@ -1,7 +1,8 @@
 //! The renames between metadata shards that `shards/transfer.rs` is executing in this server.
 
+use ebb_voter::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 
 /// The transaction ids of the renames between metadata shards that this server is executing right
 /// now.
@@ -14,7 +15,7 @@ pub(crate) struct RunningCrossShardRenameGuard<'r>(&'r RunningCrossShardRenames,
 
 impl RunningCrossShardRenames {
     pub(crate) fn lock_transaction_ids(&self) -> MutexGuard<'_, BTreeSet<u128>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn begin(&self, tx: u128) -> RunningCrossShardRenameGuard<'_> {

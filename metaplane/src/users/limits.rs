@@ -13,8 +13,9 @@ use ebb_metaplane_protocol::{FsError, FsResult, Op, RetryReason};
 use ebb_namespace::{
     InlineDataSpaceWarning, QUOTA_OVERRUN_BYTES_MAX, SessionRecordCounts, limiting_quota_account_id,
 };
+use ebb_voter::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// The number of permits for one user's requests that the leader works on: a quarter of
@@ -118,10 +119,6 @@ impl PerUserLimiter {
         Self { context: Arc::clone(context), nodes: Arc::clone(nodes), state: Mutex::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, UserLimiterState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn concurrency_limits_of(&self, user: UserId) -> Arc<UserConcurrencyLimits> {
         let new = || UserConcurrencyLimits {
             request_permits: Arc::new(Semaphore::new(REQUEST_PERMITS_PER_USER)),
@@ -130,12 +127,16 @@ impl PerUserLimiter {
             session_open_lock: tokio::sync::Mutex::default(),
         };
         Arc::clone(
-            self.state().concurrency_limits_by_user.entry(user).or_insert_with(|| Arc::new(new())),
+            self.state
+                .lock()
+                .concurrency_limits_by_user
+                .entry(user)
+                .or_insert_with(|| Arc::new(new())),
         )
     }
 
     fn resource_counts_of_user(&self, user: UserId) -> SessionRecordCounts {
-        self.state().session_record_counts_by_user.get(&user).copied().unwrap_or_default()
+        self.state.lock().session_record_counts_by_user.get(&user).copied().unwrap_or_default()
     }
 
     /// Refuses an operation that may add a handle or a lock, if its user has reached that limit.
@@ -179,14 +180,18 @@ impl PerUserLimiter {
     }
 
     pub(crate) fn is_any_volume_over_dirty_quota(&self) -> bool {
-        !self.state().volumes_over_dirty_quota.is_empty()
+        !self.state.lock().volumes_over_dirty_quota.is_empty()
     }
 
     /// Refuses new write access to a volume whose dirty data on the data nodes exceeds its quota.
     /// The usual quota check isn't enough: it counts file sizes, and a client can write to data
     /// nodes without ever reporting a new size.
     pub(crate) fn check_dirty_data_quota(&self, volume: VolumeId) -> FsResult<()> {
-        match self.state().volumes_over_dirty_quota.contains_key(&limiting_quota_account_id(volume))
+        match self
+            .state
+            .lock()
+            .volumes_over_dirty_quota
+            .contains_key(&limiting_quota_account_id(volume))
         {
             true => Err(FsError::QuotaExceeded),
             false => Ok(()),
@@ -214,7 +219,8 @@ impl PerUserLimiter {
             over.collect::<HashMap<_, _>>()
         });
         let mut over = read?;
-        let before = std::mem::replace(&mut self.state().volumes_over_dirty_quota, over.clone());
+        let before =
+            std::mem::replace(&mut self.state.lock().volumes_over_dirty_quota, over.clone());
         over.retain(|id, is_far| *is_far && before.get(id) != Some(&true));
         if over.is_empty() {
             return Ok(());
@@ -287,7 +293,7 @@ impl PerUserLimiter {
             sum.lock_count += own.lock_count;
             sum.cached_reply_count += own.cached_reply_count;
         }
-        self.state().session_record_counts_by_user = records;
+        self.state.lock().session_record_counts_by_user = records;
         let users: Vec<_> = sessions.iter().map(|(id, holder, _)| (*id, holder.user)).collect();
         self.context.voter.leases().enforce_user_lease_quotas(&users);
         Ok(())

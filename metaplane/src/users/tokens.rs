@@ -11,9 +11,10 @@ use ebb_metaplane_protocol::rights::{
 use ebb_metaplane_protocol::user_table::{AccessRight, UserTable};
 use ebb_metaplane_protocol::{FsError, FsResult, Request};
 use ebb_namespace::StateReader;
+use ebb_voter::Mutex;
 use ebb_voter::raft::clock;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Maximum number of tokens whose rights are cached. At the limit, the cache is cleared.
@@ -109,14 +110,10 @@ impl TokenAuthenticator {
         Self { context: Arc::clone(context), cache: Mutex::default() }
     }
 
-    fn rights_cache(&self) -> MutexGuard<'_, RightsCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that this metadata shard has fetched the user table from the first shard, with a
     /// request that was sent at the time `at`. The copy includes all changes up to that time.
     pub(crate) fn record_user_table_fetch(&self, at: Instant) {
-        self.rights_cache().user_table_fetched_at = Some(at);
+        self.cache.lock().user_table_fetched_at = Some(at);
     }
 
     /// Records the outcome of a read of the bucket's user table, which began at the time `at`.
@@ -125,7 +122,7 @@ impl TokenAuthenticator {
         at: Instant,
         outcome: Result<(), String>,
     ) {
-        let mut cache = self.rights_cache();
+        let mut cache = self.cache.lock();
         if outcome.is_ok() {
             cache.matched_bucket_user_table_at = Some(at);
         }
@@ -137,14 +134,14 @@ impl TokenAuthenticator {
         if !self.context.config.bucket.read_only || r.user_table_version()? == 0 {
             return Ok(false);
         }
-        let matched_at = self.rights_cache().matched_bucket_user_table_at;
+        let matched_at = self.cache.lock().matched_bucket_user_table_at;
         Ok(matched_at.is_none_or(|at| at.elapsed() > FOLLOWED_USER_TABLE_AGE_MAX))
     }
 
     /// The status' warning while a read-only cluster serves no token.
     pub(crate) fn followed_user_table_warning(&self) -> FsResult<Option<String>> {
         let is_old = self.context.read_state(|r| self.may_lack_change_of_users(r))?;
-        let why = self.rights_cache().bucket_user_table_error.clone();
+        let why = self.cache.lock().bucket_user_table_error.clone();
         Ok(why.filter(|_| is_old).map(|why| {
             format!(
                 "no token is served, because `.ebb/users` in the bucket can't be used: {why}. \
@@ -211,7 +208,7 @@ impl TokenAuthenticator {
             };
             return Err(FsError::Denied(format!("the token {id} was revoked: {advice}")));
         }
-        let mut known = self.rights_cache();
+        let mut known = self.cache.lock();
         if std::mem::replace(&mut known.user_table_version, table.version) != table.version {
             known.rights_by_token_identity_hash.clear();
         }

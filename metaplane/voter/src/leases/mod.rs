@@ -26,6 +26,7 @@ mod tests;
 pub use open_leases::OpenFileLeaseTable;
 pub use table::{CacheLeaseTable, SenderRecallExemption};
 
+use crate::Mutex;
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::lease::{
@@ -33,7 +34,6 @@ use ebb_metaplane_protocol::lease::{
     WATCH_REPLY_DELAY_MAX,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -198,14 +198,14 @@ pub struct RecallExemptionGuard<'a>(&'a SharedCacheLeases, CommandId);
 
 impl Drop for RecallExemptionGuard<'_> {
     fn drop(&mut self) {
-        self.0.tables_guard().recall_exemptions_by_command.remove(&self.1);
+        self.0.lease_tables.lock().recall_exemptions_by_command.remove(&self.1);
     }
 }
 
 impl std::fmt::Debug for SharedCacheLeases {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SharedLeases")
-            .field("held", &self.tables_guard().cache_leases.lease_count())
+            .field("held", &self.lease_tables.lock().cache_leases.lease_count())
             .finish()
     }
 }
@@ -215,14 +215,10 @@ impl SharedCacheLeases {
         Self { has_no_leases_or_waiters: AtomicBool::new(true), ..Self::default() }
     }
 
-    fn tables_guard(&self) -> MutexGuard<'_, LeaseTables> {
-        self.lease_tables.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs `f` on the locked lease tables. Then updates the lock-free flags, and wakes the tasks
     /// for which `f` has made news.
     fn with_locked_tables<T>(&self, f: impl FnOnce(&mut LeaseTables) -> T) -> T {
-        let mut state = self.tables_guard();
+        let mut state = self.lease_tables.lock();
         let deadline = state.cache_leases.next_deadline();
         let result = f(&mut state);
         let table = &state.cache_leases;
@@ -239,14 +235,14 @@ impl SharedCacheLeases {
     /// Sets the number of cache leases, and of open leases, above which the oldest are recalled
     /// (R175).
     pub fn set_leases_max(&self, leases_max: usize) {
-        let mut state = self.tables_guard();
+        let mut state = self.lease_tables.lock();
         state.cache_leases.set_leases_max(leases_max);
         state.open_leases.set_leases_max(leases_max);
     }
 
     /// Returns how many cache leases were recalled in this Raft term because the table was full.
     pub fn eviction_count(&self) -> u64 {
-        self.tables_guard().cache_leases.eviction_count()
+        self.lease_tables.lock().cache_leases.eviction_count()
     }
 
     /// Tells the lease tables that this voter leads the metadata shard in `term`. If the term is
@@ -262,18 +258,19 @@ impl SharedCacheLeases {
 
     /// Call this when the leader begins to serve, if clients have sessions from before (R164).
     pub fn begin_reconnect_grace_period(&self) {
-        self.tables_guard().clients_reconnect_until = Some(Instant::now() + RECONNECT_GRACE_PERIOD);
+        self.lease_tables.lock().clients_reconnect_until =
+            Some(Instant::now() + RECONNECT_GRACE_PERIOD);
     }
 
     /// Whether a client without a lease may be healthy, and just hasn't reached this leader yet.
     pub fn is_in_reconnect_grace_period(&self) -> bool {
-        self.tables_guard().clients_reconnect_until.is_some_and(|until| Instant::now() < until)
+        self.lease_tables.lock().clients_reconnect_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Lets all waiting watch calls return. Call this when the voter stops serving, so that idle
     /// clients look for the next leader at once.
     pub fn end_watch_calls(&self) {
-        self.tables_guard().waiting_watch_calls.clear();
+        self.lease_tables.lock().waiting_watch_calls.clear();
     }
 
     /// Whether no client caches any inode, and no reply is waiting for a cache invalidation. Then
@@ -287,7 +284,7 @@ impl SharedCacheLeases {
 
     /// Whether any client has a lease on the inode.
     pub fn is_cached_by_any_client(&self, inode: InodeId) -> bool {
-        self.tables_guard().cache_leases.is_cached_by_any_client(inode)
+        self.lease_tables.lock().cache_leases.is_cached_by_any_client(inode)
     }
 
     /// Whether some client may still cache the old version of a changed inode. If so, replies that
@@ -308,7 +305,8 @@ impl SharedCacheLeases {
         if dirs_with_cache_epoch.is_empty() {
             return None;
         }
-        self.tables_guard()
+        self.lease_tables
+            .lock()
             .recall_exemptions_by_command
             .insert(command, (session, dirs_with_cache_epoch));
         Some(RecallExemptionGuard(self, command))
@@ -321,7 +319,7 @@ impl SharedCacheLeases {
     /// their caches, not other changed inodes. So one user's slow client can't delay everybody. See
     /// [`CacheLeaseTable::scope_recall_wait_to_shared_dir`].
     pub fn scope_recall_wait_to_shared_dir(&self, dir: InodeId) {
-        self.tables_guard().cache_leases.scope_recall_wait_to_shared_dir(dir);
+        self.lease_tables.lock().cache_leases.scope_recall_wait_to_shared_dir(dir);
     }
 
     /// Tells clients to drop from their caches the inodes that an applied command has changed.
@@ -359,7 +357,7 @@ impl SharedCacheLeases {
     /// older cached version. No command may be applied between reading the inode and this call.
     pub fn has_no_pending_invalidation(&self, inode: InodeId) -> bool {
         !self.has_pending_invalidations()
-            || self.tables_guard().cache_leases.has_no_pending_invalidation(inode)
+            || self.lease_tables.lock().cache_leases.has_no_pending_invalidation(inode)
     }
 
     /// Grants a session a lease to cache these inodes. Returns `None` if the client has made no
@@ -396,25 +394,25 @@ impl SharedCacheLeases {
     /// from earlier leaders. Until [`Self::set_prior_term_lease_holders`] is called, no unlinked
     /// file may be deleted.
     pub fn needs_prior_term_lease_holders(&self) -> bool {
-        self.tables_guard().open_leases.needs_prior_term_lease_holders()
+        self.lease_tables.lock().open_leases.needs_prior_term_lease_holders()
     }
 
     /// Records the sessions that may have opened files for reading at a leader before `term`. Such
     /// opens (*open leases*) were only in that leader's memory, so these sessions may have any file
     /// open.
     pub fn set_prior_term_lease_holders(&self, term: u64, sessions: Vec<SessionId>) {
-        self.tables_guard().open_leases.set_prior_term_lease_holders(term, sessions);
+        self.lease_tables.lock().open_leases.set_prior_term_lease_holders(term, sessions);
     }
 
     /// The sessions that may have files open under a lease.
     pub fn sessions_with_open_leases(&self) -> HashSet<SessionId> {
-        self.tables_guard().open_leases.sessions()
+        self.lease_tables.lock().open_leases.sessions()
     }
 
     /// Returns the sessions that may still have one of these unlinked files open for reading,
     /// without a handle in the Raft log.
     pub fn sessions_with_open_leases_on(&self, files: &[InodeId]) -> HashSet<SessionId> {
-        self.tables_guard().open_leases.holders(files)
+        self.lease_tables.lock().open_leases.holders(files)
     }
 
     /// Returns those of the unlinked `files` that no client has open, and that may therefore be
@@ -422,7 +420,7 @@ impl SharedCacheLeases {
     ///
     /// For each remaining file, asks the clients to return their open leases.
     pub fn recall_and_list_deletable_files(&self, files: &[InodeId]) -> Vec<InodeId> {
-        let mut state = self.tables_guard();
+        let mut state = self.lease_tables.lock();
         let LeaseTables { open_leases, waiting_watch_calls, .. } = &mut *state;
         let mut wake = |session| drop(waiting_watch_calls.remove(&session));
         files
@@ -435,7 +433,7 @@ impl SharedCacheLeases {
     /// Returns those of `files` that no client has open under a lease, and gives no open lease on
     /// them until [`Self::end_evictions`]. Recalls the open leases of the other files.
     pub fn begin_eviction(&self, files: &[InodeId]) -> Vec<InodeId> {
-        let mut state = self.tables_guard();
+        let mut state = self.lease_tables.lock();
         let LeaseTables { open_leases, waiting_watch_calls, .. } = &mut *state;
         let mut wake = |session| drop(waiting_watch_calls.remove(&session));
         files.iter().copied().filter(|f| open_leases.try_begin_eviction(*f, &mut wake)).collect()
@@ -443,13 +441,13 @@ impl SharedCacheLeases {
 
     /// Allows open leases on the files of [`Self::begin_eviction`] again.
     pub fn end_evictions(&self) {
-        self.tables_guard().open_leases.end_evictions();
+        self.lease_tables.lock().open_leases.end_evictions();
     }
 
     /// Whether a client has so few leases that it may also get leases on prefetched inodes, which
     /// it didn't ask for.
     pub fn has_room_for_prefetch_leases(&self, session: SessionId) -> bool {
-        self.tables_guard().cache_leases.has_room_for_prefetch_leases(session)
+        self.lease_tables.lock().cache_leases.has_room_for_prefetch_leases(session)
     }
 
     /// Records that a client has dropped these inodes from its cache without a recall.
@@ -477,7 +475,8 @@ impl SharedCacheLeases {
     /// Whether the lease table has an entry for the session. Also returns `false` while no client
     /// at all caches anything.
     pub fn has_client(&self, session: SessionId) -> bool {
-        !self.has_no_leases_or_waiters() && self.tables_guard().cache_leases.has_client(session)
+        !self.has_no_leases_or_waiters()
+            && self.lease_tables.lock().cache_leases.has_client(session)
     }
 
     /// Answers a watch call, the long poll with which a client renews its cache lease and confirms
@@ -502,7 +501,7 @@ impl SharedCacheLeases {
         if let Some((delay, woken)) = wait {
             let _ = tokio::time::timeout(delay, woken).await;
         }
-        self.tables_guard().finish_watch_call(session, request, &mut reply);
+        self.lease_tables.lock().finish_watch_call(session, request, &mut reply);
         reply
     }
 
@@ -517,7 +516,7 @@ impl SharedCacheLeases {
     ) {
         let mut users = std::collections::BTreeMap::<_, Vec<_>>::new();
         sessions.iter().for_each(|(session, user)| users.entry(user).or_default().push(*session));
-        let mut s = self.tables_guard();
+        let mut s = self.lease_tables.lock();
         users.retain(|_, own| {
             !s.cache_leases.can_grant_more_leases_to(own)
                 || !s.open_leases.can_grant_more_leases_to(own)
@@ -528,7 +527,7 @@ impl SharedCacheLeases {
     /// Asks a session to return its delegation of `dir` (R49). Returns whether the client's cache
     /// lease is still valid. If it isn't, the client can't be making changes in the directory now.
     pub fn recall_delegation(&self, session: SessionId, dir: InodeId) -> bool {
-        let mut state = self.tables_guard();
+        let mut state = self.lease_tables.lock();
         if state.cache_leases.has_client(session) {
             state.delegation_recalls_by_session.entry(session).or_default().insert(dir);
             state.waiting_watch_calls.remove(&session);
@@ -541,7 +540,7 @@ impl SharedCacheLeases {
     pub async fn wait_for_invalidations(&self, invalidation_ids: &[u64]) {
         for &id in invalidation_ids {
             let mut completed = {
-                let mut state = self.tables_guard();
+                let mut state = self.lease_tables.lock();
                 if !state.cache_leases.is_any_invalidation_pending(&[id]) {
                     continue;
                 }

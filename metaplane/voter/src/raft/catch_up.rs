@@ -4,8 +4,9 @@
 //! A follower is catching up from the first piece of its snapshot, until it has the snapshot and
 //! most of the log after it, or until it stops replying.
 
+use crate::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -29,10 +30,6 @@ struct TrackerState {
 pub(crate) struct CatchUpTracker(Arc<Mutex<TrackerState>>);
 
 impl CatchUpTracker {
-    fn state(&self) -> MutexGuard<'_, TrackerState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a piece of a snapshot is being sent, and that its reply may take `timeout`.
     pub(super) fn begin_snapshot_piece(
         &self,
@@ -41,14 +38,15 @@ impl CatchUpTracker {
         timeout: Duration,
     ) {
         let expires_at = Instant::now() + timeout + SILENT_FOLLOWER_TIMEOUT;
-        self.state()
+        self.0
+            .lock()
             .by_follower
             .insert(follower, CatchUp { first_index_after_snapshot, expires_at });
     }
 
     /// Records that a follower has replied to log entries.
     pub(super) fn record_append_reply(&self, follower: u64) {
-        if let Some(catch_up) = self.state().by_follower.get_mut(&follower) {
+        if let Some(catch_up) = self.0.lock().by_follower.get_mut(&follower) {
             catch_up.expires_at = Instant::now() + SILENT_FOLLOWER_TIMEOUT;
         }
     }
@@ -61,7 +59,7 @@ impl CatchUpTracker {
         next_index_by_follower: &BTreeMap<u64, u64>,
         caught_up_index: u64,
     ) -> bool {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.by_follower.retain(|follower, catch_up| {
             let goal = catch_up.first_index_after_snapshot.max(caught_up_index);
             next_index_by_follower.get(follower).is_some_and(|next| *next < goal)
@@ -72,11 +70,11 @@ impl CatchUpTracker {
 
     /// Counts a snapshot whose first piece a follower has accepted.
     pub(super) fn count_sent_snapshot(&self) {
-        self.state().sent_snapshot_count += 1;
+        self.0.lock().sent_snapshot_count += 1;
     }
 
     /// Returns how often this process has begun to send a snapshot.
     pub(crate) fn sent_snapshot_count(&self) -> u64 {
-        self.state().sent_snapshot_count
+        self.0.lock().sent_snapshot_count
     }
 }

@@ -9,9 +9,9 @@
 //! - If the wall clock stays further ahead for a minute, this clock jumps forward.
 //! - If the wall clock is behind, this clock runs at half speed until both agree.
 
+use crate::Mutex;
 use ebb_metaplane_protocol::UnixNanos;
 use ebb_rpc::host::process_local;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// The largest forward jump of the system's wall clock, in nanoseconds, that [`SteadyClock`]
@@ -87,7 +87,7 @@ pub fn wall_clock() -> UnixNanos {
 /// Returns the time of the leader's clock, which follows the wall clock but never goes back.
 pub fn now() -> UnixNanos {
     let ProcessClock { first_used_at, steady } = process_local();
-    let mut steady = steady.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut steady = steady.lock();
     let before_ns = steady.last_returned_ns;
     let now_ns = steady.tick_and_get_unix_ns(wall_clock().0, first_used_at.elapsed());
     debug_assert!(now_ns >= before_ns, "R81: the leader's clock goes back");
@@ -97,8 +97,7 @@ pub fn now() -> UnixNanos {
 /// Sets the clock of a new leader to at least the latest time in the log.
 pub fn raise_leader_clock_to(latest_log_time: UnixNanos) {
     let _ = now();
-    let mut steady =
-        process_local::<ProcessClock>().steady.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut steady = process_local::<ProcessClock>().steady.lock();
     steady.last_returned_ns = steady.last_returned_ns.max(latest_log_time.0);
 }
 

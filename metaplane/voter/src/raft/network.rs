@@ -21,6 +21,7 @@ use super::pieces::{AdaptiveMessageFragmentSize, transfer_time_allowance};
 use super::snapshot::SnapshotFile;
 use super::wire::{self, IdentityHandshakeReply, Message, MessageFragmentHeader};
 use super::{Raft, SnapshotMeta, TypeConfig, Vote, VoterNode};
+use crate::Mutex;
 use crate::raft::environment::RaftTuning;
 use bytes::Bytes;
 use ebb_dataplane_protocol::version::AtomicVersion;
@@ -40,7 +41,7 @@ use openraft::{LogIdOptionExt, OptionalSend, RaftNetworkFactory, RaftNetworkV2, 
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -79,10 +80,6 @@ fn parse_json_reply<T: DeserializeOwned>(reply: &Frame) -> Result<T, RaftRpcErro
     serde_json::from_slice(&reply.body).map_err(network_error)
 }
 
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A connection to a voter of the membership.
 struct VoterConnection {
     link: Arc<dyn VoterLink>,
@@ -103,7 +100,7 @@ impl VoterConnection {
         let cluster_version = self.cluster_version.get();
         let header = Header { cluster_version, ..Header::request(Opcode::Raft, 0) };
         let reply = self.link.call(header, Bytes::from(body), payload, timeout).await?;
-        *lock(&self.last_reply_at) = Instant::now();
+        *self.last_reply_at.lock() = Instant::now();
         Ok(reply)
     }
 }
@@ -135,7 +132,7 @@ impl Network {
         &self,
         is_member: impl Fn(u64) -> bool,
     ) -> BTreeMap<u64, IdentityHandshakeReply> {
-        let mut greetings = lock(&self.greetings_by_voter_id);
+        let mut greetings = self.greetings_by_voter_id.lock();
         greetings.retain(|id, _| is_member(*id));
         greetings.clone()
     }
@@ -190,7 +187,7 @@ impl Network {
             tracing::warn!(why, "the voter is ignored until it is replaced");
             return Err(other(why));
         }
-        lock(&self.greetings_by_voter_id).insert(target, there);
+        self.greetings_by_voter_id.lock().insert(target, there);
         let (round_trip, heard) = (begun.elapsed(), Mutex::new(Instant::now()));
         Ok(Arc::new(VoterConnection {
             link,
@@ -214,7 +211,7 @@ impl ControlConnection {
         match self.connection.peek() {
             None => true,
             Some(Ok(open)) => {
-                !open.link.is_closed() && lock(&open.last_reply_at).elapsed() < timeout
+                !open.link.is_closed() && open.last_reply_at.lock().elapsed() < timeout
             }
             Some(Err(_)) => false,
         }
@@ -379,7 +376,7 @@ impl PeerClient {
     ) -> Result<T, RaftRpcError> {
         let timeout = self.client_factory.reply_timeout;
         let connection = {
-            let mut controls = lock(&self.client_factory.control_connections_by_voter_id);
+            let mut controls = self.client_factory.control_connections_by_voter_id.lock();
             controls.retain(|id, control| {
                 control.is_open_and_replied_within(timeout)
                     && (*id != self.target_voter_id || control.node == self.node)

@@ -5,9 +5,9 @@
 //! is cached only on its second read, so reading many files once doesn't push out the rows that
 //! every command needs. The cache is dropped whenever changes are written to the table.
 
+use crate::Mutex;
 use ebb_dataplane_protocol::hash::RandomlySeededHashMap;
 use std::hash::BuildHasher;
-use std::sync::{Mutex, PoisonError};
 
 /// Maximum size in bytes of the row cache. A full cache is cleared.
 const ROW_CACHE_BYTES_MAX: usize = 4 << 20;
@@ -73,9 +73,8 @@ impl RowCache {
         key: &[u8],
         read: impl FnOnce() -> Result<Option<Vec<u8>>, E>,
     ) -> Result<Option<Vec<u8>>, E> {
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let second = {
-            let mut inner = lock();
+            let mut inner = self.0.lock();
             if let Some(row) = inner.rows.get(key) {
                 return Ok(row.as_deref().map(<[u8]>::to_vec));
             }
@@ -83,7 +82,7 @@ impl RowCache {
         };
         let found = read()?;
         if second {
-            lock().insert_row(key, found.as_deref());
+            self.0.lock().insert_row(key, found.as_deref());
         }
         Ok(found)
     }
@@ -128,7 +127,7 @@ mod tests {
                 assert_eq!(found, Ok(Some(vec![1; 1000])));
             }
         }
-        let inner = rows.0.lock().expect("whole");
+        let inner = rows.0.lock();
         assert!(
             inner.used_bytes <= ROW_CACHE_BYTES_MAX
                 && inner.rows.len() * 1000 <= ROW_CACHE_BYTES_MAX

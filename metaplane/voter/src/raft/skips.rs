@@ -7,7 +7,7 @@
 //! So the first such scan records the range that it found empty. Writing a key in that range
 //! shortens the range.
 
-use std::sync::{Mutex, PoisonError};
+use crate::Mutex;
 
 /// Maximum number of tombstone ranges that are remembered. Tombstones pile up at the head of each
 /// queue in the key-value store, such as the list of dirty inodes. Each queue needs one range, and
@@ -30,7 +30,7 @@ impl TombstoneRanges {
     /// If `start` lies in a range of removed keys, returns the end of that range, where a scan may
     /// begin instead.
     pub(super) fn end_of_range_containing(&self, start: &[u8]) -> Option<Vec<u8>> {
-        let skips = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let skips = self.0.lock();
         let over = |s: &&TombstoneRange| s.start.as_slice() <= start && start < s.end.as_slice();
         skips.iter().find(over).map(|s| s.end.clone())
     }
@@ -54,7 +54,7 @@ impl TombstoneRanges {
         {
             return;
         }
-        let mut skips = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut skips = self.0.lock();
         if let Some(known) = skipped_range_end.and_then(|j| skips.iter_mut().find(|s| s.end == j)) {
             known.end = first_live_key.to_vec();
             return;
@@ -69,7 +69,7 @@ impl TombstoneRanges {
     /// Notes that `key` now exists. If the key lies in a remembered range of tombstones, cuts the
     /// range off before the key, so that scans don't skip the key.
     pub(super) fn record_live_key(&mut self, key: &[u8]) {
-        for s in self.0.get_mut().unwrap_or_else(PoisonError::into_inner) {
+        for s in self.0.get_mut() {
             // Do a cheap check of the first byte before comparing whole keys. That byte identifies
             // the kind of record, so it rules out most keys that aren't in the range `s`.
             let may_be_in = s.start.first() <= key.first() && key.first() <= s.end.first();

@@ -25,6 +25,7 @@ use super::state_file::{
     begin_durable_write, copy_table, create_database, open_disk_table,
 };
 use super::{AppliedEntry, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::Mutex;
 use crate::leases::SharedCacheLeases;
 use ebb_dataplane_protocol::version::AtomicVersion;
 use ebb_namespace::StateReader;
@@ -39,7 +40,7 @@ use std::io;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -132,13 +133,10 @@ impl SharedStateMachineStore {
     fn state_write_guard(&self) -> RwLockWriteGuard<'_, AppliedState> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
-    fn database(&self) -> MutexGuard<'_, Option<Database>> {
-        self.database.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 
     /// Writes all applied changes to redb, if there are any. Blocks on disk.
     fn persist_applied_changes(&self) -> io::Result<()> {
-        self.persist_into(self.database().as_ref().ok_or_else(store_closed_error)?)
+        self.persist_into(self.database.lock().as_ref().ok_or_else(store_closed_error)?)
     }
 
     fn persist_into(&self, database: &Database) -> io::Result<()> {
@@ -193,7 +191,7 @@ impl SharedStateMachineStore {
     /// whole state. While the caller keeps the returned `Arc`, the database file isn't rewritten.
     /// Does blocking disk I/O.
     fn persist_and_begin_full_scan(&self) -> io::Result<(ReadTransaction, Arc<()>)> {
-        let database = self.database();
+        let database = self.database.lock();
         let database = database.as_ref().ok_or_else(store_closed_error)?;
         self.persist_into(database)?;
         Ok((database.begin_read().map_err(redb_to_io_error)?, Arc::clone(&self.db_file_pins)))
@@ -223,7 +221,7 @@ impl SharedStateMachineStore {
     /// Reads and commands continue during the copy. redb's own compaction isn't used, because it
     /// would block them.
     fn compact_db_file_and_get_size(&self) -> io::Result<Option<u64>> {
-        let mut database = self.database();
+        let mut database = self.database.lock();
         let old = database.as_ref().ok_or_else(store_closed_error)?;
         self.state_read_guard().check_usable()?;
         if Arc::strong_count(&self.db_file_pins) > 1 {
@@ -417,7 +415,7 @@ impl StateStoreHandle {
 
     /// Makes the state durable and closes the file. Raft must have stopped. Blocks on disk.
     pub fn close(&self) -> io::Result<()> {
-        let mut database = self.shared.database();
+        let mut database = self.shared.database.lock();
         let persisted = match database.as_ref() {
             Some(database) => self.shared.persist_into(database),
             None => Ok(()),
@@ -603,7 +601,7 @@ impl StateStore {
     fn install_snapshot_file(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> io::Result<()> {
         let position =
             AppliedPosition { last: meta.last_log_id, membership: meta.last_membership.clone() };
-        let guard = self.shared.database();
+        let guard = self.shared.database.lock();
         let database = guard.as_ref().ok_or_else(store_closed_error)?;
         let txn = begin_durable_write(database)?;
         txn.delete_table(NAMESPACE_TABLE).map_err(redb_to_io_error)?;

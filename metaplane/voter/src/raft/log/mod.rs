@@ -30,6 +30,7 @@ mod writer;
 use super::disk::{self, Disk};
 use super::write_gate::SlowDiskThrottle;
 use super::{Entry, LogId, Proposal, TypeConfig, Vote};
+use crate::Mutex;
 use ebb_dataplane_protocol::ProtocolVersion;
 use futures::{Stream, TryStreamExt, stream};
 pub(super) use index::entry_bytes;
@@ -43,9 +44,9 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use writer::{LogWriter, LogWriterJob, SyncStats};
@@ -243,10 +244,10 @@ impl LogStore {
 
     /// Calls `visit` with the commands of each entry that isn't purged. Blocks on disk.
     pub(super) fn for_each_proposal(&self, mut visit: impl FnMut(&Proposal)) -> io::Result<()> {
-        let mut next = self.index().last_purged().map_or(0, |purged| purged.index + 1);
+        let mut next = self.index.lock().last_purged().map_or(0, |purged| purged.index + 1);
         loop {
-            let end = self.index().end_log_index_for_byte_limit(next, LOG_READ_BYTES_SOFT_MAX);
-            let found = self.index().range(next, end);
+            let end = self.index.lock().end_log_index_for_byte_limit(next, LOG_READ_BYTES_SOFT_MAX);
+            let found = self.index.lock().range(next, end);
             let entries = self.load_entries(found)?;
             let Some(last) = entries.last() else { return Ok(()) };
             next = last.log_id.index + 1;
@@ -268,10 +269,6 @@ impl LogStore {
     pub fn recent_sync_latency_ms(&self) -> u64 {
         self.sync_stats
             .with_locked_sync_latency(|times, now_ms| times.recent_sync_latency_ms(now_ms))
-    }
-
-    fn index(&self) -> MutexGuard<'_, RaftLogIndex> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn send_to_writer(&self, job: LogWriterJob) -> io::Result<()> {
@@ -301,24 +298,24 @@ impl LogStore {
 
     /// Returns the id of the last log entry, or of the last purged entry if the log is empty.
     pub fn last_log_id(&self) -> Option<LogId> {
-        self.index().last_log_id()
+        self.index.lock().last_log_id()
     }
 
     /// Returns the total bytes of the entries that were recovered or appended since the log was
     /// opened. Purged entries still count, but truncated ones don't.
     pub fn bytes_appended_since_open(&self) -> u64 {
-        self.index().bytes_appended_since_open()
+        self.index.lock().bytes_appended_since_open()
     }
 
     /// Returns the total bytes and the number of the log's entries with an index in `[start, end)`.
     pub(crate) fn size_between(&self, start: u64, end: u64) -> LogSize {
-        self.index().size_between(start, end)
+        self.index.lock().size_between(start, end)
     }
 
     /// Returns the first index of the longest suffix of the log that fits into `size_max`, both in
     /// bytes and in number of entries.
     pub(crate) fn first_index_of_newest_entries(&self, size_max: LogSize) -> u64 {
-        self.index().first_index_of_newest_entries(size_max)
+        self.index.lock().first_index_of_newest_entries(size_max)
     }
 
     /// Announces that the log entries before `index` are about to be purged. This aborts
@@ -344,12 +341,13 @@ impl LogStore {
 
     /// Whether [`Self::set_first_kept_index`] has announced a purge that hasn't happened yet.
     pub(crate) fn is_purge_waiting(&self) -> bool {
-        self.index().last_purged().map_or(0, |purged| purged.index + 1) < self.first_kept_index()
+        self.index.lock().last_purged().map_or(0, |purged| purged.index + 1)
+            < self.first_kept_index()
     }
 
     /// Whether a Raft vote is saved on disk: this voter has voted, or has followed a leader.
     pub fn has_voted(&self) -> bool {
-        self.vote.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        self.vote.lock().is_some()
     }
 
     /// Closes the Raft log and ends its threads. After this returns, no thread accesses the log's
@@ -383,7 +381,7 @@ impl LogStore {
     async fn read_entries_up_to_byte_limit(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let is_purged =
             |index: &RaftLogIndex| index.last_purged().is_some_and(|p| p.index >= start);
-        let found = match self.index() {
+        let found = match self.index.lock() {
             index if is_purged(&index) => Vec::new(),
             index => index.range(
                 start,
@@ -398,7 +396,7 @@ impl LogStore {
             // The entries were purged during the read, so return none instead of an error. openraft
             // normally delays a purge until its replication tasks have finished reading. But it
             // doesn't wait for a task from an earlier term, which may be the caller here.
-            Err(_) if is_purged(&self.index()) => Ok(Vec::new()),
+            Err(_) if is_purged(&self.index.lock()) => Ok(Vec::new()),
             read => read,
         }
     }
@@ -410,7 +408,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
         let (start, end) = to_half_open_range(&range);
-        let found = self.index().range(start, end);
+        let found = self.index.lock().range(start, end);
         self.load_entries(found)
     }
 
@@ -422,7 +420,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         range: RB,
     ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend {
         let (log, (start, end)) = (&*self, to_half_open_range(&range));
-        let start = start.max(log.index().last_purged().map_or(0, |p| p.index + 1));
+        let start = start.max(log.index.lock().last_purged().map_or(0, |p| p.index + 1));
         let parts = stream::try_unfold(start, move |next| async move {
             let entries = if next < end {
                 log.read_entries_up_to_byte_limit(next, end).await?
@@ -437,7 +435,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(*self.vote.lock().unwrap_or_else(PoisonError::into_inner))
+        Ok(*self.vote.lock())
     }
 
     async fn limited_get_log_entries(
@@ -453,7 +451,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let index = self.index();
+        let index = self.index.lock();
         Ok(LogState { last_purged_log_id: index.last_purged(), last_log_id: index.last_log_id() })
     }
 
@@ -464,7 +462,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
         self.run_writer_job_and_wait(|done| LogWriterJob::Vote { vote, done }).await?;
-        *self.vote.lock().unwrap_or_else(PoisonError::into_inner) = Some(vote);
+        *self.vote.lock() = Some(vote);
         Ok(())
     }
 
@@ -480,7 +478,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut payload = Vec::new();
         let mut spans = Vec::new();
         {
-            let mut index = self.index();
+            let mut index = self.index.lock();
             for entry in entries {
                 let op = frame::LogOp::Append(entry);
                 let span = frame::encode_op(&op, &mut payload);
@@ -506,24 +504,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // A direct write must not overtake queued jobs. Only openraft's core task changes the log,
         // so no other change can be queued between this check and the write.
         if alone && self.unfinished_job_count.load(Ordering::Acquire) == 0 {
-            self.writer
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .write_job_on_calling_thread(job);
+            self.writer.lock().write_job_on_calling_thread(job);
             return Ok(());
         }
         self.send_to_writer(job)
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
-        self.index().truncate_after(last_log_id);
+        self.index.lock().truncate_after(last_log_id);
         self.run_writer_job_and_wait(|done| LogWriterJob::Truncate { after: last_log_id, done })
             .await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         // The purge needn't be durable on return: if a crash loses it, the log is only longer.
-        self.index().purge(log_id);
+        self.index.lock().purge(log_id);
         self.send_to_writer(LogWriterJob::Purge { through: log_id })
     }
 }

@@ -15,14 +15,15 @@ use super::frame::{
 use super::index::{EntryLocation, RaftLogIndex};
 use super::recovery::LogTail;
 use super::{segment, vote};
+use crate::Mutex;
 use ebb_dataplane_protocol::stats::DiskSyncLatency;
 use openraft::storage::IOFlushed;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -80,7 +81,7 @@ impl SyncStats {
         &self,
         f: impl FnOnce(&mut DiskSyncLatency, u64) -> T,
     ) -> T {
-        let mut times = self.sync_latency.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut times = self.sync_latency.lock();
         f(&mut times, self.log_opened_at.elapsed().as_millis() as u64)
     }
 }
@@ -163,7 +164,7 @@ pub(super) fn run_writer_thread(
             return;
         }
     }
-    writer.lock().unwrap_or_else(PoisonError::into_inner).join_preallocation_thread();
+    writer.lock().join_preallocation_thread();
 }
 
 /// Like [`run_writer_thread`], as an async task, for a simulated disk that never blocks.
@@ -172,7 +173,7 @@ pub(super) async fn run_writer_task_on_simulated_disk(
     outstanding: Arc<AtomicUsize>,
     mut jobs: UnboundedReceiver<LogWriterJob>,
 ) {
-    let disk = Arc::clone(&writer.lock().unwrap_or_else(PoisonError::into_inner).disk);
+    let disk = Arc::clone(&writer.lock().disk);
     while let Some(job) = jobs.recv().await {
         let takes = disk.simulated_latency();
         tokio::time::sleep(takes.unwrap_or_default()).await;
@@ -201,7 +202,7 @@ fn write_batch(
         taken += 1;
     }
     let close = batch.close_reply_sender.take();
-    let mut held = writer.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut held = writer.lock();
     held.write_batch_and_notify_waiters(batch, simulated_write_time);
     if let Some(done) = close {
         held.join_preallocation_thread();
@@ -291,7 +292,7 @@ impl LogWriter {
         self.sync_stats.with_locked_sync_latency(DiskSyncLatency::record_sync_end);
         self.tail.next_frame_sequence += 1;
         {
-            let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut index = self.index.lock();
             for (log_id, span) in &batch.entries {
                 let location = EntryLocation {
                     segment_number: self.tail.segment_number,
@@ -312,7 +313,7 @@ impl LogWriter {
 
     fn rotate_segment(&mut self) -> io::Result<()> {
         self.join_preallocation_thread();
-        let purged = self.index.lock().unwrap_or_else(PoisonError::into_inner).last_purged();
+        let purged = self.index.lock().last_purged();
         let header = SegmentHeader {
             segment_number: self.tail.segment_number + 1,
             first_frame_sequence: self.tail.next_frame_sequence,
