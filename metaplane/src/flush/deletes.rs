@@ -68,16 +68,19 @@ impl DeleteOutcome {
         }
     }
 
+    fn failed(cause_if_failed: FailureCause, why: String) -> Self {
+        Self { cause_if_failed, ..Self::from_received_reply(S3MutationResult::Failed(why)) }
+    }
+
     fn from_error(error: &S3Error) -> Self {
-        let cause_if_failed = if error.is_permanent() {
+        let cause = if error.is_permanent() {
             FailureCause::RefusedChange
         } else {
             FailureCause::Transient
         };
         Self {
-            cause_if_failed,
             protection_error: (error.kind == ErrorKind::Protected).then(|| error.clone()),
-            ..Self::from_received_reply(S3MutationResult::Failed(error.to_string()))
+            ..Self::failed(cause, error.to_string())
         }
     }
 }
@@ -304,26 +307,15 @@ impl Flusher {
                     Ok(S3MutationResult::Failed(_)) => {}
                     Ok(settled) => return DeleteOutcome::from_received_reply(settled),
                     Err(FsError::S3Refused(why)) => {
-                        let failed =
-                            DeleteOutcome::from_received_reply(S3MutationResult::Failed(why));
-                        return DeleteOutcome {
-                            cause_if_failed: FailureCause::RefusedChange,
-                            ..failed
-                        };
+                        return DeleteOutcome::failed(FailureCause::RefusedChange, why);
                     }
-                    Err(e) => {
-                        return DeleteOutcome::from_received_reply(S3MutationResult::Failed(
-                            e.to_string(),
-                        ));
-                    }
+                    Err(e) => return DeleteOutcome::failed(FailureCause::Transient, e.to_string()),
                 }
             }
             let if_match = has_enforced_precondition.then_some(&expected);
             match self.s3_client_with_short_signature_ttl(&w.key, nonce).await {
                 Ok(bucket) => bucket.delete(&w.key, if_match).await,
-                Err(why) => {
-                    return DeleteOutcome::from_received_reply(S3MutationResult::Failed(why));
-                }
+                Err(why) => return DeleteOutcome::failed(FailureCause::Transient, why),
             }
         };
         let Err(e) = deleted else {

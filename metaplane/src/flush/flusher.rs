@@ -377,17 +377,13 @@ impl Flusher {
             let via_temporary = order == Order::Spill;
             return self.ask_shard_to_flush_renamed_inode(shard, inode, via_temporary).await;
         }
-        let PlannedFlushBatch { small_uploads: small, large_upload_batches: large } =
-            self.plan_flush_batch(vec![inode], order, batch_permit).await;
-        if let Some(batch_permit) = batch_permit.filter(|_| !large.is_empty()) {
+        let planned = self.plan_flush_batch(vec![inode], order, batch_permit).await;
+        if let Some(batch_permit) =
+            batch_permit.filter(|_| !planned.large_upload_batches.is_empty())
+        {
             batch_permit.release();
         }
-        let mut result = self
-            .upload_planned_batch(PlannedFlushBatch {
-                small_uploads: small,
-                large_upload_batches: large,
-            })
-            .await;
+        let mut result = self.upload_planned_batch(planned).await;
         result.pop().map_or(FlushResult::Skipped, |(_, r)| r)
     }
 

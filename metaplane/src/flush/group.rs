@@ -10,7 +10,7 @@ use super::failures::FailureCause;
 use super::flusher::CONCURRENT_FLUSH_BATCHES_MAX;
 use super::lanes::UploadSizeClass;
 use super::result::FlushResult;
-use super::store::object_length_of;
+use super::store::{object_length_of, outcome_of};
 use super::tracker::FlushingInodesGuard;
 use crate::base::increment_counter;
 use crate::nodes::seal::SealedGenerationRanges;
@@ -217,11 +217,11 @@ impl Flusher {
                     }))
                 }
                 UploadMethod::LeaderPut => work.push(Box::pin(async move {
-                    let outcome = self.put_object_from_leader(&plan).await;
+                    let outcome = outcome_of(self.put_object_from_leader(&plan).await);
                     vec![(plan, outcome)]
                 })),
                 UploadMethod::Copy => work.push(Box::pin(async move {
-                    let outcome = self.copy_backing_object_in_s3(&plan).await;
+                    let outcome = outcome_of(self.copy_backing_object_in_s3(&plan).await);
                     vec![(plan, outcome)]
                 })),
                 UploadMethod::Multipart => work.push(Box::pin(async move {

@@ -6,6 +6,7 @@
 
 use super::Flusher;
 use super::overdue::{RecentConflict, path_has_conflict_suffix};
+use super::store::outcome_of;
 use crate::bucket::attributes::{foreign_object_from_head_reply, has_new_content};
 use ebb_bucket::{Etag, Protection, S3Error, StoreKind};
 use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
@@ -56,7 +57,7 @@ impl Flusher {
                 Err(error) => return Some(error.to_outcome_before_upload_sent()),
             };
         if protection.is_kind_of_blob() && changes_only_metadata(plan) {
-            return Some(Box::pin(self.copy_backing_object_in_s3(plan)).await);
+            return Some(outcome_of(Box::pin(self.copy_backing_object_in_s3(plan)).await));
         }
         if is_at_target || self.can_revert(plan.inode) {
             return Some(S3UploadOutcome::Refused(protection.to_string()));

@@ -77,6 +77,13 @@ pub(super) fn to_upload_outcome(result: Result<Etag, S3Error>) -> S3UploadOutcom
     }
 }
 
+/// The etag of the object that a request has stored, or else the outcome of the upload.
+type UploadResult = Result<Etag, S3UploadOutcome>;
+
+pub(super) fn outcome_of(result: UploadResult) -> S3UploadOutcome {
+    result.map_or_else(|outcome| outcome, |etag| to_upload_outcome(Ok(etag)))
+}
+
 /// Returns the size in bytes of the S3 object that this upload will write.
 pub(crate) fn object_length_of(plan: &ObjectUploadPlan) -> u64 {
     match plan.attr.kind {
@@ -176,16 +183,10 @@ impl Flusher {
 
     /// Uploads an object directly from the leader, without a data node. Used when the metadata
     /// server holds the whole content: for a directory, a link, or a small file with inline data.
-    pub(crate) async fn put_object_from_leader(&self, plan: &ObjectUploadPlan) -> S3UploadOutcome {
+    pub(crate) async fn put_object_from_leader(&self, plan: &ObjectUploadPlan) -> UploadResult {
         let body = plan.inline_body.clone().unwrap_or_default();
-        let metadata = match self.build_upload_metadata(plan).await {
-            Ok(metadata) => metadata,
-            Err(outcome) => return outcome,
-        };
-        let precondition = match self.prepare_upload_precondition(plan).await {
-            Ok(precondition) => precondition,
-            Err(outcome) => return outcome,
-        };
+        let metadata = self.build_upload_metadata(plan).await?;
+        let precondition = self.prepare_upload_precondition(plan).await?;
         let bucket =
             self.bucket_of(&plan.key).with_signature_expiry(plan.put_signature_expires_at_unix_s);
         let (bucket, body, condition) = (&bucket, &body, &WritePrecondition::from(&precondition));
@@ -193,8 +194,7 @@ impl Flusher {
             let put = bucket.put(&plan.key, body.clone(), &metadata, condition).await;
             put.map_err(|e| e.to_upload_outcome())
         };
-        let put = self.send_with_allowed_settings(&plan.key, &metadata, put).await;
-        put.map_or_else(|outcome| outcome, |etag| to_upload_outcome(Ok(etag)))
+        self.send_with_allowed_settings(&plan.key, &metadata, put).await
     }
 
     /// Asks the data nodes to cache the small files that the leader is about to upload, so that
@@ -257,22 +257,13 @@ impl Flusher {
 
     /// Flushes a file whose bytes haven't changed, with a server-side copy of its existing S3
     /// object. The copy goes to `plan.key`, and gets new metadata.
-    pub(crate) async fn copy_backing_object_in_s3(
-        &self,
-        plan: &ObjectUploadPlan,
-    ) -> S3UploadOutcome {
+    pub(crate) async fn copy_backing_object_in_s3(&self, plan: &ObjectUploadPlan) -> UploadResult {
         let Some(backing) = &plan.layout_before_flush.backing_object else {
-            return S3UploadOutcome::Failed("there is no object to copy".into());
+            return Err(S3UploadOutcome::Failed("there is no object to copy".into()));
         };
-        let base = match self.read_backing_object_info(plan, backing).await {
-            Ok(Some(base)) => base,
-            Ok(None) => return S3UploadOutcome::BaseGone,
-            Err(outcome) => return outcome,
-        };
-        let mut metadata = match self.metadata_for_successor_of(Some(&base), plan).await {
-            Ok(metadata) => metadata,
-            Err(outcome) => return outcome,
-        };
+        let base =
+            self.read_backing_object_info(plan, backing).await?.ok_or(S3UploadOutcome::BaseGone)?;
+        let mut metadata = self.metadata_for_successor_of(Some(&base), plan).await?;
         // The copy has the same bytes as the source object, so it inherits the source's checksums.
         if let Some(known) = Checksums::from_metadata(&base.metadata, base.size) {
             known.write_to_metadata(&mut metadata);
@@ -281,17 +272,12 @@ impl Flusher {
         // If S3 can't enforce the precondition, `prepare_upload_precondition` checks it with a
         // HEAD. Do that as late as possible, so that another program has little time to write
         // between the HEAD and the copy.
-        let precondition = match self.prepare_upload_precondition(plan).await {
-            Ok(precondition) => WritePrecondition::from(&precondition),
-            Err(outcome) => return outcome,
-        };
+        let precondition = WritePrecondition::from(&self.prepare_upload_precondition(plan).await?);
         let bucket = match self.is_upload_precondition_enforced(plan) {
             true => self.bucket_of(&plan.key).client.clone(),
             false => {
-                match self.s3_client_with_short_signature_ttl(&plan.key, plan.request_nonce).await {
-                    Ok(bucket) => bucket,
-                    Err(why) => return S3UploadOutcome::Failed(why),
-                }
+                let client = self.s3_client_with_short_signature_ttl(&plan.key, plan.request_nonce);
+                client.await.map_err(S3UploadOutcome::Failed)?
             }
         };
         let (bucket, source_etag, condition) = (&bucket, Some(&etag), &precondition);
@@ -304,14 +290,13 @@ impl Flusher {
             // S3 doesn't say whether the condition on the source or on the destination failed. A
             // HEAD of the source tells.
             Err(S3UploadOutcome::ConditionFailed) => {
-                match self.bucket_manager.head_object(&backing.key).await {
+                Err(match self.bucket_manager.head_object(&backing.key).await {
                     Ok(Some(info)) if info.etag == etag => S3UploadOutcome::ConditionFailed,
                     Ok(_) => S3UploadOutcome::BaseGone,
                     Err(e) => e.to_outcome_before_upload_sent(),
-                }
+                })
             }
-            Err(outcome) => outcome,
-            Ok(etag) => to_upload_outcome(Ok(etag)),
+            result => result,
         }
     }
 
