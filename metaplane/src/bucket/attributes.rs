@@ -10,9 +10,7 @@ use ebb_bucket::{
 };
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, InodeId};
-use ebb_metaplane_protocol::flush::{
-    AttrsFromS3Object, ForeignS3Object, ObjectUploadPlan, OptionalObjectAttrs,
-};
+use ebb_metaplane_protocol::flush::{AttrsFromS3Object, ObjectUploadPlan, OptionalObjectAttrs};
 use ebb_metaplane_protocol::object::{CONTENT_DEPENDENT_HEADERS, OBJECT_SETTINGS_XATTR};
 use ebb_metaplane_protocol::xattr::{self, Xattrs};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, UnixNanos};
@@ -132,19 +130,6 @@ fn xattrs_of(metadata: &Metadata) -> Xattrs {
         .get(XATTRS_METADATA_KEY)
         .and_then(|text| xattr::decode_xattrs(text))
         .unwrap_or_default()
-}
-
-/// Returns the etag, size and file attributes of an S3 object that another program wrote.
-pub(crate) async fn foreign_object_from_head_reply(
-    bucket: &Bucket,
-    key: &str,
-    info: &ObjectInfo,
-) -> FsResult<ForeignS3Object> {
-    Ok(ForeignS3Object {
-        etag: info.etag.as_str().to_owned(),
-        size: info.size,
-        attrs: attrs_from_head_reply(bucket, key, info).await?,
-    })
 }
 
 fn to_bucket_attributes(attr: &Attr) -> PosixAttributes {

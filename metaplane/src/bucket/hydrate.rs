@@ -266,14 +266,7 @@ impl BucketManager {
                 // the object away and back (R37).
                 let Ok((attr, true)) = attr_result else { return Ok(HeadOutcome::NotNeeded) };
                 let new_object = match changed {
-                    Some(info) => Some(
-                        attributes::foreign_object_from_head_reply(
-                            &self.bucket_of(&key),
-                            &key,
-                            &info,
-                        )
-                        .await?,
-                    ),
+                    Some(info) => Some(self.foreign_object(&key, &info).await?),
                     None => None,
                 };
                 let old_etag = Some(etag);

@@ -13,7 +13,7 @@ use ebb_bucket::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Erro
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_metaplane_protocol::flush::{
-    AttrsFromS3Object, DirEntryFromS3, ListedS3Object, OptionalObjectAttrs,
+    AttrsFromS3Object, DirEntryFromS3, ForeignS3Object, ListedS3Object, OptionalObjectAttrs,
 };
 use ebb_metaplane_protocol::{Command, FsError, FsResult, UnixNanos};
 use ebb_namespace::LookupWithoutS3Result;
@@ -302,15 +302,19 @@ impl BucketManager {
     ) -> FsResult<bool> {
         self.check_disk_has_space()?;
         self.check_room_for_imports(dir, &entries).await?;
-        match self
-            .submit_server_command(Command::Ingest {
-                dir,
-                command_sequence_at_listing: sequence_before_list,
-                entries,
-                page: None,
-            })
-            .await
-        {
+        self.submit_import(dir, sequence_before_list, entries).await
+    }
+
+    /// Commits entries that aren't a page of `dir`'s listing. Returns `false` if the state machine
+    /// has refused them.
+    pub(super) async fn submit_import(
+        &self,
+        dir: InodeId,
+        command_sequence_at_listing: u64,
+        entries: Vec<DirEntryFromS3>,
+    ) -> FsResult<bool> {
+        let import = Command::Ingest { dir, command_sequence_at_listing, entries, page: None };
+        match self.submit_server_command(import).await {
             Ok(_) => Ok(true),
             // A delete or an eviction since the S3 request may have made its result stale. That is
             // no error: the caller looks the name up again.
@@ -337,6 +341,16 @@ impl BucketManager {
             return Err(FsError::NotPermitted(why));
         }
         self.submit_server_command(Command::UnmappableGone(vec![key.to_owned()])).await.map(drop)
+    }
+
+    /// Returns the etag, size and file attributes of an S3 object that another program wrote.
+    pub(crate) async fn foreign_object(
+        &self,
+        key: &str,
+        info: &ObjectInfo,
+    ) -> FsResult<ForeignS3Object> {
+        let attrs = attributes::attrs_from_head_reply(&self.bucket_of(key), key, info).await?;
+        Ok(ForeignS3Object { etag: info.etag.as_str().to_owned(), size: info.size, attrs })
     }
 
     async fn file_entry_from_head_reply(

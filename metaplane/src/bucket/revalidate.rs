@@ -91,14 +91,7 @@ impl BucketManager {
         }
         let object = match &info {
             None => None,
-            Some(i) => Some(
-                attributes::foreign_object_from_head_reply(
-                    &self.bucket_of(&known.s3_key),
-                    &known.s3_key,
-                    i,
-                )
-                .await?,
-            ),
+            Some(i) => Some(self.foreign_object(&known.s3_key, i).await?),
         };
         if let Some(object) = object.as_ref().filter(|_| same.is_some()) {
             let has =

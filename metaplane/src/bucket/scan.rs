@@ -10,7 +10,7 @@ use crate::base::{StopSignal, increment_counter};
 use ebb_bucket::{ListPage, ListRequest, ListedObject};
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
-use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 use ebb_namespace::StateReader;
 use ebb_rpc::awake::timeout_excluding_stalls;
 use ebb_voter::raft::clock::now;
@@ -404,24 +404,11 @@ impl BucketManager {
                 }
             }
             self.load_directory_attrs(dir).await?;
-            match self
-                .submit_server_command(Command::Ingest {
-                    dir,
-                    command_sequence_at_listing: sequence_before_list,
-                    entries,
-                    page: None,
-                })
-                .await
-            {
-                Ok(_) => {}
+            if !self.submit_import(dir, sequence_before_list, entries).await? {
                 // Another LIST helps only if the page was too old, and not if the directory is
                 // gone or damaged.
-                Err(FsError::Invalid(_)) => {
-                    let is_old =
-                        self.read_state(|r| r.is_s3_read_outdated(dir, sequence_before_list));
-                    outdated_dirs.extend((is_old == Ok(true)).then_some(dir));
-                }
-                Err(e) => return Err(e),
+                let is_old = self.read_state(|r| r.is_s3_read_outdated(dir, sequence_before_list));
+                outdated_dirs.extend((is_old == Ok(true)).then_some(dir));
             }
         }
         Ok(outdated_dirs)

@@ -19,8 +19,8 @@ use super::order::{Blocker, Order, OrderCheck, Turn, is_reached};
 use super::store::is_precondition_enforced_by_s3;
 use super::waiting_deletes::DeletePass;
 use crate::base::increment_counter;
+use crate::bucket::fs_error;
 use crate::bucket::open::OpenBucket;
-use crate::bucket::{attributes, fs_error};
 use ebb_bucket::{ErrorKind, Etag, S3Error, fits_in_batch_delete};
 use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::control::PutPrecondition;
@@ -350,8 +350,6 @@ impl Flusher {
         if let Some(found) = self.identify_object_of_dangling_request(key, &info)? {
             return Ok(S3MutationResult::LateObject(found));
         }
-        Ok(S3MutationResult::Foreign(
-            attributes::foreign_object_from_head_reply(&self.bucket_of(key), key, &info).await?,
-        ))
+        Ok(S3MutationResult::Foreign(self.bucket_manager.foreign_object(key, &info).await?))
     }
 }

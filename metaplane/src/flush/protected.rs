@@ -7,7 +7,7 @@
 use super::Flusher;
 use super::overdue::{RecentConflict, path_has_conflict_suffix};
 use super::store::outcome_of;
-use crate::bucket::attributes::{foreign_object_from_head_reply, has_new_content};
+use crate::bucket::attributes::has_new_content;
 use ebb_bucket::{Etag, Protection, S3Error, StoreKind};
 use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
 use ebb_dataplane_protocol::{BackingObject, InodeId};
@@ -104,8 +104,7 @@ impl Flusher {
             keys.extend(self.moved_object(plan).map(|base| base.key.clone()));
         } else if obstacle.is_at_target {
             let info = self.bucket_manager.head_object(&plan.key).await.ok()??;
-            let bucket = self.bucket_of(&plan.key);
-            let object = foreign_object_from_head_reply(&bucket, &plan.key, &info).await.ok()?;
+            let object = self.bucket_manager.foreign_object(&plan.key, &info).await.ok()?;
             *result = S3MutationResult::Foreign(object);
         } else {
             return None;

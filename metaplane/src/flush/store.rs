@@ -597,12 +597,7 @@ impl Flusher {
             Some(info) => match self.identify_object_of_dangling_request(&base.key, &info)? {
                 Some(found) => UnexpectedS3KeyContent::LateObject(found),
                 None => UnexpectedS3KeyContent::Foreign(
-                    attributes::foreign_object_from_head_reply(
-                        &self.bucket_of(&base.key),
-                        &base.key,
-                        &info,
-                    )
-                    .await?,
+                    self.bucket_manager.foreign_object(&base.key, &info).await?,
                 ),
             },
         };
@@ -646,12 +641,7 @@ impl Flusher {
         if let Some(found) = self.identify_object_of_dangling_request(attempt.s3_key, &info)? {
             return Ok(S3MutationResult::LateObject(found));
         }
-        let object = attributes::foreign_object_from_head_reply(
-            &self.bucket_of(attempt.s3_key),
-            attempt.s3_key,
-            &info,
-        )
-        .await?;
+        let object = self.bucket_manager.foreign_object(attempt.s3_key, &info).await?;
         Ok(S3MutationResult::Foreign(object))
     }
 
