@@ -672,8 +672,9 @@ impl MetadataShardService {
 async fn probe_s3_capabilities_with_retries(
     service: &MetadataShardService,
 ) -> Result<S3Capabilities, MetaError> {
-    let timeout = Duration::from_secs(service.config.s3_start_timeout_s);
-    let who = format!("server-{}-{}", service.config.node_id, service.config.shard);
+    let (config, bucket) = (&service.config, &service.bucket_manager.first_bucket);
+    let timeout = Duration::from_secs(config.s3_start_timeout_s);
+    let who = format!("server-{}-{}", config.node_id, config.shard);
     let begun = Instant::now();
     let mut pause = Duration::from_millis(100);
     loop {
@@ -681,44 +682,31 @@ async fn probe_s3_capabilities_with_retries(
         // replies counts as unavailable. The test of S3's capabilities that follows may take
         // minutes: it sends many requests, which take long on a slow server.
         let left = timeout.saturating_sub(begun.elapsed());
-        let error = match ebb_rpc::awake::timeout_excluding_stalls(
-            left,
-            service.bucket_manager.first_bucket.check_access(),
-        )
-        .await
+        let error = match ebb_rpc::awake::timeout_excluding_stalls(left, bucket.check_access())
+            .await
         {
             // A read-only cluster doesn't test whether S3 supports conditional requests. Only
             // writes need them; a read checks the etag in S3's reply instead.
-            Ok(Ok(())) if service.config.bucket.read_only => return Ok(S3Capabilities::default()),
-            Ok(Ok(())) => {
-                match ebb_bucket::probe::probe_s3_capabilities(
-                    &service.bucket_manager.first_bucket,
-                    &who,
-                )
-                .await
-                {
-                    Ok(capabilities) => return Ok(capabilities),
-                    Err(e) if matches!(e.kind, ErrorKind::Denied | ErrorKind::Invalid) => {
-                        return Err(MetaError::from_probe_error(&e, &service.config.bucket));
-                    }
-                    Err(e) => e,
+            Ok(Ok(())) if config.bucket.read_only => return Ok(S3Capabilities::default()),
+            Ok(Ok(())) => match ebb_bucket::probe::probe_s3_capabilities(bucket, &who).await {
+                Ok(capabilities) => return Ok(capabilities),
+                Err(e) if matches!(e.kind, ErrorKind::Denied | ErrorKind::Invalid) => {
+                    return Err(MetaError::from_probe_error(&e, &config.bucket));
                 }
-            }
+                Err(e) => e,
+            },
             Ok(Err(e)) => e,
             Err(_) => {
                 let why = "it accepts connections but sends no answer";
                 let op = ebb_bucket::Operation::List;
-                return Err(s3_down_error(
-                    &service.config,
-                    &S3Error::new(ErrorKind::Timeout, op, "", why),
-                ));
+                return Err(s3_down_error(config, &S3Error::new(ErrorKind::Timeout, op, "", why)));
             }
         };
-        if let Some(fatal) = MetaError::from_fatal_s3_error(&error, &service.config.bucket) {
+        if let Some(fatal) = MetaError::from_fatal_s3_error(&error, &config.bucket) {
             return Err(fatal);
         }
         if begun.elapsed() + pause > timeout {
-            return Err(s3_down_error(&service.config, &error));
+            return Err(s3_down_error(config, &error));
         }
         tracing::warn!(%error, "S3 is not available yet; trying again");
         tokio::time::sleep(pause).await;

@@ -39,6 +39,8 @@ const NO_REPLY_FAILURE_THRESHOLD: Duration = Duration::from_secs(3);
 pub(super) const OWNER_OBJECT_REWRITE_INTERVAL: Duration = Duration::from_secs(600);
 /// Pause between two checks whether the probe of the S3 server's features has finished.
 const S3_CAPABILITY_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The pause before a new leader tries again to take ownership of the bucket.
+const FAILOVER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The kind of write to `.ebb/owner`, the S3 object that names the bucket's owning cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,8 +150,7 @@ impl BucketManager {
         let mut pause = Duration::from_millis(100);
         loop {
             let error = match self.try_acquire_bucket_ownership(term, ours, writer).await {
-                Ok(Ok(incarnation)) => return Ok(incarnation),
-                Ok(Err(fatal)) => return Err(fatal),
+                Ok(decided) => return decided,
                 Err(e) => e,
             };
             if let Some(fatal) = MetaError::from_fatal_s3_error(&error, &self.config.bucket) {
@@ -339,11 +340,7 @@ impl BucketManager {
     ///
     /// A loss ends if the object names this cluster again. It may have been a wrong setting of one
     /// server, and that must not strand the dirty data.
-    async fn acquire_bucket_after_failover(
-        &self,
-        stop: &StopSignal,
-        retry_interval: Duration,
-    ) -> bool {
+    async fn acquire_bucket_after_failover(&self, stop: &StopSignal) -> bool {
         loop {
             // Waits until the S3 server has been probed: how the owner object is written depends on
             // the conditional requests that the server supports.
@@ -366,7 +363,7 @@ impl BucketManager {
                     }
                     Err(e) => {
                         tracing::error!(error = %e, "the leader can't take ownership of the bucket");
-                        retry_interval.min(Duration::from_secs(1))
+                        FAILOVER_RETRY_DELAY
                     }
                 },
             };
@@ -386,9 +383,7 @@ impl BucketManager {
         let mut has_owner_object =
             !self.ownership.is_lost() && self.is_owner_object_cached_in_raft_term().await;
         loop {
-            if !has_owner_object
-                && !self.acquire_bucket_after_failover(&stop, OWNERSHIP_CHECK_INTERVAL).await
-            {
+            if !has_owner_object && !self.acquire_bucket_after_failover(&stop).await {
                 return;
             }
             has_owner_object = true;
@@ -744,10 +739,9 @@ impl BucketManager {
             }
             Some(_) => {}
         }
-        if read_only {
-            return Ok(());
+        if !read_only {
+            self.spawn_delete_of_old_job_spills(incarnation);
         }
-        self.spawn_delete_of_old_job_spills(incarnation);
         Ok(())
     }
 }
