@@ -109,16 +109,14 @@ pub(crate) struct DataNodeLiveness(Mutex<LivenessTable>);
 
 impl Default for DataNodeLiveness {
     fn default() -> Self {
-        let (heartbeats, leases) = (HashMap::new(), HashMap::new());
-        let (since, has_space_pressure, is_memory_node_space_low) = (Instant::now(), false, false);
         Self(Mutex::new(LivenessTable {
-            leadership_started_at: since,
+            leadership_started_at: Instant::now(),
             local_leadership_count: 0,
-            heartbeats,
+            heartbeats: HashMap::new(),
             cache_reports: Arc::default(),
-            leases,
-            has_space_pressure,
-            is_memory_node_space_low,
+            leases: HashMap::new(),
+            has_space_pressure: false,
+            is_memory_node_space_low: false,
             may_writes_wait: false,
         }))
     }

@@ -44,7 +44,7 @@ use crate::base::{ShardContext, retry_later_error};
 use bucket_reach::BucketReachTracker;
 use cores::CoreConnections;
 use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, PgDirtyState};
-use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgId};
+use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgId, WrongReply};
 use ebb_metaplane_protocol::FsResult;
 use ebb_rpc::CallerIdentity;
 use ebb_voter::Mutex;
@@ -118,10 +118,7 @@ impl DataNodeManager {
         core: CoreRef,
         request: &ControlRequest,
     ) -> FsResult<()> {
-        self.core_connections
-            .call(map, core, request, CONTROL_REQUEST_TIMEOUT, ControlReply::into_done)
-            .await
-            .map_err(|e| retry_later_error(&e.to_string()))
+        self.call_core(map, core, request, ControlReply::into_done).await
     }
 
     /// Asks a data node core what it holds for a placement group: dirty data, and blocks that are
@@ -132,10 +129,19 @@ impl DataNodeManager {
         core: CoreRef,
         pg: PgId,
     ) -> FsResult<PgDirtyState> {
-        let request = ControlRequest::PgStatus(pg);
-        self.core_connections
-            .call(map, core, &request, CONTROL_REQUEST_TIMEOUT, ControlReply::into_pg)
-            .await
-            .map_err(|e| retry_later_error(&e.to_string()))
+        self.call_core(map, core, &ControlRequest::PgStatus(pg), ControlReply::into_pg).await
+    }
+
+    /// Returns a core's reply to a control request. Any failure becomes `FsError::Again`.
+    async fn call_core<T>(
+        &self,
+        map: &ClusterMap,
+        core: CoreRef,
+        request: &ControlRequest,
+        accessor: fn(ControlReply) -> Result<T, WrongReply>,
+    ) -> FsResult<T> {
+        let call =
+            self.core_connections.call(map, core, request, CONTROL_REQUEST_TIMEOUT, accessor);
+        call.await.map_err(|e| retry_later_error(&e.to_string()))
     }
 }

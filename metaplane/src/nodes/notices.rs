@@ -120,12 +120,12 @@ impl NotificationPayload {
 
 fn inode_and_write_offset_limit(notice: &NotificationToPrimary) -> (InodeId, u64) {
     match notice {
-        NotificationToPrimary::FlushDone { inode, write_offset_limit: alloc_limit, .. }
-        | NotificationToPrimary::FlushAborted { inode, write_offset_limit: alloc_limit, .. }
-        | NotificationToPrimary::ApplyLayout { inode, write_offset_limit: alloc_limit, .. }
-        | NotificationToPrimary::Drop { inode, write_offset_limit: alloc_limit }
-        | NotificationToPrimary::Fence { inode, write_offset_limit: alloc_limit, .. } => {
-            (*inode, *alloc_limit)
+        NotificationToPrimary::FlushDone { inode, write_offset_limit, .. }
+        | NotificationToPrimary::FlushAborted { inode, write_offset_limit, .. }
+        | NotificationToPrimary::ApplyLayout { inode, write_offset_limit, .. }
+        | NotificationToPrimary::Drop { inode, write_offset_limit }
+        | NotificationToPrimary::Fence { inode, write_offset_limit, .. } => {
+            (*inode, *write_offset_limit)
         }
     }
 }
@@ -135,33 +135,21 @@ impl DataNodeManager {
     /// truncated and deleted files to the files' primaries.
     pub(crate) async fn run_primary_notification_loop(&self, stop: StopSignal) {
         let tick = self.config.timings.idle_loop_interval();
+        let pending = &self.loop_wakeups.notifications_to_nodes_pending;
         loop {
-            match self.deliver_pending_notifications(&stop).await {
+            let is_stopped = match self.deliver_pending_notifications(&stop).await {
                 // Some primaries didn't acknowledge their notifications. Sleeps for the whole idle
                 // interval and ignores wake-ups, so that an unreachable core doesn't cause a busy
                 // loop.
-                Ok(true) => {
-                    if stop.is_stopped_after_sleep(tick).await {
-                        return;
-                    }
-                }
-                Ok(false) => {
-                    if stop
-                        .is_stopped_after_wakeup(
-                            &self.loop_wakeups.notifications_to_nodes_pending,
-                            tick,
-                        )
-                        .await
-                    {
-                        return;
-                    }
-                }
+                Ok(true) => stop.is_stopped_after_sleep(tick).await,
+                Ok(false) => stop.is_stopped_after_wakeup(pending, tick).await,
                 Err(e) => {
                     tracing::debug!(error = %e, "delivering notices failed; retrying");
-                    if stop.is_stopped_after_sleep(tick).await {
-                        return;
-                    }
+                    stop.is_stopped_after_sleep(tick).await
                 }
+            };
+            if is_stopped {
+                return;
             }
         }
     }

@@ -12,7 +12,7 @@
 //!    data.
 
 use super::DataNodeManager;
-use super::cores::{self, DataNodeCallError};
+use super::cores::{self};
 use ebb_dataplane_protocol::control::{
     ControlReply, ControlRequest, INODES_PER_REQUEST_MAX, WriteGenerationSealRequest,
 };
@@ -107,19 +107,13 @@ impl DataNodeManager {
                         }
                     }
                 }
-                Err(e) => mark_generation_seals_failed(&mut found, &asked, &e),
+                Err(e) => {
+                    for seal in asked {
+                        found.insert(seal.inode, Err(format!("sealing failed: {e}")));
+                    }
+                }
             }
         }
         Ok(found)
-    }
-}
-
-fn mark_generation_seals_failed(
-    found: &mut HashMap<InodeId, Result<SealedGenerationRanges, String>>,
-    asked: &[WriteGenerationSealRequest],
-    e: &DataNodeCallError,
-) {
-    for seal in asked {
-        found.insert(seal.inode, Err(format!("sealing failed: {e}")));
     }
 }

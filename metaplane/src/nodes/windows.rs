@@ -13,16 +13,9 @@
 
 use super::DataNodeManager;
 use crate::base::retry_later_error;
-use ebb_dataplane_protocol::control::{
-    ControlReply, ControlRequest, DEDUP_ENTRIES_PER_PAGE_MAX, DedupEntry,
-};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, DEDUP_ENTRIES_PER_PAGE_MAX};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgEntry, PgEpoch, PgId, Sequence, SessionId};
 use ebb_metaplane_protocol::{Command, FsResult};
-use std::time::Duration;
-
-/// The timeout of a call that fetches or stores some write deduplication entries. A primary uses
-/// these entries to recognise retries of writes that it has already applied.
-const DEDUP_TRANSFER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl DataNodeManager {
     /// Copies a placement group's write deduplication entries, by which retried writes are
@@ -40,7 +33,10 @@ impl DataNodeManager {
         let mut after: Option<(SessionId, Sequence)> = None;
         loop {
             let page = match group.primary() {
-                Some(donor) => self.fetch_dedup_entries(map, donor, pg, group, after).await?,
+                Some(donor) => {
+                    let ask = ControlRequest::Windows(pg, group.epoch, after);
+                    self.call_core(map, donor, &ask, ControlReply::into_windows).await?
+                }
                 None => self.read_state(|r| {
                     r.saved_pg_dedup_entries(pg, after, DEDUP_ENTRIES_PER_PAGE_MAX)
                 })?,
@@ -62,29 +58,11 @@ impl DataNodeManager {
             for core in to {
                 let next = PgEpoch(group.epoch.0 + 1);
                 let take = ControlRequest::TakeWindows(pg, next, page.clone());
-                self.core_connections
-                    .call(map, *core, &take, DEDUP_TRANSFER_CALL_TIMEOUT, ControlReply::into_done)
-                    .await
-                    .map_err(|e| retry_later_error(&e.to_string()))?;
+                self.send_control_request(map, *core, &take).await?;
             }
             if ended {
                 return Ok(());
             }
         }
-    }
-
-    async fn fetch_dedup_entries(
-        &self,
-        map: &ClusterMap,
-        donor: CoreRef,
-        pg: PgId,
-        group: &PgEntry,
-        after: Option<(SessionId, Sequence)>,
-    ) -> FsResult<Vec<DedupEntry>> {
-        let ask = ControlRequest::Windows(pg, group.epoch, after);
-        self.core_connections
-            .call(map, donor, &ask, DEDUP_TRANSFER_CALL_TIMEOUT, ControlReply::into_windows)
-            .await
-            .map_err(|e| retry_later_error(&e.to_string()))
     }
 }
