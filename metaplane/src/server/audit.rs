@@ -20,6 +20,7 @@ use ebb_rpc::{ADMIN_AUDIT_LOG_TARGET, AUDIT_LOG_TARGET};
 
 /// One entry of the audit trail: what a request does (such as "rename"), and to which paths. The
 /// paths are looked up before the request is executed, because the request may change them.
+#[derive(Default)]
 pub(super) struct AuditEvent {
     action: &'static str,
     path: Option<String>,
@@ -71,9 +72,7 @@ fn audit_action_and_refusal_only(op: &Op) -> (&'static str, bool) {
         Op::Cancel { .. } => return ("cancel", true),
         Op::Lock { .. } | Op::ReleaseLocks { .. } => return ("lock", true),
         Op::Regrant { .. } | Op::CreateTmpfile { .. } => return ("grant", true),
-        Op::Release { .. } => {
-            return ("close", true);
-        }
+        Op::Release { .. } => return ("close", true),
     };
     (name, false)
 }
@@ -124,13 +123,8 @@ impl<'a> RequestAudit<'a> {
     ) -> Option<AuditEvent> {
         let event = |action, is_quiet| AuditEvent {
             action,
-            path: None,
-            inode: None,
-            detail: None,
-            dir_action_path_per_change: Vec::new(),
             is_logged_only_if_refused: is_quiet,
-            is_admin: false,
-            is_retried_request: false,
+            ..AuditEvent::default()
         };
         let is_token = self.peer.token_claims_and_hash.is_some();
         Some(match request {
@@ -370,17 +364,7 @@ impl<'a> RequestAudit<'a> {
 
 /// Writes an audit line for a request whose token was revoked or has expired.
 pub(super) fn report_invalid_token(peer: &Peer, why: &str) {
-    let event = AuditEvent {
-        action: "call",
-        path: None,
-        inode: None,
-        detail: None,
-        dir_action_path_per_change: Vec::new(),
-        is_logged_only_if_refused: false,
-        is_admin: false,
-        is_retried_request: false,
-    };
-    write_audit_line(peer, &event, why);
+    write_audit_line(peer, &AuditEvent { action: "call", ..AuditEvent::default() }, why);
 }
 
 fn write_audit_line(peer: &Peer, event: &AuditEvent, result: &str) {
