@@ -102,22 +102,6 @@ pub(crate) struct RequestedFlushes {
 }
 
 impl RequestedFlushes {
-    pub(crate) fn new(
-        context: &Arc<ShardContext>,
-        bucket_manager: &Arc<BucketManager>,
-        flusher: &Arc<Flusher>,
-        delegations: &Arc<Delegations>,
-        unlinked_files: &Arc<UnlinkedFiles>,
-    ) -> Self {
-        Self {
-            context: Arc::clone(context),
-            bucket_manager: Arc::clone(bucket_manager),
-            flusher: Arc::clone(flusher),
-            delegations: Arc::clone(delegations),
-            unlinked_files: Arc::clone(unlinked_files),
-        }
-    }
-
     /// Flushes everything in a subtree that is dirty now. Also waits until the old objects below
     /// the subtree's path are deleted, and those of the files that were renamed into it. The
     /// returned report counts the uploads and deletes that couldn't be completed.

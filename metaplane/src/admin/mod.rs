@@ -78,13 +78,13 @@ impl AdminServices {
                 &users.table,
             ),
             dump: MetadataDump::new(context),
-            flushes: RequestedFlushes::new(
-                context,
-                bucket_manager,
-                flusher,
-                delegations,
-                unlinked_files,
-            ),
+            flushes: RequestedFlushes {
+                context: Arc::clone(context),
+                bucket_manager: Arc::clone(bucket_manager),
+                flusher: Arc::clone(flusher),
+                delegations: Arc::clone(delegations),
+                unlinked_files: Arc::clone(unlinked_files),
+            },
             fsck: Fsck::new(context, nodes),
             keeper: Arc::new(Keeper::new(context, lookups, &warmer)),
             shutdown: Shutdown::new(

@@ -53,20 +53,6 @@ pub(crate) struct Lookups {
 }
 
 impl Lookups {
-    pub(crate) fn new(
-        context: &Arc<ShardContext>,
-        bucket_manager: &Arc<BucketManager>,
-        delegations: &Arc<Delegations>,
-        prefetcher: &Arc<Prefetcher>,
-    ) -> Self {
-        Self {
-            context: Arc::clone(context),
-            bucket_manager: Arc::clone(bucket_manager),
-            delegations: Arc::clone(delegations),
-            prefetcher: Arc::clone(prefetcher),
-        }
-    }
-
     /// Resolves `path`, component by component from the directory `from`, and returns the
     /// attributes of the inode at its end.
     pub(crate) async fn resolve_path(

@@ -62,7 +62,12 @@ impl ClientServices {
         let delegations = Arc::new(Delegations::new(context));
         Self {
             sessions: Arc::new(Sessions::new(context)),
-            lookups: Arc::new(Lookups::new(context, bucket_manager, &delegations, prefetcher)),
+            lookups: Arc::new(Lookups {
+                context: Arc::clone(context),
+                bucket_manager: Arc::clone(bucket_manager),
+                delegations: Arc::clone(&delegations),
+                prefetcher: Arc::clone(prefetcher),
+            }),
             delegations,
             unlinked_files: Arc::new(UnlinkedFiles::new(context, flusher)),
             lock_waits: LockWaits::default(),

@@ -61,7 +61,12 @@ impl ClusterServices {
         let handover = Arc::new(Handover::new(context, first_bucket, bucket_pinger, rpc_identity));
         let zones = Arc::new(Zones::new(context));
         Self {
-            network: Arc::new(NetworkWatch::new(context, nodes, bucket_pinger, faults)),
+            network: Arc::new(NetworkWatch {
+                context: Arc::clone(context),
+                nodes: Arc::clone(nodes),
+                bucket_pinger: Arc::clone(bucket_pinger),
+                faults: Arc::clone(faults),
+            }),
             seating: Seating::new(context, &handover, &zones),
             handover,
             zones,

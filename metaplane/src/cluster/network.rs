@@ -58,27 +58,13 @@ fn list_some(names: impl IntoIterator<Item = String>) -> String {
 
 /// One metadata shard's view of the network. All shards share the pinger and the faults.
 pub(crate) struct NetworkWatch {
-    context: Arc<ShardContext>,
-    nodes: Arc<DataNodeManager>,
-    bucket_pinger: Arc<BucketPinger>,
-    faults: Arc<Mutex<NetworkFaults>>,
+    pub(super) context: Arc<ShardContext>,
+    pub(super) nodes: Arc<DataNodeManager>,
+    pub(super) bucket_pinger: Arc<BucketPinger>,
+    pub(super) faults: Arc<Mutex<NetworkFaults>>,
 }
 
 impl NetworkWatch {
-    pub(crate) fn new(
-        context: &Arc<ShardContext>,
-        nodes: &Arc<DataNodeManager>,
-        bucket_pinger: &Arc<BucketPinger>,
-        faults: &Arc<Mutex<NetworkFaults>>,
-    ) -> Self {
-        Self {
-            context: Arc::clone(context),
-            nodes: Arc::clone(nodes),
-            bucket_pinger: Arc::clone(bucket_pinger),
-            faults: Arc::clone(faults),
-        }
-    }
-
     /// Runs this process' watch of the network, on the first shard. `handovers` has those of all
     /// shards. Never returns.
     pub(crate) async fn run(self: Arc<Self>, handovers: Vec<Arc<Handover>>, leader: LeaderClient) {

@@ -31,24 +31,12 @@ type RunningLoops = BTreeMap<BucketId, (Arc<OpenBucket>, DropGuard)>;
 
 /// Runs each bucket's loops during one leadership.
 pub(super) struct BucketLoops {
-    context: Arc<ShardContext>,
-    bucket_manager: Arc<BucketManager>,
-    flusher: Arc<Flusher>,
+    pub(super) context: Arc<ShardContext>,
+    pub(super) bucket_manager: Arc<BucketManager>,
+    pub(super) flusher: Arc<Flusher>,
 }
 
 impl BucketLoops {
-    pub(super) fn new(
-        context: &Arc<ShardContext>,
-        bucket_manager: &Arc<BucketManager>,
-        flusher: &Arc<Flusher>,
-    ) -> Self {
-        Self {
-            context: Arc::clone(context),
-            bucket_manager: Arc::clone(bucket_manager),
-            flusher: Arc::clone(flusher),
-        }
-    }
-
     /// The leader's loop that keeps loops running for the first bucket, and for each added bucket
     /// of this metadata shard.
     pub(super) async fn run(self: Arc<Self>, stop: StopSignal) {

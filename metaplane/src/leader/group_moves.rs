@@ -56,24 +56,12 @@ pub(crate) fn check_cores_exist(map: &ClusterMap, to: &[CoreRef]) -> FsResult<()
 
 /// Changes the members of placement groups during one leadership.
 pub(super) struct GroupMover {
-    context: Arc<ShardContext>,
-    nodes: Arc<DataNodeManager>,
-    flusher: Arc<Flusher>,
+    pub(super) context: Arc<ShardContext>,
+    pub(super) nodes: Arc<DataNodeManager>,
+    pub(super) flusher: Arc<Flusher>,
 }
 
 impl GroupMover {
-    pub(super) fn new(
-        context: &Arc<ShardContext>,
-        nodes: &Arc<DataNodeManager>,
-        flusher: &Arc<Flusher>,
-    ) -> Self {
-        Self {
-            context: Arc::clone(context),
-            nodes: Arc::clone(nodes),
-            flusher: Arc::clone(flusher),
-        }
-    }
-
     /// The leader's loop that plans and changes the members of the placement groups.
     pub(super) async fn run_pg_membership_reconciler(self: Arc<Self>, stop: StopSignal) {
         *self.nodes.pg_migrations.lock() = Default::default();

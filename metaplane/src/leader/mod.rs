@@ -198,9 +198,13 @@ fn spawn_leader_background_loops(
     task!(bucket_manager.run_hidden_key_checks);
     task!(run_user_limit_enforcement);
     tokio::spawn(ShareEnforcer::new(context, bucket_manager, nodes, flusher).run(stop.clone()));
-    tokio::spawn(
-        UsageScanner::new(context, nodes, &users.limiter, &users.billing).run(stop.clone()),
-    );
+    let scanner = UsageScanner {
+        context: Arc::clone(context),
+        nodes: Arc::clone(nodes),
+        limiter: Arc::clone(&users.limiter),
+        billing: Arc::clone(&users.billing),
+    };
+    tokio::spawn(scanner.run(stop.clone()));
     task!(admin.keeper.run_keep_loop);
     task!(flusher.run_deferred_removals);
     task!(run_cross_shard_work_loop);
@@ -214,7 +218,11 @@ fn spawn_leader_background_loops(
         task!(users.table.run_revoked_session_cleanup);
         task!(admin.shutdown.run_undo_abandoned_shutdown_loop);
         task!(bucket_manager.run_ownership_renewal);
-        let mover = Arc::new(GroupMover::new(context, nodes, flusher));
+        let mover = Arc::new(GroupMover {
+            context: Arc::clone(context),
+            nodes: Arc::clone(nodes),
+            flusher: Arc::clone(flusher),
+        });
         tokio::spawn(Arc::clone(&mover).run_pg_membership_reconciler(stop.clone()));
         tokio::spawn(mover.run_former_pg_member_cleanup(stop.clone()));
         task!(flusher.run_temporary_file_spill_loop);
@@ -228,7 +236,12 @@ fn spawn_leader_background_loops(
         task!(clients.sessions.run_session_end_propagation_loop);
         task!(bucket_manager.run_first_bucket_pings);
     }
-    tokio::spawn(Arc::new(BucketLoops::new(context, bucket_manager, flusher)).run(stop));
+    let bucket_loops = Arc::new(BucketLoops {
+        context: Arc::clone(context),
+        bucket_manager: Arc::clone(bucket_manager),
+        flusher: Arc::clone(flusher),
+    });
+    tokio::spawn(bucket_loops.run(stop));
 }
 
 /// How long `run_background_loop_waker` lets Raft commands accumulate before it checks which

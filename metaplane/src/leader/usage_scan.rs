@@ -23,27 +23,13 @@ const OVER_QUOTA_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Scans the data nodes' usage during one leadership.
 pub(super) struct UsageScanner {
-    context: Arc<ShardContext>,
-    nodes: Arc<DataNodeManager>,
-    limiter: Arc<PerUserLimiter>,
-    billing: Arc<Billing>,
+    pub(super) context: Arc<ShardContext>,
+    pub(super) nodes: Arc<DataNodeManager>,
+    pub(super) limiter: Arc<PerUserLimiter>,
+    pub(super) billing: Arc<Billing>,
 }
 
 impl UsageScanner {
-    pub(super) fn new(
-        context: &Arc<ShardContext>,
-        nodes: &Arc<DataNodeManager>,
-        limiter: &Arc<PerUserLimiter>,
-        billing: &Arc<Billing>,
-    ) -> Self {
-        Self {
-            context: Arc::clone(context),
-            nodes: Arc::clone(nodes),
-            limiter: Arc::clone(limiter),
-            billing: Arc::clone(billing),
-        }
-    }
-
     /// The leader's loop that scans the data nodes' usage, and writes the billing lines of past
     /// hours to the bucket.
     pub(super) async fn run(self, stop: StopSignal) {
