@@ -89,7 +89,7 @@ fn choose_next_leader(mut voters: Vec<VoterStatus>) -> Option<u64> {
     others.clone().find(|v| can_take_over_leadership(v)).or_else(longest).map(|v| v.id)
 }
 
-fn raft_error(e: impl std::fmt::Display) -> VoterError {
+pub(crate) fn raft_error(e: impl std::fmt::Display) -> VoterError {
     VoterError::Raft(e.to_string())
 }
 

@@ -1,6 +1,7 @@
 //! A voter: log, state and Raft of one process. Submits commands, and reads the state linearizably.
 
 use crate::leases::{PendingInvalidationIds, SharedCacheLeases};
+use crate::membership::raft_error;
 use crate::raft::catch_up::CatchUpTracker;
 use crate::raft::compaction::Compaction;
 use crate::raft::disk::{self, Disk};
@@ -121,9 +122,8 @@ impl Voter {
                 .map_err(|e| VoterError::io(&dir, e))?;
             Ok((own, log, state))
         };
-        let (own, log, store) = disk::run_blocking(&*env.disk, open)
-            .await
-            .map_err(|e| VoterError::Raft(e.to_string()))??;
+        let (own, log, store) =
+            disk::run_blocking(&*env.disk, open).await.map_err(raft_error)??;
         if own.id != id {
             let (dir, found) = (config.dir.clone(), own.id);
             return Err(VoterError::OtherVoter { dir, found, wanted: id });
@@ -166,11 +166,8 @@ impl Voter {
             catch_ups.clone(),
             &env.raft_tuning,
         );
-        let raft = Raft::new(id, settings, peers, log.clone(), store)
-            .await
-            .map_err(|e| VoterError::Raft(e.to_string()))?;
-        let initialized =
-            raft.is_initialized().await.map_err(|e| VoterError::Raft(e.to_string()))?;
+        let raft = Raft::new(id, settings, peers, log.clone(), store).await.map_err(raft_error)?;
+        let initialized = raft.is_initialized().await.map_err(raft_error)?;
         if own.joined && !initialized {
             let dir = config.dir.clone();
             return Err(VoterError::LostDirectory { id, dir });
@@ -225,7 +222,7 @@ impl Voter {
                 // A sole voter starts its election at once, without an election timeout, because no
                 // other voter could lead.
                 let elected = voter.raft.trigger().elect(false).await;
-                elected.map_err(|e| VoterError::Raft(e.to_string()))?;
+                elected.map_err(raft_error)?;
             }
         }
         Ok(voter)
@@ -319,10 +316,7 @@ impl Voter {
     /// example because it has lost its majority. The command may or may not have been applied then.
     #[boxed]
     pub async fn submit(&self, command: Command) -> Result<CommandReply, ProposeError> {
-        let mut step_downs = self.step_down_count.subscribe();
-        let (reply, waits) = self.propose_unless_stepped_down(command, &mut step_downs).await?;
-        self.wait_for_recalls(&waits, &mut step_downs).await?;
-        Ok(reply)
+        self.submit_with_permit(command, None).await
     }
 
     /// Like [`Self::submit`], but drops `permit` as soon as the command is applied. So a client
@@ -487,17 +481,12 @@ impl Voter {
         Err(self.leader_address_unless_self())
     }
 
+    /// The leader's address, if it is another voter.
     fn leader_address_unless_self(&self) -> Option<String> {
-        self.leader_unless_self().map(|(_, node)| node.addr)
-    }
-
-    /// The leader, if it is another voter.
-    fn leader_unless_self(&self) -> Option<(u64, VoterNode)> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let leader = metrics.current_leader.filter(|l| *l != metrics.id)?;
-        let node = metrics.membership_config.membership().get_node(&leader).cloned()?;
-        Some((leader, node))
+        metrics.membership_config.membership().get_node(&leader).map(|node| node.addr.clone())
     }
 
     /// Removes the leader's address from a `NotLeader` error if that address is this voter's own,
@@ -751,11 +740,9 @@ impl Voter {
             tracing::warn!(error = %e, "the Raft log did not close cleanly");
         }
         let state = self.state.clone();
-        match disk::run_blocking(&*self.disk, move || state.close()).await {
-            Ok(Ok(())) => {}
+        if let Err(e) = disk::run_blocking(&*self.disk, move || state.close()).await.flatten() {
             // Nothing is lost: the next start replays the log.
-            Ok(Err(e)) => tracing::warn!(error = %e, "the state was not made durable at the end"),
-            Err(e) => tracing::warn!(error = %e, "the state was not made durable at the end"),
+            tracing::warn!(error = %e, "the state was not made durable at the end");
         }
     }
 }

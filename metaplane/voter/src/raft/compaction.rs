@@ -204,7 +204,6 @@ impl Compaction {
         interval_bytes_min: u64,
         tuning: RaftTuning,
     ) -> Self {
-        let (requested, measured, measure_at, rewritten) = (0, None, Instant::now(), None);
         Self {
             raft,
             log,
@@ -212,10 +211,10 @@ impl Compaction {
             catch_ups,
             log_bytes_between_snapshots_min: interval_bytes_min,
             tuning,
-            applied_index_at_snapshot_request: requested,
-            last_state_size_with_log_index: measured,
-            next_state_size_scan_at: measure_at,
-            last_compacted_state_size: rewritten,
+            applied_index_at_snapshot_request: 0,
+            last_state_size_with_log_index: None,
+            next_state_size_scan_at: Instant::now(),
+            last_compacted_state_size: None,
         }
     }
 

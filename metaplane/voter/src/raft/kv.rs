@@ -156,14 +156,14 @@ impl<'s> StateKvWriter<'s> {
     pub(super) fn new(kv_store: &'s mut LayeredKvStore, leases: &'s SharedCacheLeases) -> Self {
         let accessed_inodes =
             (!leases.has_no_leases_or_waiters()).then(InodesAccessedByCommand::default);
-        let (senders, waits) = (Vec::new(), Vec::new());
+
         Self {
             kv_store,
             first_error: FirstStorageError::default(),
             leases,
             accessed_inodes,
-            request_id_per_command: senders,
-            invalidation_ids_per_command: waits,
+            request_id_per_command: Vec::new(),
+            invalidation_ids_per_command: Vec::new(),
         }
     }
 

@@ -239,14 +239,12 @@ impl PeerClientFactory {
         catch_ups: CatchUpTracker,
         tuning: &RaftTuning,
     ) -> Self {
-        let (timeout, fragment_bytes_min) =
-            (Duration::from_millis(tuning.reply_timeout_ms), tuning.message_fragment_bytes_min);
         Self {
             network,
             log,
             catch_ups,
-            reply_timeout: timeout,
-            fragment_bytes_min,
+            reply_timeout: Duration::from_millis(tuning.reply_timeout_ms),
+            fragment_bytes_min: tuning.message_fragment_bytes_min,
             control_connections_by_voter_id: Arc::default(),
         }
     }

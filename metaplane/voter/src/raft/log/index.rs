@@ -191,22 +191,20 @@ impl RaftLogIndex {
 
     /// Drops the log entries after `keep` from the index. With `None`, drops all entries.
     pub(super) fn truncate_after(&mut self, keep: Option<LogId>) {
-        while self.entries.back().is_some_and(|s| keep.is_none_or(|k| s.log_id.index > k.index)) {
-            if let Some(slot) = self.entries.pop_back() {
-                self.bytes_appended_since_open = slot.cumulative_start_byte_offset;
-                self.cache_used_bytes -= slot.cached_entry.as_deref().map_or(0, cache_cost_bytes);
-            }
+        while let Some(slot) =
+            self.entries.pop_back_if(|s| keep.is_none_or(|k| s.log_id.index > k.index))
+        {
+            self.bytes_appended_since_open = slot.cumulative_start_byte_offset;
+            self.cache_used_bytes -= slot.cached_entry.as_deref().map_or(0, cache_cost_bytes);
         }
         self.evicted_entry_count = self.evicted_entry_count.min(self.entries.len());
     }
 
     /// Drops the entries up to `through`.
     pub(super) fn purge(&mut self, through: LogId) {
-        while self.entries.front().is_some_and(|s| s.log_id.index <= through.index) {
-            if let Some(slot) = self.entries.pop_front() {
-                self.cache_used_bytes -= slot.cached_entry.as_deref().map_or(0, cache_cost_bytes);
-                self.evicted_entry_count = self.evicted_entry_count.saturating_sub(1);
-            }
+        while let Some(slot) = self.entries.pop_front_if(|s| s.log_id.index <= through.index) {
+            self.cache_used_bytes -= slot.cached_entry.as_deref().map_or(0, cache_cost_bytes);
+            self.evicted_entry_count = self.evicted_entry_count.saturating_sub(1);
         }
         if self.last_purged.is_none_or(|p| p.index < through.index) {
             self.last_purged = Some(through);

@@ -216,23 +216,18 @@ impl LogStore {
                 .spawn(move || writer::run_writer_thread(&own, &count, &queue))?;
             LogWriterJobSender::Thread(jobs)
         };
-        let vote = Arc::new(Mutex::new(vote));
-        let dir = dir.to_owned();
-        let (disk, client_requests_in_progress) =
-            (Arc::clone(disk), options.client_requests_in_progress);
-        let first_kept_index = TypeConfig::watch_channel(0).0;
         Ok(Self {
-            disk,
-            dir,
+            disk: Arc::clone(disk),
+            dir: dir.to_owned(),
             index,
-            vote,
+            vote: Arc::new(Mutex::new(vote)),
             job_sender: jobs,
             writer,
             unfinished_job_count: outstanding,
-            client_requests_in_progress,
+            client_requests_in_progress: options.client_requests_in_progress,
             slow_disk_throttle: throttle,
             sync_stats: syncs,
-            first_kept_index,
+            first_kept_index: TypeConfig::watch_channel(0).0,
             is_early: Arc::default(),
         })
     }

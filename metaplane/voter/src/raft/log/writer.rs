@@ -118,14 +118,9 @@ impl GroupCommitBatch {
                 let base = self.payload.len();
                 self.op_count += entries.len() as u32;
                 self.payload.extend_from_slice(&payload);
-                self.entries.extend(entries.into_iter().map(|(id, s)| {
-                    (
-                        id,
-                        OpByteRangeInPayload {
-                            offset_in_frame_payload: base + s.offset_in_frame_payload,
-                            ..s
-                        },
-                    )
+                self.entries.extend(entries.into_iter().map(|(id, mut span)| {
+                    span.offset_in_frame_payload += base;
+                    (id, span)
                 }));
                 self.waiters.push(DurableWriteWaiter::Flushed(flushed));
             }
