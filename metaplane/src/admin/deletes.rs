@@ -50,13 +50,12 @@ impl RequestedFlushes {
         let mut spill_at = Instant::now() + CACHE_LEASE_DURATION;
         while report.dirty_inode_count == 0 {
             self.context.check_still_leader(term)?;
-            let step = self.context.voter.read_local_state(|r| {
+            self.context.voter.read_local_state(|r| {
                 old_keys.retain(|(key, inode)| {
                     r.inode_backed_by_s3_key(key) == Ok(Some(*inode))
                         && r.s3_key_of_inode_id(*inode).is_err()
                 })
-            });
-            step?;
+            })?;
             if old_keys.is_empty() || Instant::now() >= end {
                 let keys = old_keys.into_iter().map(|(key, _)| key).collect();
                 self.add_undeleted_objects_to_report(report, keys);
@@ -81,7 +80,7 @@ impl RequestedFlushes {
         end: Instant,
     ) -> FsResult<Vec<String>> {
         loop {
-            let still = self.context.voter.read_local_state(|r| -> FsResult<Vec<String>> {
+            due = self.context.read_state(|r| {
                 let mut still = Vec::new();
                 for key in due {
                     if r.is_s3_object_delete_pending(&key)? {
@@ -89,8 +88,7 @@ impl RequestedFlushes {
                     }
                 }
                 Ok(still)
-            });
-            due = still??;
+            })?;
             if due.is_empty() || Instant::now() >= end {
                 return Ok(due);
             }
@@ -280,9 +278,7 @@ impl RequestedFlushes {
                 let mut due = self.old_keys_in_shard(shard, &after).await?;
                 let Some((last, _)) = due.last().cloned() else { break };
                 let is_own = |r: StateReader<'_>, inode| r.is_at_or_below(inode, top) != Ok(false);
-                let own =
-                    self.context.voter.read_local_state(|r| due.retain(|(_, i)| is_own(r, *i)));
-                own?;
+                self.context.voter.read_local_state(|r| due.retain(|(_, i)| is_own(r, *i)))?;
                 let mut progressed = Instant::now();
                 while !due.is_empty() {
                     if progressed.elapsed() >= REQUESTED_FLUSH_STALL_TIMEOUT / 2

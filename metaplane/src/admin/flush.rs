@@ -336,8 +336,7 @@ impl RequestedFlushes {
                 // The others stay in `waiting` until their walk has marked them.
                 let marked = ids.iter().filter(|id| r.awaits_dir_rename_walk(**id) != Ok(true));
                 Vec::from_iter(marked.map(|id| (*id, state_of(*id))))
-            });
-            let states = states?;
+            })?;
             let mut ready = Vec::new();
             let mut inodes_needing_attrs = Vec::new();
             let mut moved = Vec::new();

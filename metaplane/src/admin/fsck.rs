@@ -210,7 +210,7 @@ impl Fsck {
             // is marked dirty in the namespace before any client may write it (I2). With the
             // opposite order, a file written between the two reads would be wrongly reported as
             // stray.
-            let strays = self.context.read_state(|r| -> FsResult<Vec<StrayDirtyData>> {
+            let strays = self.context.read_state(|r| {
                 let mut strays = Vec::new();
                 for inode in holding.dirty_inodes {
                     if !r.may_pg_have_dirty_data(pg, inode)? {

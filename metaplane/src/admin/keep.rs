@@ -123,12 +123,8 @@ impl Keeper {
     pub(crate) fn record_eviction(&self, root: InodeId) {
         let path = self.context.path_text(root);
         let path = path.trim_start_matches('/');
-        if self
-            .tasks
-            .lock()
-            .keys()
-            .any(|kept| is_path_within(kept, path) || is_path_within(path, kept))
-        {
+        let overlaps = |kept: &String| is_path_within(kept, path) || is_path_within(path, kept);
+        if self.tasks.lock().keys().any(overlaps) {
             self.eviction_count.fetch_add(1, Relaxed);
         }
     }

@@ -451,8 +451,7 @@ impl BucketManager {
         let command = Command::EvictInodes(unopened.clone());
         self.voter.submit_without_recall_wait(command).await?;
         leases.end_evictions();
-        let gone = self.voter.read_local_state(|r| r.count_missing_inodes(&unopened));
-        let gone = gone?;
+        let gone = self.voter.read_local_state(|r| r.count_missing_inodes(&unopened))?;
         self.event_counters.inodes_evicted.fetch_add(gone, Relaxed);
         if gone > 0 {
             self.inode_evictor.is_stuck.store(false, Relaxed);

@@ -155,10 +155,8 @@ impl Delegations {
             self.recall_dir_delegation(place.dir, session, session)?;
             let ends = touches.unlinked_name() == Some(place);
             if (ends || touches.is_rename())
-                && let Ok(Ok(LookupWithoutS3Result::Found { attr, .. })) = self
-                    .context
-                    .voter
-                    .read_local_state(|r| r.lookup_without_s3(place.dir, place.name))
+                && let Ok(LookupWithoutS3Result::Found { attr, .. }) =
+                    self.context.read_state(|r| r.lookup_without_s3(place.dir, place.name))
             {
                 self.recall_dir_delegation(
                     attr.inode,
@@ -188,11 +186,9 @@ impl Delegations {
         exempt_session: SessionId,
         asker: SessionId,
     ) -> FsResult<Option<bool>> {
-        let holder = self
-            .context
-            .voter
-            .read_local_state(|r| r.delegation_holder_by_id_except(dir, exempt_session));
-        Ok(holder??.map(|holder| {
+        let holder =
+            self.context.read_state(|r| r.delegation_holder_by_id_except(dir, exempt_session))?;
+        Ok(holder.map(|holder| {
             if holder != asker {
                 self.backoff.back_off_dir_for(dir, REDELEGATION_HOLD_OFF_TIME);
                 self.recall_timers.start_timer(holder, dir);
@@ -211,7 +207,7 @@ impl Delegations {
         inode: InodeId,
     ) -> FsResult<Vec<(SessionId, u64)>> {
         let volume = |r: StateReader<'_>| r.volume_of_inode(inode).unwrap_or(VolumeId::NONE);
-        self.recall_delegations_in_volume(self.context.voter.read_local_state(|r| volume(r))?)
+        self.recall_delegations_in_volume(self.context.voter.read_local_state(volume)?)
     }
 
     /// Recalls all delegations in a volume. That also frees the part of the volume's quota of names
@@ -248,22 +244,17 @@ impl Delegations {
         caller: SessionId,
     ) -> FsResult<()> {
         let (holders, begun) = (self.recall_delegations_of_subtree(inode)?, Instant::now());
+        let leases = self.context.voter.leases();
         let is_awaited = |holder: SessionId, delegation_epoch: u64| {
-            let now = self.context.voter.read_local_state(|r| {
-                r.delegation_epoch_if_held(holder, ALL_DELEGATED_DIRS_WILDCARD)
-            });
-            matches!(now, Ok(Ok(Some(now))) if now == delegation_epoch)
-                && (self
-                    .context
-                    .voter
-                    .leases()
-                    .recall_delegation(holder, ALL_DELEGATED_DIRS_WILDCARD)
-                    || self.context.voter.leases().is_in_reconnect_grace_period())
+            let now = self
+                .context
+                .read_state(|r| r.delegation_epoch_if_held(holder, ALL_DELEGATED_DIRS_WILDCARD));
+            now == Ok(Some(delegation_epoch))
+                && (leases.recall_delegation(holder, ALL_DELEGATED_DIRS_WILDCARD)
+                    || leases.is_in_reconnect_grace_period())
                 && (holder != caller || begun.elapsed() < DELEGATION_RETURN_WAIT_MAX)
         };
-        let is_blocked = |session| -> FsResult<bool> {
-            self.context.read_state(|r| r.is_reply_cache_full(session))
-        };
+        let is_blocked = |session| self.context.read_state(|r| r.is_reply_cache_full(session));
         let term = self.context.voter.leading_term();
         let are_returned = || {
             self.context.check_still_leader(term)?;

@@ -84,12 +84,9 @@ impl UnlinkedFiles {
         // closed a moment ago, and are removed within that time.
         let closed_by = Instant::now() + CACHE_LEASE_DURATION;
         self.wait_for_unlinked_file_removal().await?;
-        let found = self
-            .context
-            .voter
-            .read_local_state_then_yield(|r| r.s3_keys_of_unlinked_open_files())
-            .await;
-        let mut left = found??;
+        let found =
+            self.context.voter.read_local_state_then_yield(|r| r.s3_keys_of_unlinked_open_files());
+        let mut left = found.await??;
         left.retain(|_, key| which(key));
         let (mut progressed, mut move_at) = (Instant::now(), closed_by);
         while !left.is_empty() && progressed.elapsed() < timeout {
@@ -119,14 +116,12 @@ impl UnlinkedFiles {
         &self,
         with_open_leases: bool,
     ) -> FsResult<Vec<SessionId>> {
-        let read = self.context.voter.read_local_state(|r| {
+        let (holders, lingering) = self.context.read_state(|r| {
             Ok((
                 r.sessions_with_unlinked_files()?,
                 r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE)?,
             ))
-        });
-        let read: FsResult<_> = read?;
-        let (holders, lingering) = read?;
+        })?;
         let mut readers: HashSet<SessionId> = holders.into_iter().collect();
         if with_open_leases && !lingering.is_empty() {
             readers.extend(self.context.voter.leases().sessions_with_open_leases_on(&lingering));

@@ -90,7 +90,7 @@ impl Upgrade {
         status.older_client_count = older.len() as u64;
         drop(older);
         let lease = Duration::from_millis(self.context.config.timings.lease_ms);
-        self.context.read_state(|r| -> FsResult<()> {
+        self.context.read_state(|r| {
             (status.cluster_version, status.is_held) = (r.cluster_version(), r.is_upgrade_held()?);
             for node in &self.context.cluster_map_in(r)?.nodes {
                 status.servers.push(ServerProgram {

@@ -43,14 +43,10 @@ impl Zones {
         Ok(())
     }
 
-    fn assigned_voter_zones(&self) -> FsResult<BTreeMap<u64, String>> {
-        self.context.read_state(|r| r.assigned_voter_zones())
-    }
-
     /// Deletes the zones of removed metadata servers. Call it before a voter is added, which may
     /// get the same id in another zone, and before an assignment, so that the records stay few.
     pub(crate) async fn forget_zones_of_former_voters(&self) -> FsResult<()> {
-        let mut assigned = self.assigned_voter_zones()?;
+        let mut assigned = self.context.read_state(|r| r.assigned_voter_zones())?;
         if !assigned.is_empty() {
             for voter in self.context.voters_by_shard().await?.iter().flatten() {
                 assigned.remove(&voter.id);

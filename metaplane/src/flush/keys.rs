@@ -105,12 +105,11 @@ impl Flusher {
         let mut unanswered = UnansweredRequestsByNonce::default();
         let mut after: Option<String> = None;
         loop {
-            let from = after.clone();
             let work = self
                 .voter
                 .read_local_state_then_yield(|r| {
                     r.pending_s3_key_ops(
-                        from.as_deref(),
+                        after.as_deref(),
                         PENDING_S3_KEYS_PER_BATCH,
                         true,
                         ebb_voter::raft::clock::now(),
@@ -145,8 +144,7 @@ impl Flusher {
                 .read_local_state_then_yield(|r| {
                     r.flushes_in_progress(PENDING_S3_KEYS_PER_BATCH, after)
                 })
-                .await;
-            let flushes = flushes??;
+                .await??;
             let Some(last) = flushes.last() else { return Ok(unanswered) };
             after = Some((last.dirtied_at, last.inode));
             let sealing = flushes.iter().filter(|d| matches!(d.stage, FlushStage::Sealing(_)));
@@ -236,13 +234,12 @@ impl Flusher {
         let mut after: Option<String> = None;
         let (mut failing, mut unanswered_nonces) = (HashSet::new(), HashSet::new());
         while !stop.is_set() {
-            let from = after.clone();
             let mut work = self
                 .voter
                 .read_local_state_then_yield(|r| {
                     r.pending_s3_key_ops_of_bucket(
                         bucket.id(),
-                        from.as_deref(),
+                        after.as_deref(),
                         self.pending_keys_per_pass(bucket),
                         ebb_voter::raft::clock::now(),
                     )

@@ -166,7 +166,7 @@ impl Flusher {
         &self,
         mut inodes: Vec<InodeId>,
     ) -> FsResult<u64> {
-        let read = self.voter.read_local_state(|r| {
+        self.voter.read_local_state(|r| {
             let mut check = OrderCheck::new(self, r, false);
             inodes.retain(|&inode| {
                 let has_data =
@@ -175,8 +175,7 @@ impl Flusher {
                 r.s3_key_of_inode_id(inode) == Ok(None)
                     || matches!(turn, Turn::After(_)) && has_data()
             })
-        });
-        read?;
+        })?;
         let results = self.flush_batch(inodes, Order::Spill).await;
         self.record_flush_results(&results);
         let mut failed = 0;

@@ -80,6 +80,7 @@ pub(super) fn to_upload_outcome(result: Result<Etag, S3Error>) -> S3UploadOutcom
 /// The etag of the object that a request has stored, or else the outcome of the upload.
 type UploadResult = Result<Etag, S3UploadOutcome>;
 
+/// Returns `Stored` for an etag, and any other outcome as it is.
 pub(super) fn outcome_of(result: UploadResult) -> S3UploadOutcome {
     result.map_or_else(|outcome| outcome, |etag| to_upload_outcome(Ok(etag)))
 }

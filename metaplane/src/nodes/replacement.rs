@@ -259,7 +259,7 @@ impl DataNodeManager {
         }
         for (node, (since, _)) in &cut_off_nodes {
             let (node, since) = (*node, *since);
-            let (mut waiting, others) = self.read_state(|r| -> FsResult<(Vec<PgId>, Vec<_>)> {
+            let (mut waiting, others) = self.read_state(|r| {
                 let (mut waiting, mut others) = (Vec::new(), Vec::new());
                 for (pg, group) in map.pgs_of_node(node) {
                     // A placement group may have to wait for a lost node only if the leases of all

@@ -11,8 +11,7 @@
 //! 3. When a placement group changes its primary, the new primary has all of the group's dirty
 //!    data.
 
-use super::DataNodeManager;
-use super::cores::{self};
+use super::{DataNodeManager, cores};
 use ebb_dataplane_protocol::control::{
     ControlReply, ControlRequest, INODES_PER_REQUEST_MAX, WriteGenerationSealRequest,
 };

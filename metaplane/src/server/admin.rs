@@ -53,9 +53,10 @@ impl MetadataShardService {
             }
             AdminCall::History => self.load_history().map(AdminReply::History),
             AdminCall::Labels { prefix, is_cluster_key_required } => {
-                let labels =
-                    self.voter.read(|r| r.session_labels(&prefix, is_cluster_key_required)).await;
-                let mut labels = labels??;
+                let mut labels = self
+                    .voter
+                    .read(|r| r.session_labels(&prefix, is_cluster_key_required))
+                    .await??;
                 labels.truncate(super::status::LISTED_SESSIONS_MAX);
                 Ok(AdminReply::Labels(labels))
             }

@@ -293,7 +293,7 @@ impl<'a> RequestAudit<'a> {
                 let read = || {
                     (
                         self.context.path_text(inode),
-                        self.context.voter.read_local_state(|r| is_dir(r)).unwrap_or(false),
+                        self.context.voter.read_local_state(is_dir).unwrap_or(false),
                     )
                 };
                 known.entry(inode).or_insert_with(read).clone()

@@ -37,7 +37,7 @@ impl MetadataShardService {
         };
         let must_recall = self.check_disk_has_space().is_err()
             || self.bucket_manager.ownership.is_lost()
-            || !refusals.is_empty() && self.voter.read_local_state(|r| has_refused_change(r))?;
+            || !refusals.is_empty() && self.voter.read_local_state(has_refused_change)?;
         batch.must_recall_all_delegations = must_recall;
         let may_change = match batch.is_from_ended_session(session) {
             true => self.clients.delegations.recall_dirs_for_ended_session(session, batch)?,

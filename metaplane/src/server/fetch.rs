@@ -211,8 +211,7 @@ impl MetadataShardService {
         };
         let seen = self
             .voter
-            .read_local_state(|r| dir_entries_starting_at_name(r, session, dir, name, ahead));
-        let seen = seen?;
+            .read_local_state(|r| dir_entries_starting_at_name(r, session, dir, name, ahead))?;
         let ready = seen.iter().map(|entry| &entry.attr).take_while(is_ready);
         let chosen: Vec<InodeId> = ready.map(|attr| attr.inode).collect();
         if chosen.len() < 2 {

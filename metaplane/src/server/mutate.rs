@@ -344,7 +344,7 @@ impl MetadataShardService {
             // Subscribes to the wake-up before it checks for pending truncates. Otherwise the
             // primaries could acknowledge the truncate in between, and the wake-up would be missed.
             let acked = self.loop_wakeups.notifications_to_nodes_acked.notified();
-            let waits = self.read_state(|r| -> FsResult<bool> {
+            let waits = self.read_state(|r| {
                 Ok(r.has_pending_truncates(inode)?
                     && r.has_writer_in_other_session(inode, session)?)
             })?;

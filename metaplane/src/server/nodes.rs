@@ -41,8 +41,7 @@ impl MetadataShardService {
                 Ok(NodeReply::Noted { shard_count: self.shard.shard_count })
             }
             NodeCall::Buckets => {
-                let table = self.voter.read(|r| self.load_user_table_cached(r)).await;
-                let table = table??;
+                let table = self.voter.read(|r| self.load_user_table_cached(r)).await??;
                 let verified = table.buckets.iter().filter(|bucket| !bucket.is_unverified);
                 let usable = verified.filter_map(|entry| {
                     let config = self.bucket_manager.config_of_added_bucket(entry).ok()?;

@@ -226,12 +226,11 @@ impl MetadataShardService {
                 counts.lost_file_count
             ));
         }
-        let nodes = self.voter.read_local_state(|r| {
+        let nodes: Vec<NodeStatus> = self.voter.read_local_state(|r| {
             let ids = map.nodes.iter().map(|n| n.id);
             let name = |id| r.node_process(id).ok().flatten().map(|p| p.name).unwrap_or_default();
             ids.map(|id| self.nodes.liveness.status(id, name(id))).collect()
-        });
-        let nodes: Vec<NodeStatus> = nodes?;
+        })?;
         // Compare the system clock with `now()`, the leader's clock for timestamps in the Raft log,
         // which never jumps back. The two differ if the system clock has jumped, or if the clock of
         // an earlier leader was ahead.

@@ -53,7 +53,7 @@ impl MetadataShardService {
         caller: &AuthenticatedCaller,
         session: SessionId,
     ) -> FsResult<bool> {
-        let opener = || self.voter.read_local_state(|r| r.session_token_info(session))?;
+        let opener = || self.read_state(|r| r.session_token_info(session));
         let opener = match opener()? {
             None if session != NO_SESSION
                 && Box::pin(self.clients.sessions.copy_session_from_first_shard(session))

@@ -41,7 +41,7 @@ impl MetadataShardService {
         let is_newer = |r: ebb_namespace::StateReader<'_>| -> FsResult<bool> {
             Ok(r.map_version()? > known_map_version || r.user_table_version()? > table_version)
         };
-        while Instant::now() < until && !self.read_state(|r| is_newer(r))? {
+        while Instant::now() < until && !self.read_state(is_newer)? {
             tokio::time::sleep(MAP_POLL_INTERVAL).await;
         }
         let read = self.voter.read(|r| -> FsResult<_> {

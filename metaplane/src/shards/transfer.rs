@@ -159,7 +159,7 @@ impl MetadataShardService {
         let refusals = |r: StateReader<'_>| {
             [false, true].map(|is_dir| r.refusal_of_incoming_rename(session, to, flags, is_dir))
         };
-        let before = self.voter.read_local_state(|r| refusals(r))?;
+        let before = self.voter.read_local_state(refusals)?;
         if before.iter().all(Option::is_none) {
             return Ok(());
         }
@@ -168,7 +168,7 @@ impl MetadataShardService {
         let found = self.send_request_to_shard_leader(source, &request, SOURCE_LOOKUP_TIMEOUT);
         // The prepare step reports what is wrong with the old name.
         let Ok(Response::Query(Ok(QueryReply::Attr(attr)))) = found.await else { return Ok(()) };
-        let after = self.voter.read(|r| refusals(r)).await?;
+        let after = self.voter.read(refusals).await?;
         match &after[usize::from(attr.kind == FileKind::Directory)] {
             Some((error, _)) if before == after => Err(error.clone()),
             _ => Ok(()),

@@ -126,13 +126,8 @@ impl PerUserLimiter {
             admin_call_permits: Arc::new(Semaphore::new(RUNNING_ADMIN_CALLS_PER_USER_MAX)),
             session_open_lock: tokio::sync::Mutex::default(),
         };
-        Arc::clone(
-            self.state
-                .lock()
-                .concurrency_limits_by_user
-                .entry(user)
-                .or_insert_with(|| Arc::new(new())),
-        )
+        let all = &mut self.state.lock().concurrency_limits_by_user;
+        Arc::clone(all.entry(user).or_insert_with(|| Arc::new(new())))
     }
 
     fn resource_counts_of_user(&self, user: UserId) -> SessionRecordCounts {
@@ -187,12 +182,8 @@ impl PerUserLimiter {
     /// The usual quota check isn't enough: it counts file sizes, and a client can write to data
     /// nodes without ever reporting a new size.
     pub(crate) fn check_dirty_data_quota(&self, volume: VolumeId) -> FsResult<()> {
-        match self
-            .state
-            .lock()
-            .volumes_over_dirty_quota
-            .contains_key(&limiting_quota_account_id(volume))
-        {
+        let account = limiting_quota_account_id(volume);
+        match self.state.lock().volumes_over_dirty_quota.contains_key(&account) {
             true => Err(FsError::QuotaExceeded),
             false => Ok(()),
         }
@@ -210,15 +201,14 @@ impl PerUserLimiter {
         for (volume, bytes) in dirty.into_iter().filter(|(_, bytes)| *bytes > 0) {
             *sums.entry(limiting_quota_account_id(volume)).or_default() += bytes;
         }
-        let read = self.context.voter.read_local_state(|r| {
+        let mut over = self.context.voter.read_local_state(|r| {
             let over = sums.into_iter().filter_map(|(id, bytes)| {
                 let is_far = r.would_be_far_over_quota(id, 0)
                     || r.is_over_quota(id, bytes.saturating_sub(QUOTA_OVERRUN_BYTES_MAX));
                 (is_far || r.is_over_quota(id, bytes)).then_some((id, is_far))
             });
             over.collect::<HashMap<_, _>>()
-        });
-        let mut over = read?;
+        })?;
         let before =
             std::mem::replace(&mut self.state.lock().volumes_over_dirty_quota, over.clone());
         over.retain(|id, is_far| *is_far && before.get(id) != Some(&true));
@@ -241,7 +231,7 @@ impl PerUserLimiter {
         bound: &mut SessionCountBound,
     ) -> FsResult<()> {
         let term = self.context.voter.leading_term().unwrap_or(0);
-        let read = self.context.voter.read_local_state(|r| -> FsResult<bool> {
+        let may_open = self.context.read_state(|r| {
             let (size, used) =
                 (self.context.config.clients_max as usize, r.session_count()? as usize);
             let own = || {
@@ -250,8 +240,8 @@ impl PerUserLimiter {
             };
             let has_room = |count| is_user_within_table_fair_share(size, used, used.min(count));
             Ok(r.has_session_of_client(client) || bound.try_add_session(term, has_room, own)?)
-        });
-        match read?? {
+        })?;
+        match may_open {
             true => Ok(()),
             false => Err(FsError::TooManyClients(
                 "this user has too many sessions: end some clients, or raise the metadata servers' \

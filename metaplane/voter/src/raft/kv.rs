@@ -156,7 +156,6 @@ impl<'s> StateKvWriter<'s> {
     pub(super) fn new(kv_store: &'s mut LayeredKvStore, leases: &'s SharedCacheLeases) -> Self {
         let accessed_inodes =
             (!leases.has_no_leases_or_waiters()).then(InodesAccessedByCommand::default);
-
         Self {
             kv_store,
             first_error: FirstStorageError::default(),
