@@ -275,11 +275,11 @@ impl FileSystem {
         inode
             .apply_open_reply(&opened, session_epoch)
             .inspect_err(|_| self.release_open_inode_ref(&inode))?;
-        // Set `is_create_uncommitted` for a newly created file. A chmod, chown or utimes then needs
-        // no request of its own: it goes to the metadata leader with the file's first size update.
-        // The handle must be writable, because the close of a read-only handle sends no size
-        // update.
-        inode.state().is_create_uncommitted |= opened.is_newly_created && file.is_for_writing();
+        // A chmod, chown or utimes of a newly created file needs no request of its own: it goes to
+        // the metadata leader with the file's first size update. The handle must be writable,
+        // because the close of a read-only handle sends no size update.
+        inode.state().uncommitted.includes_create |=
+            opened.is_newly_created && file.is_for_writing();
         let remote = ServerSideFileHandle {
             handle: opened.handle,
             session_epoch,
@@ -518,7 +518,7 @@ impl FileSystem {
         // whether the file still exists.
         let must_ask = {
             let state = file.inode.state();
-            (is_fsync || state.last_known_attr().is_in_job_dir) && !state.has_uncommitted_changes()
+            (is_fsync || state.last_known_attr().is_in_job_dir) && !state.uncommitted.needs_commit()
         };
         file.inode.commit_size_and_attrs().await?;
         if must_ask {
@@ -560,7 +560,8 @@ impl FileSystem {
         let must_flush = file.is_open_for_write && {
             let state = inode.state();
             state.is_write_through
-                && state.local_change_count_at_s3_flush != Some(state.local_change_count)
+                && state.local_change_count_at_s3_flush
+                    != Some(state.uncommitted.local_change_count)
         };
         let flushed = if must_flush { Self::sync_file(&file, false).await } else { Ok(()) };
         let mut committed = Ok(());
@@ -610,7 +611,7 @@ impl FileSystem {
             // with the file's size. Another such change may have come during the request above.
             // Repeat until none is left, because nothing is sent after the last close.
             let mut state = inode.state();
-            if state.is_stale || state.deferred_setattr == SetAttr::default() {
+            if state.is_stale || state.uncommitted.deferred_setattr == SetAttr::default() {
                 break state.remove_registration(file.id);
             }
         };
@@ -643,7 +644,7 @@ impl FileSystem {
         // grow. First send this client's earlier writes and the size that they result in, so that
         // the metadata plane knows the true size.
         file.inode.store_writes().await?;
-        if file.inode.state().has_uncommitted_changes() {
+        if file.inode.state().uncommitted.needs_commit() {
             file.inode.commit_size_and_attrs().await?;
         }
         let extend = Op::Extend { inode: file.inode.id, size: end };

@@ -119,7 +119,7 @@ impl FileSystem {
             // returns the delegation.
             if let QueueChangeOutcome::Queued(attr) = &decided {
                 let inode = self.acquire_new_inode_ref(parent, attr, true);
-                inode.state().is_create_uncommitted = true;
+                inode.state().uncommitted.includes_create = true;
                 inode.state().last_queued_batch = Some(delegations.newest_batch());
                 file = Some(OpenResult { created: true, ..self.add_queued_open(inode, true) });
             }

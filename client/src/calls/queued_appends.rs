@@ -148,7 +148,7 @@ impl FileSystem {
         let Ok(file) = self.file(kept) else {
             return cluster.queue().end_queued_appends(&Err(ClientError::BadHandle));
         };
-        let has_changes = file.inode.state().has_uncommitted_changes();
+        let has_changes = file.inode.state().uncommitted.needs_commit();
         // A release would give up. As for a batch, an outage of the leader only delays this.
         file.inode.drain_write_buffer().await;
         while file.inode.commit_size_and_attrs().await.is_err_and(|error| error.is_outage())

@@ -28,6 +28,7 @@ use crate::open::inode::{InodeState, OpenInode, ServerSideFileHandle};
 use crate::open::owners::LockHolder;
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::place::BytesPlace;
+use crate::open::uncommitted::UncommittedChanges;
 use crate::queue::journal::{JournaledBatch, JournaledStagedFile};
 use crate::queue::{BatchSender, check_leader_applied_all_changes};
 use async_recursion::async_recursion as boxed;
@@ -588,22 +589,13 @@ impl InodeState {
         saved: &OpenInodeRecord,
         resent_syscalls_by_id: &HashMap<u64, &Arc<Syscall>>,
     ) {
-        self.uncommitted_end_offsets = saved.uncommitted_end_offsets.iter().copied().collect();
-        (self.uncommitted_mtime, self.uncommitted_ctime, self.deferred_setattr) =
-            (saved.mtime, saved.ctime, saved.deferred_setattr);
-        (self.change_count_at_last_write, self.change_count_at_last_setattr) =
-            (saved.change_count_at_last_write, saved.change_count_at_last_setattr);
-        self.local_change_count =
-            saved.change_count_at_last_write.max(saved.change_count_at_last_setattr);
+        self.uncommitted = UncommittedChanges::from_journal(saved);
         (self.session_epoch_of_file_locks, self.is_stale, self.is_write_through) =
             (saved.session_epoch_of_file_locks, saved.is_stale, saved.is_write_through);
         self.failed_writes.old_data_end = saved.data_end.unwrap_or(self.failed_writes.old_data_end);
         self.write_failure_count = saved.write_failure_count;
         self.last_write_error =
             (saved.write_failure_count > 0).then_some(ClientError::UnsyncedLost);
-        if self.has_uncommitted_changes() {
-            self.record_uncommitted_change();
-        }
         for (id, offset) in &saved.write_offsets_by_syscall_id {
             if let Some(call) = resent_syscalls_by_id.get(id) {
                 call.with_resent_syscall_progress(|earlier| earlier.write_offset = Some(*offset));

@@ -132,8 +132,8 @@ impl FileSystem {
         let one = self.state.cluster.lock_in_call(&inode.commit_lock, deadline).await?;
         {
             let (mut state, now) = (inode.state(), crate::base::now());
-            state.deferred_setattr.atime.get_or_insert(TimeChange::At(now));
-            state.record_write_time(now);
+            state.uncommitted.deferred_setattr.atime.get_or_insert(TimeChange::At(now));
+            state.uncommitted.record_write_time(now);
         }
         inode.commit_size_and_attrs_in_custom_op(&op_of, deadline).await?;
         drop(one);

@@ -79,7 +79,7 @@ impl InodeState {
     /// Whether a close may leave the file's unsent changes to the queue (R272). They must be a few
     /// appends that the cached grant allows, and nothing else may depend on the close.
     pub(crate) fn may_queue_appends(&self, session_epoch: u64) -> bool {
-        self.has_uncommitted_changes() && self.may_share_kept_open(session_epoch)
+        self.uncommitted.needs_commit() && self.may_share_kept_open(session_epoch)
     }
 
     /// Whether an open for appending needs no request, also after a sync or a durable close.
@@ -193,7 +193,7 @@ impl OpenInode {
         let mut state = self.state();
         state.append_lock = Some(AppendLock::from_open_reply(epoch, true));
         state.is_stale |= state.buffer.start_offset() != Some(opened.attr.size)
-            || !state.uncommitted_end_offsets.is_empty();
+            || !state.uncommitted.end_offsets.is_empty();
         if state.is_stale {
             return Err(ClientError::Stale);
         }

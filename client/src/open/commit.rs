@@ -11,20 +11,13 @@ use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::refresh::ExpectedEtagGuard;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::HandleId;
-use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange};
+use ebb_metaplane_protocol::attr::{Attr, SetAttr};
 use ebb_metaplane_protocol::op::WriteCommitRequest;
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use std::sync::Arc;
 use std::time::Instant;
 
 impl OpenInode {
-    /// Builds the request that reports the file's new size, times and attributes to the metadata
-    /// plane. Also returns the count of local changes that the request covers. Returns `None` if
-    /// there is nothing to report, or if the inode is stale.
-    fn build_commit_with_change_count(&self) -> Option<(WriteCommitRequest, u64)> {
-        self.state().build_commit_with_change_count()
-    }
-
     /// Sends `op`, which reports the file's new size and attributes to the metadata plane.
     /// `change_count` is the number of local changes that `op` covers. `epoch` identifies the
     /// client's session; the call fails if that session has expired.
@@ -56,9 +49,9 @@ impl OpenInode {
     /// Records that the metadata plane has applied `done`, which covered the file's first
     /// `change_count` writes and attribute changes.
     fn record_successful_commit(&self, done: &WriteCommitRequest, change_count: u64) {
-        self.clear_attr_changes_acked_by_leader(done, change_count);
-        let mut state = self.state();
-        state.committed_change_count = state.committed_change_count.max(change_count);
+        self.state().uncommitted.clear_committed(done, change_count);
+        let changes = &mut self.state().uncommitted;
+        changes.committed_change_count = changes.committed_change_count.max(change_count);
     }
 
     /// Records that the metadata plane has refused the file's new size and attributes, because the
@@ -66,56 +59,8 @@ impl OpenInode {
     /// the file reports the error once.
     fn fail_commit_as_stale(&self, commit: &WriteCommitRequest) {
         self.mark_stale();
-        self.clear_attr_changes_acked_by_leader(commit, u64::MAX);
+        self.state().uncommitted.clear_committed(commit, u64::MAX);
         self.state().record_write_failure(ClientError::Stale);
-    }
-
-    /// Clears the pending size and attribute changes that the request `done` has reported to the
-    /// metadata plane. A value stays pending if it has changed again since `done` was built.
-    /// `change_count` is the inode's count of local changes at that time.
-    fn clear_attr_changes_acked_by_leader(&self, done: &WriteCommitRequest, change_count: u64) {
-        let mut state = self.state();
-        // A data node may have acknowledged another write while the size update `done` was in
-        // flight. Then keep the newest end offset for the next size update, even if the file has
-        // not grown. Only an update with an end offset tells other clients that the file's bytes
-        // have changed (R153).
-        let still_pending = state
-            .uncommitted_end_offsets
-            .keys()
-            .next_back()
-            .copied()
-            .filter(|_| state.change_count_at_last_write_ack > change_count);
-        for (generation, end) in
-            done.end_offsets_by_generation.iter().filter(|(of, _)| Some(*of) != still_pending)
-        {
-            if state.uncommitted_end_offsets.get(generation).is_some_and(|now| now <= end) {
-                state.uncommitted_end_offsets.remove(generation);
-            }
-        }
-        // After a later write, a pending mtime is later, too, even if it has the same value.
-        if state.change_count_at_last_write <= change_count {
-            state.uncommitted_mtime = None;
-            state.deferred_setattr.mtime.take_if(|mtime| Some(*mtime) == done.attr_changes.mtime);
-        }
-        if state.uncommitted_ctime == done.mtime {
-            state.uncommitted_ctime = None;
-        }
-        let clear_if_committed = |now: &mut Option<u32>, done: Option<u32>| {
-            if *now == done {
-                *now = None;
-            }
-        };
-        clear_if_committed(&mut state.deferred_setattr.mode, done.attr_changes.mode);
-        clear_if_committed(&mut state.deferred_setattr.uid, done.attr_changes.uid);
-        clear_if_committed(&mut state.deferred_setattr.gid, done.attr_changes.gid);
-        if state.deferred_setattr.atime == done.attr_changes.atime {
-            state.deferred_setattr.atime = None;
-        }
-        if !state.has_uncommitted_changes() {
-            state.uncommitted_ctime = None;
-        }
-        state.is_create_uncommitted = false;
-        state.oldest_uncommitted_change_at = state.has_uncommitted_changes().then(Instant::now);
     }
 
     /// Reports the file's pending changes to the metadata plane: the size and times that result
@@ -125,14 +70,14 @@ impl OpenInode {
     pub(crate) async fn commit_size_and_attrs(self: &Arc<Self>) -> Result<()> {
         let deadline = self.fs_state.cluster.new_call_deadline();
         self.settle_failed_writes(deadline).await?;
-        let wanted = self.state().local_change_count;
+        let wanted = self.state().uncommitted.local_change_count;
         let _guard = self.fs_state.cluster.lock_in_call(&self.commit_lock, deadline).await?;
         let covered = {
-            let state = self.state();
+            let changes = &self.state().uncommitted;
             // Skip the rest if the metadata plane already has all changes. But never skip a new
-            // file's first fsync or close, which must clear `is_create_uncommitted`. Otherwise the
+            // file's first fsync or close, which must clear `includes_create`. Otherwise the
             // client would go on holding back attribute changes, such as chmod, after the close.
-            !state.is_create_uncommitted && state.committed_change_count >= wanted
+            !changes.includes_create && changes.committed_change_count >= wanted
         };
         if covered { Ok(()) } else { self.commit_size_and_attrs_locked(deadline).await }
     }
@@ -155,10 +100,11 @@ impl OpenInode {
         op_of: &(dyn Fn(WriteCommitRequest, HandleId) -> Op + Sync),
         deadline: ebb_rpc::awake::Instant,
     ) -> Result<()> {
-        let Some((commit, change_count)) = self.build_commit_with_change_count() else {
+        let pending = self.state().build_commit_with_change_count();
+        let Some((commit, change_count)) = pending else {
             let mut state = self.state();
-            state.is_create_uncommitted = false;
-            let lost = state.is_stale && state.has_uncommitted_changes();
+            state.uncommitted.includes_create = false;
+            let lost = state.is_stale && state.uncommitted.needs_commit();
             return if lost { Err(ClientError::Stale) } else { Ok(()) };
         };
         // The metadata leader accepts a size update only for a file that is open there in the
@@ -213,7 +159,7 @@ impl OpenInode {
             if !state.is_write_through {
                 return Ok(());
             }
-            state.local_change_count_at_s3_flush = Some(state.committed_change_count);
+            state.local_change_count_at_s3_flush = Some(state.uncommitted.committed_change_count);
         }
         self.fs_state.cluster.flush_to_s3_and_wait(self.id).await
     }
@@ -241,26 +187,11 @@ impl OpenInode {
         if crate::journal::call::check_interrupt_before_modifying_fs().is_err() {
             return false;
         }
-        let fixed = |t: TimeChange| match t {
-            TimeChange::Now => TimeChange::At(crate::base::now()),
-            at => at,
-        };
-        // Merge the new attribute changes with those already held back, as if they were applied in
-        // order. So a chown clears the set-ID bits from an earlier chmod, but not from a later
-        // chmod.
-        state.deferred_setattr.mode = state
-            .deferred_setattr
-            .mode
-            .map(|mode| set.mode_after_change(mode, FileKind::File))
-            .or(set.mode);
-        state.deferred_setattr.uid = set.uid.or(state.deferred_setattr.uid);
-        state.deferred_setattr.gid = set.gid.or(state.deferred_setattr.gid);
-        state.deferred_setattr.atime = set.atime.map(fixed).or(state.deferred_setattr.atime);
-        state.deferred_setattr.mtime = set.mtime.map(fixed).or(state.deferred_setattr.mtime);
-        state.uncommitted_ctime = Some(crate::base::now());
-        state.record_uncommitted_change();
-        state.change_count_at_last_setattr = state.local_change_count;
-        if state.is_create_uncommitted && !state.buffer.is_empty() && !state.can_queue_content() {
+        state.uncommitted.defer_setattr(set);
+        if state.uncommitted.includes_create
+            && !state.buffer.is_empty()
+            && !state.can_queue_content()
+        {
             state.buffer.force_send_all_segments();
             let ready = state.buffer.take_sendable_segments();
             drop(state);
@@ -273,7 +204,7 @@ impl OpenInode {
     /// to the metadata plane. Without this wait, a newer attribute change could arrive first, and
     /// be overwritten by the older values.
     pub(crate) async fn wait_for_attr_commit_in_flight(&self) -> Result<()> {
-        if self.state().has_uncommitted_changes() {
+        if self.state().uncommitted.needs_commit() {
             drop(
                 self.fs_state
                     .cluster
@@ -356,17 +287,8 @@ impl RunningTruncate<'_> {
     pub(crate) fn record_success(&self, attr: &Attr, set: &SetAttr) {
         let inode = self.writes.0;
         let mut state = inode.state();
-        state.uncommitted_end_offsets.clear();
+        state.uncommitted.record_truncate(set);
         state.local_change_count_at_s3_flush = None;
-        // The truncate is later than any change that the client has not yet reported. So its times
-        // and attributes replace the pending ones.
-        (state.uncommitted_mtime, state.uncommitted_ctime) = (None, None);
-        let deferred = &mut state.deferred_setattr;
-        deferred.mtime = None;
-        deferred.atime.take_if(|_| set.atime.is_some());
-        deferred.uid.take_if(|_| set.uid.is_some());
-        deferred.gid.take_if(|_| set.gid.is_some());
-        deferred.mode = deferred.mode.map(|mode| set.mode_after_change(mode, FileKind::File));
         state.update_attr(attr);
         state.record_truncate(attr.size);
         state.last_truncate_seen_at = Some(Instant::now());

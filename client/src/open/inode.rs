@@ -23,12 +23,13 @@ use crate::open::readahead::ReadaheadBlockCache;
 use crate::open::refresh::OpenFileRefreshState;
 use crate::open::shared::FileSystemState;
 use crate::open::stuck::StuckCount;
+use crate::open::uncommitted::UncommittedChanges;
 use crate::open::whole_file::ReadCoverage;
 use crate::open::writer::UserWriteBudget;
 use crate::queue::delegations::BatchId;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Lineage};
-use ebb_metaplane_protocol::attr::{Attr, SetAttr, TimeChange, UnixNanos};
+use ebb_metaplane_protocol::attr::{Attr, UnixNanos};
 use ebb_metaplane_protocol::op::WriteCommitRequest;
 use futures::future::{BoxFuture, Shared as SharedFuture};
 use std::collections::BTreeMap;
@@ -133,39 +134,9 @@ pub(crate) struct InodeState {
     pub(crate) generation_at_last_write: Generation,
     /// The ctime at which the file was found to have no `security.capability`.
     pub(crate) lacks_capability_at: Option<UnixNanos>,
-    /// The end offsets of acknowledged writes that the client must still report to the metadata
-    /// plane, which derives the file's size from them. Each flush to S3 begins a new write
-    /// generation, and the map keeps the highest end offset of each generation.
-    pub(crate) uncommitted_end_offsets: BTreeMap<Generation, u64>,
-    /// Time of the last uncommitted write.
-    pub(crate) uncommitted_mtime: Option<UnixNanos>,
-    /// Time of the last uncommitted change of any kind.
-    pub(crate) uncommitted_ctime: Option<UnixNanos>,
-    /// Attribute changes (chmod, chown, utimes) that the client holds back, to send them to the
-    /// metadata plane together with the file's new size.
-    pub(crate) deferred_setattr: SetAttr,
-    /// When the oldest uncommitted change was made.
-    pub(crate) oldest_uncommitted_change_at: Option<Instant>,
-    /// Number of local changes to this open inode so far. Each write, each acknowledgement of a
-    /// write, and each attribute change counts as one.
-    pub(crate) local_change_count: u64,
-    /// The value of the change counter `local_change_count` just after the program's last write.
-    pub(crate) change_count_at_last_write: u64,
-    /// The value of the change counter `local_change_count` just after a data node last
-    /// acknowledged a write.
-    pub(crate) change_count_at_last_write_ack: u64,
-    /// The value of the change counter `local_change_count` just after the last chmod, chown or
-    /// utimes that was stored in `deferred_setattr`.
-    pub(crate) change_count_at_last_setattr: u64,
-    /// How many of this inode's local changes (`local_change_count`) have been reported to the
-    /// metadata plane. An fsync whose changes are all among them needs no request.
-    pub(crate) committed_change_count: u64,
+    pub(crate) uncommitted: UncommittedChanges,
     /// This client's exclusive right to append to the file, if it has it ([`crate::open::append`]).
     pub(crate) append_lock: Option<AppendLock>,
-    /// Whether this client has created the file, and has not yet reported its size and times to the
-    /// metadata plane. Until that first report, attribute changes are held back, and are then sent
-    /// with it.
-    pub(crate) is_create_uncommitted: bool,
     /// The error of the last failed background write.
     pub(crate) last_write_error: Option<ClientError>,
     /// Number of failed background writes. Each open file remembers how many it has reported.
@@ -301,18 +272,8 @@ impl InodeState {
             generation_at_last_write: attr.write_generation,
             lacks_capability_at: None,
             buffer: WriteBuffer::new(segment_bytes, journal_and_inode_key.clone()),
-            uncommitted_end_offsets: BTreeMap::new(),
-            uncommitted_mtime: None,
-            uncommitted_ctime: None,
-            deferred_setattr: SetAttr::default(),
-            oldest_uncommitted_change_at: None,
-            local_change_count: 0,
-            change_count_at_last_write: 0,
-            change_count_at_last_write_ack: 0,
-            change_count_at_last_setattr: 0,
-            committed_change_count: 0,
+            uncommitted: UncommittedChanges::default(),
             append_lock: None,
-            is_create_uncommitted: false,
             last_write_error: None,
             last_no_space_at: None,
             is_write_through: false,
@@ -332,6 +293,7 @@ impl InodeState {
     /// write.
     pub(crate) fn save_to_journal(&mut self) {
         let Some((journal, number)) = &self.journal_and_inode_key else { return };
+        let changes = &self.uncommitted;
         let now = OpenInodeRecord {
             journal_key: *number,
             write_buffer_end_offset: self.buffer.end_offset(),
@@ -340,22 +302,22 @@ impl InodeState {
                 .iter()
                 .map(|(_, call, offset)| (*call, *offset))
                 .collect(),
-            uncommitted_end_offsets: self
-                .uncommitted_end_offsets
+            uncommitted_end_offsets: changes
+                .end_offsets
                 .iter()
-                .map(|(generation, end)| (*generation, *end))
+                .map(|(g, end)| (*g, *end))
                 .collect(),
-            mtime: self.uncommitted_mtime,
-            ctime: self.uncommitted_ctime,
-            deferred_setattr: self.deferred_setattr,
-            change_count_at_last_write: self.change_count_at_last_write,
-            change_count_at_last_setattr: self.change_count_at_last_setattr,
+            mtime: changes.mtime,
+            ctime: changes.ctime,
+            deferred_setattr: changes.deferred_setattr,
+            change_count_at_last_write: changes.change_count_at_last_write,
+            change_count_at_last_setattr: changes.change_count_at_last_setattr,
             session_epoch_of_file_locks: self.session_epoch_of_file_locks,
             write_failure_count: self.write_failure_count,
             is_stale: self.is_stale,
             is_write_through: self.is_write_through,
             needs_append_lock: self.place.needs_append_lock(),
-            data_end: (!self.buffer.is_empty() || self.local_change_count > 0)
+            data_end: (!self.buffer.is_empty() || changes.local_change_count > 0)
                 .then(|| self.failed_writes.data_end()),
         };
         let record = || ClientJournalRecord::Inode(Box::new(now.clone()));
@@ -403,7 +365,7 @@ impl InodeState {
 
     /// The end offset (exclusive) of this client's uncommitted writes.
     fn uncommitted_writes_end_offset(&self) -> u64 {
-        self.uncommitted_end_offsets.values().copied().fold(self.buffer.end_offset(), u64::max)
+        self.uncommitted.end_offsets.values().copied().fold(self.buffer.end_offset(), u64::max)
     }
 
     /// The size, including this client's writes.
@@ -422,15 +384,8 @@ impl InodeState {
     /// directory. Also clears the inode's pending times and attribute changes. They are part of the
     /// queued change, and needn't be reported separately.
     pub(crate) fn set_attr_and_clear_pending_changes(&mut self, attr: &Attr) {
-        (self.attr, self.attr_fetched_at, self.is_create_uncommitted) =
-            (attr.clone(), Instant::now(), false);
-        (
-            self.uncommitted_mtime,
-            self.uncommitted_ctime,
-            self.deferred_setattr,
-            self.oldest_uncommitted_change_at,
-        ) = Default::default();
-        self.committed_change_count = self.local_change_count;
+        (self.attr, self.attr_fetched_at) = (attr.clone(), Instant::now());
+        self.uncommitted.clear_queued();
     }
 
     /// Returns the attributes as `stat` should show them: the last known attributes, plus the local
@@ -445,41 +400,18 @@ impl InodeState {
     /// changes that this client has not reported yet.
     pub(crate) fn apply_uncommitted_changes(&self, a: &mut Attr) {
         a.size = a.size.max(self.uncommitted_writes_end_offset());
-        a.mtime = self.uncommitted_mtime.unwrap_or(a.mtime);
-        if let Some(t) = self.uncommitted_ctime {
-            // The ctime never goes backwards. The metadata plane uses the same rule when it
-            // receives these changes, so the ctime that `stat` shows doesn't jump then.
-            a.ctime = if t < a.ctime { UnixNanos(a.ctime.0.saturating_add(1)) } else { t };
-        }
-        let at = |c: TimeChange| match c {
-            TimeChange::At(t) => t,
-            TimeChange::Now => crate::base::now(),
-        };
-        let SetAttr { mode: _, uid, gid, size: _, atime, mtime } = self.deferred_setattr;
-        a.mode = self.deferred_setattr.mode_after_change(a.mode, a.kind);
-        a.uid = uid.unwrap_or(a.uid);
-        a.gid = gid.unwrap_or(a.gid);
-        a.atime = atime.map_or(a.atime, at);
-        a.mtime = mtime.map_or(a.mtime, at);
+        self.uncommitted.apply_to(a);
     }
 
     /// Whether this client has not changed the file since it opened it. Only then may a read use
     /// bytes that were cached for the file's version (R170, R248).
     pub(crate) fn may_use_cached_content(&self) -> bool {
-        !self.is_stale && self.local_change_count == 0 && !self.attr.has_gaps
+        !self.is_stale && self.uncommitted.local_change_count == 0 && !self.attr.has_gaps
     }
 
     /// Permission bits, with uncommitted changes.
     pub(crate) fn mode(&self) -> u32 {
-        self.deferred_setattr.mode_after_change(self.attr.mode, self.attr.kind)
-    }
-
-    /// Returns whether the inode has a new size, mtime or other attribute that must still be
-    /// reported to the metadata plane.
-    pub(crate) fn has_uncommitted_changes(&self) -> bool {
-        !self.uncommitted_end_offsets.is_empty()
-            || self.uncommitted_mtime.is_some()
-            || self.deferred_setattr != SetAttr::default()
+        self.uncommitted.deferred_setattr.mode_after_change(self.attr.mode, self.attr.kind)
     }
 
     /// Builds the request that reports the file's new size, times and attributes to the metadata
@@ -488,31 +420,9 @@ impl InodeState {
     pub(crate) fn build_commit_with_change_count(&self) -> Option<(WriteCommitRequest, u64)> {
         // If `is_stale` is set, send nothing to the metadata plane. The writes then belong to an S3
         // object that was replaced, and must not change the size of the new object.
-        let pending = || {
-            let mut set = self.deferred_setattr;
-            if self.uncommitted_ctime != self.uncommitted_mtime {
-                // The last local change was a chmod, chown or utimes, not a write. The program may
-                // already have seen the file's mtime, so the mtime must stay. Set it explicitly,
-                // because the metadata plane would otherwise change it when it applies this
-                // request.
-                let written = self
-                    .uncommitted_mtime
-                    .or(self.is_create_uncommitted.then_some(self.attr.mtime));
-                set.mtime = set.mtime.or(written.map(TimeChange::At));
-            }
-            WriteCommitRequest {
-                inode: self.attr.inode,
-                end_offsets_by_generation: self
-                    .uncommitted_end_offsets
-                    .iter()
-                    .map(|(g, e)| (*g, *e))
-                    .collect(),
-                mtime: set.mtime.and(self.uncommitted_ctime).or(self.uncommitted_mtime),
-                attr_changes: set,
-            }
-        };
-        (self.has_uncommitted_changes() && !self.is_stale)
-            .then(|| (pending(), self.local_change_count))
+        let changes = &self.uncommitted;
+        (changes.needs_commit() && !self.is_stale)
+            .then(|| (changes.build_commit(&self.attr), changes.local_change_count))
     }
 
     /// Returns whether attribute changes may be held back instead of being sent at once. They may
@@ -521,8 +431,8 @@ impl InodeState {
     pub(crate) fn can_defer_setattr_to_commit(&self) -> bool {
         !self.is_stale
             && self.stuck.is_none()
-            && (self.is_create_uncommitted
-                || self.has_uncommitted_changes()
+            && (self.uncommitted.includes_create
+                || self.uncommitted.needs_commit()
                 || !self.buffer.is_empty())
     }
 
@@ -545,19 +455,6 @@ impl InodeState {
             self.last_no_space_at = Some(Instant::now());
         }
         self.last_write_error = Some(e);
-    }
-
-    /// Records that the file was written at the time `at`, which becomes its uncommitted mtime and
-    /// ctime.
-    pub(crate) fn record_write_time(&mut self, at: UnixNanos) {
-        (self.uncommitted_mtime, self.uncommitted_ctime) = (Some(at), Some(at));
-        self.record_uncommitted_change();
-        self.change_count_at_last_write = self.local_change_count;
-    }
-
-    pub(crate) fn record_uncommitted_change(&mut self) {
-        self.local_change_count += 1;
-        self.oldest_uncommitted_change_at.get_or_insert_with(Instant::now);
     }
 }
 

@@ -8,7 +8,8 @@
 //!    `append.rs` first takes the file's append lock.
 //! 2. `grant.rs` gets the leader's signed permission for the write.
 //! 3. `connection/transfer.rs` sends each buffered range to its primary.
-//! 4. At close or fsync, `commit.rs` reports the new size and times to the metadata plane.
+//! 4. At close or fsync, `commit.rs` reports the new size and times to the metadata plane. Until
+//!    then they are in `uncommitted.rs`.
 //!
 //! `stuck.rs` keeps writes through an outage. `gaps.rs` hides the zeros that a refused write
 //! leaves.
@@ -41,6 +42,7 @@ pub(crate) mod reader;
 pub(crate) mod refresh;
 pub(crate) mod shared;
 pub(crate) mod stuck;
+pub(crate) mod uncommitted;
 pub(crate) mod unsent;
 pub(crate) mod whole_file;
 pub(crate) mod writer;

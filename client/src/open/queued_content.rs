@@ -108,8 +108,8 @@ impl OpenInode {
             let mut state = self.state();
             if !state.can_queue_content() {
                 return Ok(false);
-            } else if !state.has_uncommitted_changes() {
-                state.is_create_uncommitted = false;
+            } else if !state.uncommitted.needs_commit() {
+                state.uncommitted.includes_create = false;
                 return Ok(state.buffer.is_empty());
             }
         }

@@ -93,7 +93,7 @@ impl OpenInode {
             let (truncate_before, committed_size, oldest_generation) = {
                 let state = self.state();
                 let attr = state.last_known_attr();
-                let oldest = state.uncommitted_end_offsets.keys().next().copied();
+                let oldest = state.uncommitted.end_offsets.keys().next().copied();
                 (state.last_truncate_seen_at, attr.size, oldest.unwrap_or(attr.write_generation))
             };
             let bytes = self.read_up_to_known_size(detector, offset, len).await?;

@@ -300,7 +300,7 @@ async fn run_maintenance(shared: Weak<FileSystemState>) {
                     let due = state.buffer.force_send_all_if_overdue(limit);
                     let ready =
                         if due { state.buffer.take_sendable_segments() } else { Vec::new() };
-                    (state.oldest_uncommitted_change_at.is_some_and(|since| since <= limit), ready)
+                    (state.uncommitted.oldest_change_at.is_some_and(|since| since <= limit), ready)
                 }
             };
             inode.send_segments(ready);

@@ -72,8 +72,7 @@ impl OpenInode {
             freed -= state.buffer.write(size - 1, &[0], Instant::now());
         }
         self.release_buffer(freed);
-        state.record_write_time(crate::base::now());
-        state.deferred_setattr.mtime = None;
+        state.uncommitted.record_write();
         state.place = BytesPlace::Unsent { has_moved_end: size > 0 };
         true
     }

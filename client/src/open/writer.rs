@@ -220,11 +220,8 @@ impl OpenInode {
         state.record_write_syscall(offset);
         state.generation_at_last_write = state.last_known_attr().write_generation;
         let grown = state.buffer.write(offset, data, Instant::now());
-        state.record_write_time(crate::base::now());
-        // A write sets the mtime to now. So discard the mtime from an earlier `utimes` that has not
-        // been sent to the metadata plane yet.
-        state.deferred_setattr.mtime = None;
-        if state.is_create_uncommitted {
+        state.uncommitted.record_write();
+        if state.uncommitted.includes_create {
             state.buffer.force_send_if_small_first_write();
         }
         self.release_buffer(data.len() - grown);
@@ -308,10 +305,7 @@ impl OpenInode {
             let freed = state.readahead_blocks.drop_range_returning_bytes_freed(start, end);
             match result {
                 Ok(generation) => {
-                    let known = state.uncommitted_end_offsets.entry(generation).or_default();
-                    *known = end.max(*known);
-                    state.record_uncommitted_change();
-                    state.change_count_at_last_write_ack = state.local_change_count;
+                    state.uncommitted.record_write_ack(generation, end);
                     state.record_stored_range(start..end);
                 }
                 Err(FailedWrite { error, .. }) => {
