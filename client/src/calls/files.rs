@@ -228,9 +228,10 @@ impl FileSystem {
                 _ => None,
             };
             let file = self.finish_open_from_leader_reply(reply, session_epoch, flags)?;
-            if let Some(inode) = self.state.find_open_inode(inode) {
-                let mut state = inode.state();
-                state.append_lock = append_lock.or(state.append_lock.take());
+            if append_lock.is_some()
+                && let Some(inode) = self.state.find_open_inode(inode)
+            {
+                inode.state().place.replace_append_lock(append_lock);
             }
             return Ok(file);
         };
@@ -552,7 +553,7 @@ impl FileSystem {
         {
             tracing::error!(inode = inode.id.0, %error, "a failed write may have left zeros");
         }
-        if inode.state().append_lock.is_some()
+        if inode.state().place.append_lock().is_some()
             && let Err(e) = inode.release_append_lock().await
         {
             tracing::debug!(inode = inode.id.0, error = %e, "the claim to the file's end ends with the handle");

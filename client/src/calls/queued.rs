@@ -13,7 +13,6 @@ use crate::journal::call::{check_interrupt_before_modifying_fs, run_cancel_safe_
 use crate::open::file::{FileHandle, FileOwner, OpenFile, OpenFlags, OpenResult};
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::OpenFileStateAtLeader;
-use crate::open::place::BytesPlace;
 use crate::open::queued_content::ContentQueuedAt;
 use crate::open::unsent::Resize;
 use crate::queue::delegations::{MonotonicAndWallTime, NewInodeSpec, QueueChangeOutcome};
@@ -152,7 +151,8 @@ impl FileSystem {
         state.delegated_dir_of_local_create = Some(dir);
         // If the file is open already, its bytes may be on their way to a node.
         if awaits_content && state.open_file_count == 1 {
-            state.place = BytesPlace::Unsent { has_moved_end: state.place.needs_append_lock() };
+            let has_moved_end = state.place.needs_append_lock();
+            state.place.mark_unsent(has_moved_end);
         }
         state.buffer.disable_early_send_of_first_write();
         drop(state);

@@ -16,7 +16,6 @@ use crate::calls::fs::FileSystem;
 use crate::journal::saved::{KEPT_OPEN_SYSCALL_ID, OpenFileRecord};
 use crate::open::file::{FileHandle, OpenFile, OpenResult};
 use crate::open::phase::OpenFileStateAtLeader;
-use crate::open::place::BytesPlace;
 use crate::queue::delegations::QueuedAppends;
 use ebb_dataplane_protocol::InodeId;
 use std::sync::Arc;
@@ -56,7 +55,7 @@ impl FileSystem {
             }
             let kept = self.share_handle_of(file, epoch)?;
             self.record_open_in_journal(&kept, Some(KEPT_OPEN_SYSCALL_ID));
-            inode.state().place = BytesPlace::KeptForAppends { session_epoch: epoch };
+            inode.state().place.mark_kept(epoch);
             delegations.record_use_of_log_in(dir, Instant::now());
             delegations.queued_appends = Some(QueuedAppends {
                 dir,
@@ -164,7 +163,7 @@ impl FileSystem {
         if has_changes && is_late {
             sent = Err(ClientError::UnsyncedLost);
         }
-        file.inode.state().place = BytesPlace::Sent;
+        file.inode.state().place.mark_sent();
         // The leader delays the file's flush while it has the handle (R107).
         self.state.send_handle_releases();
         cluster.queue().end_queued_appends(&sent);

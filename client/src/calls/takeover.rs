@@ -446,7 +446,7 @@ impl FileSystem {
             state.open_file_count = files.len();
             // In a new session the file has no handle yet, so its first one must be checked (R271).
             if saved.needs_append_lock && leader.replies_to_pre_crash_requests.is_none() {
-                state.place = BytesPlace::Unsent { has_moved_end: true };
+                state.place = BytesPlace::Unsent { has_moved_end: true, lock: None };
             }
             if is_lost {
                 state.record_write_failure(ClientError::UnsyncedLost);
@@ -476,12 +476,13 @@ impl FileSystem {
         // this client release it. Otherwise it could block other writers.
         let has_writer = handles.range(of_inode.clone()).any(|(_, h)| h.has_had_write_grant);
         if has_writer {
-            inode.state().append_lock = Some(AppendLock::from_open_reply(session_epoch, true));
+            let lock = AppendLock::from_open_reply(session_epoch, true);
+            inode.state().place.replace_append_lock(Some(lock));
         }
         if files.iter().any(|(saved, _)| saved.is_kept_open()) {
             // Without a writer, the handle of the queued appends has ended with their session.
             let epoch = if has_writer { session_epoch } else { session_epoch - 1 };
-            inode.state().place = BytesPlace::KeptForAppends { session_epoch: epoch };
+            inode.state().place.mark_kept(epoch);
         }
         let (mut files, mut writers_handle) = (files, None);
         files.sort_by_key(|(saved, _)| !FileHandle(saved.file_handle).is_for_writing());

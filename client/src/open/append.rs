@@ -14,6 +14,7 @@ use crate::open::place::BytesPlace;
 use crate::open::shared::FileSystemState;
 use crate::open::writer::{UnsentWriteSegments, check_end_offset};
 use ebb_metaplane_protocol::lock::{APPEND_LOCK_OPEN_FILE_ID, LockMode, new_append_lock_request};
+use ebb_metaplane_protocol::op::OpenFileReply;
 use ebb_metaplane_protocol::{FsError, Op};
 use ebb_rpc::awake;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use std::time::{Duration, Instant};
 const QUEUED_APPEND_BYTES_MAX: u64 = 1 << 20;
 
 /// The exclusive right to append to a file, which the leader has given to this client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AppendLock {
     /// Identifies the client session that holds the append lock. The epoch changes when an expired
     /// session is replaced.
@@ -54,6 +56,15 @@ impl AppendLock {
     pub(crate) fn from_open_reply(epoch: u64, is_shared: bool) -> Self {
         Self { is_end_offset_outdated: is_shared, ..Self::new(epoch, is_shared) }
     }
+
+    /// This lock after an append. Other writers may move the file's end from then on.
+    fn after_append(self) -> Self {
+        Self {
+            last_used_at: Instant::now(),
+            is_end_offset_outdated: self.has_other_writers,
+            ..self
+        }
+    }
 }
 
 /// The result of an append that was copied into the write buffer.
@@ -71,8 +82,8 @@ impl InodeState {
     /// file's end offset. No other client can then move the end of the file. `session_epoch`
     /// identifies the client's current session; a right from an earlier session doesn't count.
     fn has_current_append_lock(&self, session_epoch: u64) -> bool {
-        self.append_lock
-            .as_ref()
+        self.place
+            .append_lock()
             .is_some_and(|c| c.session_epoch == session_epoch && !c.is_end_offset_outdated)
     }
 
@@ -104,7 +115,7 @@ impl InodeState {
         age_max: Duration,
         idle_max: Duration,
     ) -> bool {
-        self.append_lock.as_ref().is_some_and(|c| {
+        self.place.append_lock().is_some_and(|c| {
             c.acquired_at.elapsed() >= age_max || c.last_used_at.elapsed() >= idle_max
         })
     }
@@ -136,17 +147,13 @@ impl OpenInode {
             return Ok(None);
         }
         if is_unsent && !data.is_empty() {
-            state.place = BytesPlace::Unsent { has_moved_end: true };
+            state.place.mark_unsent(true);
         }
         let ready = self.buffer_write(&mut state, offset, data)?;
-        let mut is_shared = false;
-        if let Some(append_lock) = &mut state.append_lock {
-            append_lock.last_used_at = Instant::now();
-            is_shared = append_lock.has_other_writers;
-            append_lock.is_end_offset_outdated = is_shared;
-        }
+        let lock = state.place.append_lock().map(AppendLock::after_append);
+        state.place.replace_append_lock(lock);
         drop(state);
-        if is_shared {
+        if lock.is_some_and(|lock| lock.has_other_writers) {
             self.spawn_append_lock_release();
         }
         Ok(Some(AppendResult { offset, unsent_segments: UnsentWriteSegments::new(self, ready) }))
@@ -166,15 +173,20 @@ impl OpenInode {
         // be up to date. So first finish this client's earlier writes, and report the resulting
         // size to the leader.
         self.store_writes_and_commit().await?;
-        let (opened, epoch) = self
-            .send_op_on_open_file_to_leader(true, deadline, |handle| Op::Append {
-                inode: self.id,
-                handle: Some(handle),
-            })
-            .await?;
+        let (opened, epoch) = self.request_append_lock(deadline).await?;
         self.apply_open_reply(&opened, epoch)?;
-        self.state().append_lock = Some(AppendLock::new(epoch, opened.has_other_writers));
+        let lock = AppendLock::new(epoch, opened.has_other_writers);
+        self.state().place.replace_append_lock(Some(lock));
         Ok(())
+    }
+
+    /// Sends the request for the append lock. Returns the reply, and the epoch of its session.
+    pub(super) async fn request_append_lock(
+        &self,
+        deadline: awake::Instant,
+    ) -> Result<(Box<OpenFileReply>, u64)> {
+        let take_lock = |handle| Op::Append { inode: self.id, handle: Some(handle) };
+        self.send_op_on_open_file_to_leader(true, deadline, take_lock).await
     }
 
     /// Takes the append lock again, before queued appends are written in a new session. Other
@@ -187,17 +199,15 @@ impl OpenInode {
         if !self.state().place.has_late_appends(cluster.session.id_and_epoch().1) {
             return Ok(());
         }
-        let take_lock = |handle| Op::Append { inode: self.id, handle: Some(handle) };
-        let (opened, epoch) =
-            self.send_op_on_open_file_to_leader(true, deadline, take_lock).await?;
+        let (opened, epoch) = self.request_append_lock(deadline).await?;
         let mut state = self.state();
-        state.append_lock = Some(AppendLock::from_open_reply(epoch, true));
+        state.place.replace_append_lock(Some(AppendLock::from_open_reply(epoch, true)));
         state.is_stale |= state.buffer.start_offset() != Some(opened.attr.size)
             || !state.uncommitted.end_offsets.is_empty();
         if state.is_stale {
             return Err(ClientError::Stale);
         }
-        if let BytesPlace::KeptForAppends { session_epoch } = &mut state.place {
+        if let BytesPlace::KeptForAppends { session_epoch, .. } = &mut state.place {
             *session_epoch = epoch;
         }
         Ok(())
@@ -209,11 +219,13 @@ impl OpenInode {
         let deadline = self.fs_state.cluster.new_call_deadline();
         let append_mutex = self.fs_state.append_mutex(self.id);
         let _guard = self.fs_state.cluster.lock_in_call(&append_mutex, deadline).await?;
-        let Some(append_lock) = self.state().append_lock.take() else { return Ok(()) };
+        let Some(append_lock) = self.state().place.replace_append_lock(None) else { return Ok(()) };
         self.drain_write_buffer().await;
         let committed = self.commit_size_and_attrs().await;
         let current = self.fs_state.find_open_inode(self.id);
-        if current.is_some_and(|i| !Arc::ptr_eq(&i, self) && i.state().append_lock.is_some()) {
+        if current
+            .is_some_and(|i| !Arc::ptr_eq(&i, self) && i.state().place.append_lock().is_some())
+        {
             // The file's S3 object was replaced, and this client has opened the file again, with a
             // new `OpenInode`. That newer open now uses the file's append lock at the leader, so
             // don't release the lock.

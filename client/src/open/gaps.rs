@@ -245,14 +245,10 @@ impl OpenInode {
     /// lock.
     async fn lock_as_only_writer_from(&self, start: u64) -> bool {
         let deadline = self.fs_state.cluster.new_call_deadline();
-        let lock = |handle| Op::Append { inode: self.id, handle: Some(handle) };
-        let Ok((opened, epoch)) = self.send_op_on_open_file_to_leader(true, deadline, lock).await
-        else {
-            return false;
-        };
+        let Ok((opened, epoch)) = self.request_append_lock(deadline).await else { return false };
         let is_same_file = self.apply_open_reply(&opened, epoch).is_ok();
         let mut state = self.state();
-        state.append_lock = Some(AppendLock::from_open_reply(epoch, true));
+        state.place.replace_append_lock(Some(AppendLock::from_open_reply(epoch, true)));
         // A flush that finds unreported writes looks like a change of another client.
         let is_own = !state.refresh_state.has_seen_remote_change
             || start < state.size() && state.failed_writes.is_own(&(start..state.size()));

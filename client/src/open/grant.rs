@@ -274,8 +274,7 @@ impl OpenInode {
                     // This open doesn't wait for a release of the lock that may be under way. So
                     // the lock covers only the buffered bytes, and the next append asks again.
                     let mut state = self.state();
-                    state.append_lock = Some(AppendLock::from_open_reply(epoch, true));
-                    state.place.end_wait_for_append_lock();
+                    state.place.end_wait_for_append_lock(AppendLock::from_open_reply(epoch, true));
                     // Another client has written since the delegation ended with its session. The
                     // buffer is no longer the whole file, and would overwrite those bytes (R271).
                     state.is_stale |= was_unsent && opened.attr.size > 0;

@@ -12,7 +12,6 @@ use crate::journal::call::Syscall;
 use crate::journal::file::{Journal, JournalRecordGuard};
 use crate::journal::saved::{ClientJournalRecord, OpenInodeRecord};
 use crate::metadata_cache::contents::CachedFileContent;
-use crate::open::append::AppendLock;
 use crate::open::buffer::WriteBuffer;
 use crate::open::cached_read::VersionCheck;
 use crate::open::gaps::FailedWrites;
@@ -135,8 +134,6 @@ pub(crate) struct InodeState {
     /// The ctime at which the file was found to have no `security.capability`.
     pub(crate) lacks_capability_at: Option<UnixNanos>,
     pub(crate) uncommitted: UncommittedChanges,
-    /// This client's exclusive right to append to the file, if it has it ([`crate::open::append`]).
-    pub(crate) append_lock: Option<AppendLock>,
     /// The error of the last failed background write.
     pub(crate) last_write_error: Option<ClientError>,
     /// Number of failed background writes. Each open file remembers how many it has reported.
@@ -273,7 +270,6 @@ impl InodeState {
             lacks_capability_at: None,
             buffer: WriteBuffer::new(segment_bytes, journal_and_inode_key.clone()),
             uncommitted: UncommittedChanges::default(),
-            append_lock: None,
             last_write_error: None,
             last_no_space_at: None,
             is_write_through: false,

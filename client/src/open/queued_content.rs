@@ -10,7 +10,6 @@ use crate::base::error::ClientError;
 use crate::journal::call::run_cancel_safe_interruptible;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::OpenFileStateAtLeader;
-use crate::open::place::BytesPlace;
 use crate::queue::ChangeTarget;
 use crate::queue::delegations::{QueueChangeOutcome, QueuedContentKind};
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
@@ -140,11 +139,10 @@ impl OpenInode {
                 // buffer can drop its own copies, in memory and in the journal.
                 self.release_buffer(state.buffer.discard_dirty_segments());
                 // If only the attributes were queued, a later close may queue the content.
-                state.place = if has_data {
-                    BytesPlace::Sent
-                } else {
-                    BytesPlace::Unsent { has_moved_end: false }
-                };
+                match has_data {
+                    true => state.place.mark_sent(),
+                    false => state.place.mark_unsent(false),
+                }
                 state.batch_number_carrying_content = Some(core.newest_batch().number);
                 state.last_queued_batch = Some(core.newest_batch());
                 state.set_attr_and_clear_pending_changes(attr);

@@ -15,7 +15,6 @@
 
 use crate::journal::call::check_interrupt_before_modifying_fs;
 use crate::open::inode::OpenInode;
-use crate::open::place::BytesPlace;
 use ebb_metaplane_protocol::staging::STAGED_FILE_BYTES_MAX;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -73,14 +72,14 @@ impl OpenInode {
         }
         self.release_buffer(freed);
         state.uncommitted.record_write();
-        state.place = BytesPlace::Unsent { has_moved_end: size > 0 };
+        state.place.mark_unsent(size > 0);
         true
     }
 
     /// Reports the size that appends and resizes have given the file, before its directory's
     /// delegation is returned. The next client then sees a truncate that has returned.
     pub(crate) async fn commit_end_of_file(self: &Arc<Self>) {
-        if self.state().append_lock.is_some()
+        if self.state().place.append_lock().is_some()
             && tokio::time::timeout(RECALL_WRITE_TIMEOUT, self.drain_write_buffer()).await.is_ok()
         {
             // A commit that fails is repeated by the maintenance task, and by the close.
