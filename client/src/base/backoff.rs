@@ -1,8 +1,9 @@
 //! Remembers that the metadata plane has had no space for inline data, so that puts don't ask
 //! again at once.
 
+use crate::base::mutex::Mutex;
 use ebb_metaplane_protocol::Attr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 /// After the metadata plane has refused inline data for lack of space, files go to the data nodes
@@ -18,8 +19,7 @@ pub(crate) struct InlineDataBackoff {
 
 impl InlineDataBackoff {
     fn until(&self, dir: &Attr) -> MutexGuard<'_, Option<Instant>> {
-        let until = if dir.is_in_job_dir { &self.in_jobs } else { &self.elsewhere };
-        until.lock().unwrap_or_else(PoisonError::into_inner)
+        if dir.is_in_job_dir { self.in_jobs.lock() } else { self.elsewhere.lock() }
     }
 
     /// Whether a new file in `dir` should go to the data nodes, however small it is.

@@ -5,11 +5,12 @@
 //! request, a worker would wake up only to wait for a server's reply. Here the future is spawned by
 //! the worker that has read the reply, and continues on that worker.
 
+use crate::base::mutex::Mutex;
 use futures::FutureExt;
 use futures::future::RemoteHandle;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use tokio::runtime::Handle;
 
@@ -42,7 +43,7 @@ impl SpawnFutureOnWake {
         &self,
         to: impl FnOnce(&FutureSpawnState) -> FutureSpawnState,
     ) -> FutureSpawnState {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let next = to(&state);
         std::mem::replace(&mut state, next)
     }

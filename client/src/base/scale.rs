@@ -5,9 +5,10 @@
 //! cluster's cores can take, and it follows the cluster map. When it falls, nothing is dropped: new
 //! work waits until the old work is within the new limit.
 
+use crate::base::mutex::Mutex;
 use ebb_dataplane_protocol::{ClusterMap, NodeInfo, NodeState, StorageMedium};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The highest buffer scale.
@@ -137,7 +138,7 @@ impl ScaledSemaphore {
     /// Adds the permits that are missing, or removes the free ones that are too many. `returned`
     /// counts as free, because a waiting task would get it at once.
     fn resize(&self, returned: Option<OwnedSemaphorePermit>) {
-        let mut count = self.permit_count.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut count = self.permit_count.lock();
         let wanted = self.permits_per_step * self.scale.get();
         if *count < wanted {
             self.semaphore.add_permits(wanted - *count);

@@ -3,10 +3,10 @@
 //! Each attempt counts. Requests that only renew the session and its leases, or fetch the cluster
 //! map, are not counted.
 
+use crate::base::mutex::Mutex;
 use ebb_metaplane_protocol::history::ClientLoad;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A client measures its load over at least this time.
@@ -240,7 +240,7 @@ impl ClientStatsCounters {
         let totals = [read, uncached, written, requests];
         let next =
             |load| LoadPeriod { began_at: now, totals_at_start: totals, load_of_last_period: load };
-        let mut period = self.load_period.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut period = self.load_period.lock();
         let period = period.get_or_insert_with(|| next(ClientLoad::default()));
         let length = now.saturating_duration_since(period.began_at);
         if length >= LOAD_PERIOD_MIN {

@@ -5,11 +5,12 @@
 //! together, not one by one. A read that may be in another bucket passes a stalled queue sooner, so
 //! a silent bucket holds up no other.
 
+use crate::base::mutex::Mutex;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::op::EntryName;
 use ebb_rpc::awake::{Instant, timeout_at_excluding_stalls};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -49,24 +50,20 @@ impl ReadTurns {
         }
     }
 
-    fn progressed_at(&self) -> MutexGuard<'_, Instant> {
-        self.progressed_at.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn running_reads(&self) -> MutexGuard<'_, Vec<Weak<TopDirs>>> {
-        self.running_reads.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a read in `dirs` needs all buckets that some running read needs.
     fn shares_buckets(&self, dirs: &TopDirs) -> bool {
-        self.running_reads().iter().filter_map(Weak::upgrade).any(|other| other.is_subset(dirs))
+        self.running_reads
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .any(|other| other.is_subset(dirs))
     }
 
     /// Waits until a read of `file_count` files in `dirs` may begin.
     pub(crate) async fn wait_for_turn(&self, file_count: usize, dirs: TopDirs) -> ReadTurn<'_> {
         let count = file_count.min(FILES_IN_PROGRESS_MAX) as u32;
         let mut acquire = std::pin::pin!(self.file_permits.acquire_many(count));
-        let mut check_at = *self.progressed_at() + OTHER_BUCKET_STALL_TIMEOUT;
+        let mut check_at = *self.progressed_at.lock() + OTHER_BUCKET_STALL_TIMEOUT;
         let permit = loop {
             if let Ok(permit) = timeout_at_excluding_stalls(check_at, &mut acquire).await {
                 break permit.ok();
@@ -75,13 +72,13 @@ impl ReadTurns {
                 true => STALL_TIMEOUT,
                 false => OTHER_BUCKET_STALL_TIMEOUT,
             };
-            check_at = *self.progressed_at() + timeout;
+            check_at = *self.progressed_at.lock() + timeout;
             if check_at.time_remaining().is_zero() {
                 break None;
             }
         };
         let permit = permit.map(|permit| {
-            let (dirs, mut running) = (Arc::new(dirs), self.running_reads());
+            let (dirs, mut running) = (Arc::new(dirs), self.running_reads.lock());
             running.retain(|other| other.strong_count() > 0);
             running.push(Arc::downgrade(&dirs));
             (permit, dirs)
@@ -96,7 +93,7 @@ impl ReadTurn<'_> {
     /// Records that a file has been read.
     pub(crate) fn record_progress(&self) {
         if self.permit.is_some() {
-            *self.turns.progressed_at() = Instant::now();
+            *self.turns.progressed_at.lock() = Instant::now();
         }
     }
 }

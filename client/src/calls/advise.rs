@@ -4,6 +4,7 @@
 //! of programs, and changes its own readahead.
 
 use crate::Result;
+use crate::base::mutex::Mutex;
 use crate::calls::fs::FileSystem;
 use crate::connection::transfer;
 use crate::open::file::FileHandle;
@@ -13,7 +14,7 @@ use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 /// Maximum number of prefetch requests in flight for one byte range. Each thread of a data node
 /// runs eight prefetches at a time, for all clients together, so more requests would only wait.
@@ -58,9 +59,7 @@ impl FileSystem {
     pub fn advise(&self, handle: FileHandle, range: Range<u64>, advice: Advice) -> Result<()> {
         let file = self.file(handle)?;
         let reads = |pattern| {
-            let mut detector =
-                file.read_pattern_detector.lock().unwrap_or_else(PoisonError::into_inner);
-            *detector = ReadPatternDetector::with_advised_pattern(pattern);
+            *file.read_pattern_detector.lock() = ReadPatternDetector::with_advised_pattern(pattern);
         };
         match advice {
             Advice::Normal => reads(ReadPattern::Unknown),
@@ -104,10 +103,8 @@ impl std::fmt::Debug for NoReadaheadReader {
 impl NoReadaheadReader {
     /// Reads a range of bytes. Returns fewer bytes only at the end of the file.
     pub async fn read(&self, range: Range<u64>) -> Result<bytes::Bytes> {
-        let detector = ReadPatternDetector::with_advised_pattern(ReadPattern::CallerReadsAhead {
-            sequential_until: Some(range.end),
-        })
-        .into();
+        let pattern = ReadPattern::CallerReadsAhead { sequential_until: Some(range.end) };
+        let detector = Mutex::new(ReadPatternDetector::with_advised_pattern(pattern));
         self.0.read(&detector, range.start, range.end.saturating_sub(range.start)).await
     }
 

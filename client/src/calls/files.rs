@@ -2,6 +2,7 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::base::mutex::Mutex;
 use crate::calls::fs::FileSystem;
 use crate::journal::call::{
     Syscall, check_interrupt_before_modifying_fs, run_cancel_safe_interruptible,
@@ -21,11 +22,11 @@ use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, without_setid_bits};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, Op, OpReply, Query};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 impl FileSystem {
     pub(crate) fn file(&self, handle: FileHandle) -> Result<Arc<OpenFile>> {
-        self.state.open_files_by_handle().get(&handle.0).cloned().ok_or(ClientError::BadHandle)
+        self.state.open_files_by_handle.lock().get(&handle.0).cloned().ok_or(ClientError::BadHandle)
     }
 
     /// Creates a file, and opens it as `flags` say. If the name exists, opens that file instead,
@@ -314,7 +315,7 @@ impl FileSystem {
             reported_write_failure_count: AtomicU64::new(failures),
             journal_record: OnceLock::new(),
         };
-        self.state.open_files_by_handle().insert(id, Arc::new(file));
+        self.state.open_files_by_handle.lock().insert(id, Arc::new(file));
         (FileHandle(id), attr)
     }
 
@@ -322,7 +323,7 @@ impl FileSystem {
     /// new state if the inode isn't open yet, or if another writer has replaced its S3 object. A
     /// replacement shows as a different `lineage`, a number that rises with each replacement.
     pub(crate) fn acquire_open_inode_ref(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
-        let mut inodes = self.state.open_inodes();
+        let mut inodes = self.state.open_inodes.lock();
         let same = |i: &&Arc<OpenInode>, lineage: Lineage| {
             let state = i.state();
             state.object_lineage == lineage && !state.is_stale
@@ -354,7 +355,7 @@ impl FileSystem {
     /// Undoes one [`Self::acquire_open_inode_ref`]. When no open is left, removes the inode from
     /// the table of open inodes.
     pub(crate) fn release_open_inode_ref(&self, inode: &Arc<OpenInode>) {
-        let mut inodes = self.state.open_inodes();
+        let mut inodes = self.state.open_inodes.lock();
         let mut state = inode.state();
         state.open_file_count = state.open_file_count.saturating_sub(1);
         let last = state.open_file_count == 0;
@@ -536,8 +537,12 @@ impl FileSystem {
     /// Fails if a write has failed and no fsync has reported that yet.
     #[boxed]
     pub async fn release(&self, handle: FileHandle) -> Result<()> {
-        let file =
-            self.state.open_files_by_handle().remove(&handle.0).ok_or(ClientError::BadHandle)?;
+        let file = self
+            .state
+            .open_files_by_handle
+            .lock()
+            .remove(&handle.0)
+            .ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
         if self.try_release_beside_kept_open(&file) || self.try_release_locally(&file).await {
             return Ok(());

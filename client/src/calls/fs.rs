@@ -34,7 +34,7 @@ pub struct FileSystem {
 impl std::fmt::Debug for FileSystem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("FileSystem")
-            .field("open", &self.state.open_files_by_handle().len())
+            .field("open", &self.state.open_files_by_handle.lock().len())
             .finish()
     }
 }
@@ -55,7 +55,7 @@ impl FileSystem {
     /// new size and times to the metadata plane. Then waits until all queued metadata changes are
     /// durable. Returns the first error.
     pub async fn sync_all(&self) -> Result<()> {
-        let open: Vec<_> = self.state.open_inodes().values().cloned().collect();
+        let open: Vec<_> = self.state.open_inodes.lock().values().cloned().collect();
         let sync = async |inode: &Arc<OpenInode>| {
             let size = inode.state().size();
             inode.store_writes_and_commit().await?;
@@ -73,7 +73,7 @@ impl FileSystem {
         self.stop_queueing_changes();
         let synced = self.sync_all().await;
         self.state.stuck_writes.give_up();
-        let handles: Vec<u64> = self.state.open_files_by_handle().keys().copied().collect();
+        let handles: Vec<u64> = self.state.open_files_by_handle.lock().keys().copied().collect();
         for handle in handles {
             let _ = self.release(FileHandle(handle)).await;
         }
@@ -221,7 +221,7 @@ impl FileSystem {
     /// Returns the handle and the attributes of each open file, with the lineage of its open.
     pub fn open_files(&self) -> Vec<(FileHandle, Attr)> {
         let appends = self.state.cluster.queue().lock().delegations.queued_appends;
-        let mut files = Vec::from_iter(self.state.open_files_by_handle().values().cloned());
+        let mut files = Vec::from_iter(self.state.open_files_by_handle.lock().values().cloned());
         // No program has the open that keeps queued appends.
         files.retain(|file| appends.is_none_or(|appends| appends.kept_open != file.id));
         let attr = |state: &InodeState| Attr {
@@ -478,7 +478,7 @@ impl FileSystem {
     /// Makes the bytes of an open file durable before its new name is, as NFS does. Otherwise a
     /// crash could leave an empty file in place of the one that it replaces.
     async fn store_writes_before_rename(&self, from: NameInDir<'_>) -> Result<()> {
-        if !self.waits_for_queued_changes() || self.state.open_inodes().is_empty() {
+        if !self.waits_for_queued_changes() || self.state.open_inodes.lock().is_empty() {
             return Ok(());
         }
         let found = self.lookup(from.dir, from.name).await.ok();
@@ -489,7 +489,7 @@ impl FileSystem {
     }
 
     fn has_own_writer(&self, inode: InodeId) -> bool {
-        let files = self.state.open_files_by_handle();
+        let files = self.state.open_files_by_handle.lock();
         files.values().any(|file| file.is_open_for_write && file.inode.id == inode)
     }
 
@@ -534,7 +534,7 @@ impl FileSystem {
         let cluster = &self.state.cluster;
         let (counters, leases) = (&cluster.request_counters, cluster.metadata_cache.stats());
         // A close records its loss before it leaves this count, so the count is read first.
-        let open: Vec<_> = self.state.open_inodes().values().cloned().collect();
+        let open: Vec<_> = self.state.open_inodes.lock().values().cloned().collect();
         let has_writer = |inode: &&Arc<OpenInode>| {
             let state = inode.state();
             state.registrations_by_file_handle.keys().any(|id| FileHandle(*id).is_for_writing())

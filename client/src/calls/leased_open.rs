@@ -247,7 +247,7 @@ impl FileSystem {
         {
             return Some(OpenResult::new(handle, attr));
         }
-        let file = self.state.open_files_by_handle().remove(&handle.0);
+        let file = self.state.open_files_by_handle.lock().remove(&handle.0);
         // The lease is no longer valid, so undo the open. This releases the lease at the metadata
         // leader. If a recall has replaced the lease by an ordinary handle meanwhile, that handle
         // is released instead.

@@ -186,7 +186,7 @@ impl FileSystem {
                 false => !flags.write || inode.state().can_queue_content(),
             };
             if !is_answered {
-                self.state.open_files_by_handle().remove(&opened.handle.0);
+                self.state.open_files_by_handle.lock().remove(&opened.handle.0);
                 self.remove_queued_open(delegations, &inode, opened.handle);
                 return None;
             }
@@ -251,7 +251,8 @@ impl FileSystem {
     /// log entry, and the inode keeps them.
     pub(crate) async fn fetch_grant_of_reopened_file(&self, file: InodeId) -> Result<()> {
         let opened = self.open_read_only_under_lease(file).await?;
-        let opened = opened.and_then(|o| self.state.open_files_by_handle().remove(&o.handle.0));
+        let opened =
+            opened.and_then(|o| self.state.open_files_by_handle.lock().remove(&o.handle.0));
         if let Some(opened) = opened {
             self.state.unregister_open_file(&opened);
             self.release_open_inode_ref(&opened.inode);

@@ -528,7 +528,7 @@ impl FileSystem {
             }
         }
         if !saved.is_stale {
-            self.state.open_inodes().insert(id, Arc::clone(&inode));
+            self.state.open_inodes.lock().insert(id, Arc::clone(&inode));
         }
         Some((inode, ready))
     }

@@ -7,6 +7,7 @@ use crate::base::budget::BufferMemory;
 use crate::base::config::ClientConfig;
 use crate::base::deadline::lock_with_moving_deadline;
 use crate::base::error::ClientError;
+use crate::base::mutex::Mutex;
 use crate::base::scale::BufferScale;
 use crate::base::stats::{ClientStatsCounters, LocalCacheStats};
 use crate::connection::map::ClusterMapCache;
@@ -34,7 +35,7 @@ use ebb_metaplane_protocol::shards::shard_of_request;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Query, QueryReply, Request};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, Credential, MetaClient, QueueProgress};
-use std::sync::{Arc, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
@@ -91,8 +92,7 @@ pub(crate) struct MountRecoveryContext {
 
 /// The connected clients of this process whose configuration sets `registers_for_shutdown_cleanup`,
 /// so that [`Cluster::close_all_sessions_in_process`] can close them.
-static CLIENTS_TO_CLOSE_AT_SHUTDOWN: std::sync::Mutex<Vec<Weak<ClusterClientState>>> =
-    std::sync::Mutex::new(Vec::new());
+static CLIENTS_TO_CLOSE_AT_SHUTDOWN: Mutex<Vec<Weak<ClusterClientState>>> = Mutex::new(Vec::new());
 
 impl ClusterClientState {
     fn stop_lease_renewal_task(&self) {
@@ -203,8 +203,7 @@ impl Cluster {
             .lease_renewal_task
             .get_or_init(|| tokio::spawn(run_lease_renewal_loop(Arc::downgrade(&shared))));
         if shared.config.registers_for_shutdown_cleanup {
-            let mut all =
-                CLIENTS_TO_CLOSE_AT_SHUTDOWN.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = CLIENTS_TO_CLOSE_AT_SHUTDOWN.lock();
             all.retain(|other| other.strong_count() > 0);
             all.push(Arc::downgrade(&shared));
         }
@@ -217,9 +216,7 @@ impl Cluster {
     /// and file locks block other clients until the sessions expire.
     #[boxed]
     pub async fn close_all_sessions_in_process() {
-        let all = std::mem::take(
-            &mut *CLIENTS_TO_CLOSE_AT_SHUTDOWN.lock().unwrap_or_else(PoisonError::into_inner),
-        );
+        let all = std::mem::take(&mut *CLIENTS_TO_CLOSE_AT_SHUTDOWN.lock());
         let all: Vec<Self> =
             all.iter().filter_map(|s| Some(Self { state: s.upgrade()? })).collect();
         // Errors are ignored: a session that can't be closed expires by itself.

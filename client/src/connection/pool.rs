@@ -9,6 +9,7 @@
 //! that only the pool holds has no call, and can't get one.
 
 use crate::base::config::DATA_NODE_REQUEST_TIMEOUT;
+use crate::base::mutex::Mutex;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
@@ -16,7 +17,7 @@ use ebb_dataplane_protocol::{
 };
 use ebb_rpc::{CallerIdentity, Connection, Frame, LogLimiter, RpcError};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Maximum number of files for which a connection to a data node remembers that it has already sent
@@ -51,17 +52,13 @@ pub(crate) struct DataNodeConnection {
     sent_access_grant_versions: Mutex<HashMap<InodeId, GrantVersion>>,
 }
 
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl DataNodeConnection {
     pub(crate) fn was_access_grant_sent(
         &self,
         inode: InodeId,
         grant_version: GrantVersion,
     ) -> bool {
-        lock(&self.sent_access_grant_versions).get(&inode) == Some(&grant_version)
+        self.sent_access_grant_versions.lock().get(&inode) == Some(&grant_version)
     }
 
     /// Records which version of the signed access grant for `inode` was sent on this connection, so
@@ -71,7 +68,7 @@ impl DataNodeConnection {
         inode: InodeId,
         grant_version: Option<GrantVersion>,
     ) {
-        let mut sent_grants = lock(&self.sent_access_grant_versions);
+        let mut sent_grants = self.sent_access_grant_versions.lock();
         match grant_version {
             Some(grant_version) => {
                 if sent_grants.len() >= SENT_ACCESS_GRANT_CACHE_FILES_MAX {
@@ -176,7 +173,7 @@ async fn close_idle_connections(pool: Weak<Mutex<ConnectionPoolState>>) {
     loop {
         tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
         let Some(pool) = pool.upgrade() else { return };
-        let mut state = lock(&pool);
+        let mut state = pool.lock();
         state.drop_idle_connections();
         state.is_checking_for_idle = !state.connections.is_empty();
         if !state.is_checking_for_idle {
@@ -199,7 +196,7 @@ impl DataNodeConnectionPool {
         epoch: u64,
         at: DataNodeCoreAddress<'_>,
     ) -> Option<Arc<DataNodeConnection>> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let link = state.connections.get(&key)?;
         let same = link.session_epoch == epoch && link.port == at.port && link.host == at.host;
         link.idle_check_count.store(0, Ordering::Relaxed);
@@ -208,7 +205,7 @@ impl DataNodeConnectionPool {
 
     /// Returns one of the open connections to a core.
     pub(crate) fn any_open_connection(&self, core: CoreRef) -> Option<Arc<DataNodeConnection>> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let mut open = state.connections.iter().filter(|(_, l)| !l.rpc_connection.is_closed());
         open.find(|((to, _), _)| *to == core).map(|(_, link)| Arc::clone(link))
     }
@@ -230,7 +227,7 @@ impl DataNodeConnectionPool {
         if let Some(link) = self.find_open_connection(key, session_epoch, at) {
             return Ok(link);
         }
-        let slot = Arc::clone(lock(&self.state).connect_failures.entry(key).or_default());
+        let slot = Arc::clone(self.state.lock().connect_failures.entry(key).or_default());
         let before = slot.failure_count.load(Ordering::Acquire);
         let mut failed = slot.last_failure.lock().await;
         if let Some(link) = self.find_open_connection(key, session_epoch, at) {
@@ -265,7 +262,7 @@ impl DataNodeConnectionPool {
             has_timed_out: AtomicBool::new(false),
             sent_access_grant_versions: Mutex::default(),
         });
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         // Drops the connections to data nodes that have left the cluster map.
         if std::mem::replace(&mut state.map_version, map.version) != map.version {
             state.connections.retain(|(core, _), _| map.node(core.node).is_some());
@@ -282,7 +279,7 @@ impl DataNodeConnectionPool {
     /// Gives up all connections, because the session was replaced. Each closes after its last call
     /// in flight: a write without a reply can't be repeated in another session, and would be lost.
     pub(crate) fn drop_all(&self) {
-        lock(&self.state).connections.clear();
+        self.state.lock().connections.clear();
     }
 }
 
@@ -323,7 +320,7 @@ mod tests {
             pool.get_or_connect(&map, core, at, 0, 1, identity).await.expect("connected")
         };
         let count_after_checks = |checks| {
-            let mut state = lock(&pool.state);
+            let mut state = pool.state.lock();
             (0..checks).for_each(|_| state.drop_idle_connections());
             state.connections.len()
         };

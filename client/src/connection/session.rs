@@ -4,13 +4,14 @@
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
+use crate::base::mutex::Mutex;
 use crate::journal::file::JournalRecordGuard;
 use crate::journal::saved::{ClientJournalRecord, SessionRecord};
 use ebb_dataplane_protocol::{SessionId, UserId};
 use ebb_metaplane_protocol::{FsError, Request, SessionCall};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// Maximum number of bytes for the metadata servers' addresses in the session's journal record.
@@ -112,13 +113,13 @@ impl Session {
             // Read the session's state only after locking its journal record. Otherwise two
             // concurrent saves could write in the wrong order, and leave the older state in the
             // journal.
-            let entry = entry.lock().unwrap_or_else(PoisonError::into_inner);
+            let entry = entry.lock();
             entry.overwrite(&self.to_journal_record(meta));
         }
     }
 
     fn state(&self) -> SessionState {
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.state.lock()
     }
 
     /// Returns the current session's id, and its epoch: a counter that grows each time this
@@ -160,8 +161,7 @@ impl Session {
             return Ok(false);
         }
         let opened = request_session(meta, None, label, deadline.time_remaining()).await?;
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner) =
-            SessionState { session_epoch: epoch + 1, ..opened };
+        *self.state.lock() = SessionState { session_epoch: epoch + 1, ..opened };
         self.save_to_journal(meta);
         Ok(true)
     }

@@ -10,6 +10,7 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::base::mutex::Mutex;
 use crate::connection::cluster::ClusterClientState;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{InodeId, SessionId};
@@ -18,7 +19,7 @@ use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry};
 use ebb_metaplane_protocol::rights::{JOBS_PATH, TokenRights};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op, Query, QueryReply, UnixNanos};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long the client caches the rights of its access token. If the user gets access to another
@@ -50,7 +51,9 @@ struct SyntheticDirTableState {
 /// The directories that the client makes up locally if it uses a user's token. The token gives
 /// access only to certain directory trees (volumes), and these directories stand in for the
 /// ancestors of those trees.
-pub(crate) struct SyntheticDirTable(Mutex<SyntheticDirTableState>);
+pub(crate) struct SyntheticDirTable {
+    state: Mutex<SyntheticDirTableState>,
+}
 
 /// Whether an inode number can belong to a directory that the client has made up locally. Such
 /// numbers have zero upper bits. In each real inode except the root, the upper bits hold the
@@ -80,7 +83,7 @@ impl SyntheticDirTable {
             volume_roots_by_path,
             parent_dir_by_volume_root,
         };
-        let synthetic = Self(Mutex::new(state));
+        let synthetic = Self { state: Mutex::new(state) };
         // Assign inode numbers to all synthetic (client-local) directories now, not at their first
         // lookup. After a crash of the mount's server process, the kernel may use these numbers
         // without a new lookup.
@@ -96,19 +99,15 @@ impl SyntheticDirTable {
         synthetic
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, SyntheticDirTableState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The token's rights, as the leader last reported them.
     pub(super) fn cached_token_rights(&self) -> Arc<TokenRights> {
-        Arc::clone(&self.lock_state().token_rights)
+        Arc::clone(&self.state.lock().token_rights)
     }
 
     /// Returns the path of `inode` if it is a synthetic directory, which exists only in this
     /// client. Returns `None` for a real inode.
     pub(crate) fn path_of_inode(&self, inode: InodeId) -> Option<String> {
-        let state = is_in_synthetic_inode_range(inode).then(|| self.lock_state())?;
+        let state = is_in_synthetic_inode_range(inode).then(|| self.state.lock())?;
         state
             .dir_paths_by_inode
             .get(&inode)
@@ -119,7 +118,7 @@ impl SyntheticDirTable {
     /// Returns the inode number of the synthetic directory at `path`, and registers it. The number
     /// is a hash of the path, so the mount's next server process uses the same number.
     fn inode_for_path(&self, path: &str) -> InodeId {
-        let paths = &mut self.lock_state().dir_paths_by_inode;
+        let paths = &mut self.state.lock().dir_paths_by_inode;
         let mut inode = match path {
             "" => InodeId::ROOT,
             path => InodeId(1 << 32 | u64::from(ebb_dataplane_protocol::crc32c(path.as_bytes()))),
@@ -137,7 +136,7 @@ impl SyntheticDirTable {
         path: &[EntryName],
     ) -> Option<(InodeId, usize)> {
         let text = String::from_utf8(path.join(&b'/')).ok()?;
-        let state = self.lock_state();
+        let state = self.state.lock();
         let volume = &state.token_rights.volume_containing_path(&text)?.path;
         Some((*state.volume_roots_by_path.get(volume)?, volume.split('/').count()))
     }
@@ -152,7 +151,7 @@ impl SyntheticDirTable {
             Op::CreateTmpfile { dir, .. } => self.path_of_inode(*dir),
             _ => dirs.into_iter().find_map(|dir| self.path_of_inode(dir)),
         }?;
-        let rights = Arc::clone(&self.lock_state().token_rights);
+        let rights = Arc::clone(&self.state.lock().token_rights);
         // As in Linux, EEXIST takes precedence over EACCES. `mkdir -p` relies on that.
         Some(match op {
             Op::Mkdir { name, .. }
@@ -171,17 +170,17 @@ impl ClusterClientState {
         synthetic: &SyntheticDirTable,
         age_max: Duration,
     ) -> Result<Arc<TokenRights>> {
-        if synthetic.lock_state().token_rights_fetched_at.elapsed() >= age_max {
+        if synthetic.state.lock().token_rights_fetched_at.elapsed() >= age_max {
             let reply = self.query_leader_uncached(SessionId(0), Query::Rights(None)).await?;
             let rights = reply.into_rights()?;
-            let mut state = synthetic.lock_state();
+            let mut state = synthetic.state.lock();
             if state.token_rights.user_table_version != rights.user_table_version {
                 state.volume_roots_by_path.clear();
             }
             (state.token_rights, state.token_rights_fetched_at) =
                 (Arc::new(rights), Instant::now());
         }
-        Ok(Arc::clone(&synthetic.lock_state().token_rights))
+        Ok(Arc::clone(&synthetic.state.lock().token_rights))
     }
 
     /// Builds the attributes of the synthetic directory at `path`. The directory exists only in
@@ -209,7 +208,7 @@ impl ClusterClientState {
         let inode = match query {
             Query::Parent(dir)
                 if let Some(parent) =
-                    { synthetic.lock_state().parent_dir_by_volume_root.get(dir).copied() } =>
+                    { synthetic.state.lock().parent_dir_by_volume_root.get(dir).copied() } =>
             {
                 let parent = synthetic.path_of_inode(parent);
                 return Ok(
@@ -275,7 +274,8 @@ impl ClusterClientState {
         // temporary directory of a job disappears when the job ends, so its path is resolved each
         // time.
         let known = synthetic
-            .lock_state()
+            .state
+            .lock()
             .volume_roots_by_path
             .get(&path)
             .copied()
@@ -288,7 +288,7 @@ impl ClusterClientState {
         }
         let names = path.split('/').map(|name| name.as_bytes().to_vec()).collect();
         let attr = self.query_cache_or_leader(Query::Resolve { path: names }).await?.into_attr()?;
-        let (parent, mut state) = (synthetic.inode_for_path(dir), synthetic.lock_state());
+        let (parent, mut state) = (synthetic.inode_for_path(dir), synthetic.state.lock());
         if state.parent_dir_by_volume_root.len() >= CACHED_VOLUME_ROOTS_MAX {
             (state.volume_roots_by_path, state.parent_dir_by_volume_root) = Default::default();
         }

@@ -4,6 +4,7 @@
 //! tells it to wait. So other transfers pay nothing. A node replies to a read only when it has the
 //! bytes, so a silent node and a silent bucket look alike. A ping tells them apart.
 
+use crate::base::mutex::Mutex;
 use crate::connection::cluster::{Cluster, ClusterClientState};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::header::FLAG_CACHE_MISS;
@@ -12,8 +13,8 @@ use ebb_metaplane_protocol::{Query, Request};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// A server that takes longer to answer a trivial request is itself the cause of a wait.
@@ -52,12 +53,6 @@ pub(crate) struct SlowTransfers {
     by_id: Mutex<BTreeMap<u64, SlowTransfer>>,
 }
 
-impl SlowTransfers {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, SlowTransfer>> {
-        self.by_id.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// One transfer's entry in [`SlowTransfers`], if it has one. A drop removes the entry.
 pub(crate) struct WaitRecord<'a> {
     all: &'a SlowTransfers,
@@ -72,7 +67,7 @@ impl<'a> WaitRecord<'a> {
 
     pub(crate) fn set(&self, cause: WaitCause, core: Option<CoreRef>) {
         let id = self.id.get_or_init(|| self.all.next_id.fetch_add(1, Relaxed));
-        self.all.lock().insert(*id, SlowTransfer { inode: self.inode, core, cause });
+        self.all.by_id.lock().insert(*id, SlowTransfer { inode: self.inode, core, cause });
     }
 
     /// Records the cause that a reply of `core` names, or that there is none.
@@ -89,7 +84,7 @@ impl<'a> WaitRecord<'a> {
 
     fn clear(&self) {
         if let Some(id) = self.id.get() {
-            self.all.lock().remove(id);
+            self.all.by_id.lock().remove(id);
         }
     }
 }
@@ -129,7 +124,7 @@ impl Cluster {
     pub async fn diagnose_waits(&self) -> WaitDiagnosis {
         let ClusterClientState { slow_transfers, data_node_connections, meta_client, .. } =
             &*self.state;
-        let slow = Vec::from_iter(slow_transfers.lock().values().copied());
+        let slow = Vec::from_iter(slow_transfers.by_id.lock().values().copied());
         let ping = async |core| {
             let link = data_node_connections.any_open_connection(core)?;
             let ping = tokio::time::timeout(PROBE_TIMEOUT, link.rpc_connection.ping(PROBE_TIMEOUT));

@@ -10,12 +10,13 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::base::mutex::Mutex;
 use crate::journal::file::RecordWithPayload;
 use crate::journal::saved::ModifiedMetadataKind;
 use crate::journal::sequence::UnansweredRequestGuard;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::Op;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::Notify;
 
 tokio::task_local! {
@@ -110,7 +111,7 @@ impl Syscall {
     /// resent it after a crash. The call then ends with that change's result, or with
     /// [`ClientError::Interrupted`] if the change could be cancelled.
     pub fn try_interrupt(&self) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_interrupted = true;
         self.interrupted.notify_waiters();
         !state.may_have_side_effects
@@ -119,7 +120,7 @@ impl Syscall {
     /// Waits until [`Self::try_interrupt`] has been called.
     pub async fn interrupted(&self) {
         let notified = self.interrupted.notified();
-        if !self.state().is_interrupted {
+        if !self.state.lock().is_interrupted {
             notified.await;
         }
     }
@@ -141,10 +142,6 @@ impl Syscall {
         self.id
     }
 
-    fn state(&self) -> MutexGuard<'_, SyscallState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs the closure `with` on the record of what was already done for this system call. The
     /// record is empty, unless the mount's server process crashed during the call, and the kernel
     /// has resent it.
@@ -152,18 +149,18 @@ impl Syscall {
         &self,
         with: impl FnOnce(&mut ResentSyscallProgress) -> T,
     ) -> T {
-        with(&mut self.state().progress_before_resend)
+        with(&mut self.state.lock().progress_before_resend)
     }
 
     pub(crate) fn pin_journal_batch(&self, batch: Arc<RecordWithPayload>) {
-        self.state().pinned_journal_batch = Some(batch);
+        self.state.lock().pinned_journal_batch = Some(batch);
     }
 
     /// Keeps the sequence number of a metadata mutation in use until this system call is answered.
     /// If this process crashes before that, the kernel resends the call, and the next process can
     /// find out by the number that the mutation was already made.
     pub(crate) fn pin_request_sequence(&self, sequence_guard: UnansweredRequestGuard) {
-        self.state().pinned_request_sequences.push(sequence_guard);
+        self.state.lock().pinned_request_sequences.push(sequence_guard);
     }
 }
 
@@ -171,7 +168,7 @@ impl Syscall {
 /// calling program could notice. Fails if the call was already interrupted.
 pub(crate) fn check_interrupt_before_modifying_fs() -> Result<()> {
     let begin = |call: &Arc<Syscall>| {
-        let mut state = call.state();
+        let mut state = call.state.lock();
         state.may_have_side_effects |= !state.is_interrupted;
         if state.is_interrupted { Err(ClientError::Interrupted) } else { Ok(()) }
     };
@@ -212,7 +209,7 @@ pub(crate) async fn run_cancel_safe_interruptible<T>(
     let given_up = async {
         if let Some(call) = Syscall::current() {
             call.interrupted().await;
-            if !call.state().may_have_side_effects {
+            if !call.state.lock().may_have_side_effects {
                 return;
             }
         }

@@ -8,6 +8,7 @@
 //! *payload slot*, a 1 MiB area that is written before the record that refers to it. Dropping a
 //! [`JournalRecordGuard`] erases its record.
 
+use crate::base::mutex::Mutex;
 use crate::base::scale::BUFFER_SCALE_MAX;
 use crate::journal::saved::ClientJournalRecord;
 use crate::journal::slots::{
@@ -24,7 +25,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 /// The first bytes of a journal file. The next byte is the highest protocol version of any record.
 const JOURNAL_MAGIC: &[u8] = b"ebb-journal\0";
@@ -215,7 +216,7 @@ impl Journal {
 
     /// Sets the number of resident slots by the client's buffer scale.
     pub(crate) fn follow_buffer_scale(&self, scale: usize) {
-        self.space().used_resident_slots_max = RESIDENT_PAYLOAD_SLOTS_PER_STEP * scale;
+        self.space.lock().used_resident_slots_max = RESIDENT_PAYLOAD_SLOTS_PER_STEP * scale;
     }
 
     /// Makes the journal ignore all further writes, so that the mount's next server process finds
@@ -249,10 +250,6 @@ impl Journal {
         left.map_err(|_| self.simulated_crash_hook.get().map(|crash_hook| crash_hook())).is_ok()
     }
 
-    fn space(&self) -> MutexGuard<'_, FreeSpace> {
-        self.space.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn write(&self, at: u64, bytes: &[u8]) {
         if self.count_write_if_not_read_only()
             && let Err(e) = self.file.write_all_at(bytes, at)
@@ -261,16 +258,12 @@ impl Journal {
         }
     }
 
-    fn record_slots(&self) -> MutexGuard<'_, Option<MappedSlots>> {
-        self.record_slots.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn write_slot(&self, slot_index: u32, bytes: &[u8]) {
         if !self.count_write_if_not_read_only() {
             return;
         }
         let offset = slot_index as usize * RECORD_SLOT_BYTES;
-        let written = self.record_slots().as_mut().map(|slots| slots.write(offset, bytes));
+        let written = self.record_slots.lock().as_mut().map(|slots| slots.write(offset, bytes));
         if let Some(Err(e)) = written {
             self.disable(&e.to_string());
         }
@@ -280,7 +273,7 @@ impl Journal {
     /// process must not trust a journal that lacks a record.
     fn disable(&self, why: &str) {
         self.set_read_only();
-        *self.record_slots() = None;
+        *self.record_slots.lock() = None;
         let _ = self.file.set_len(0);
         tracing::error!(
             why,
@@ -305,7 +298,7 @@ impl Journal {
     /// allocated or freed during the last eight calls of this function. The client's periodic
     /// maintenance calls this.
     pub(crate) fn free_idle_pages(&self) {
-        let mut space = self.space();
+        let mut space = self.space.lock();
         space.ticks_since_resident_slot_use = match space.ticks_since_resident_slot_use {
             Some(ticks @ ..8) => Some(ticks + 1),
             Some(_) => {
@@ -325,7 +318,7 @@ impl Journal {
     pub(crate) fn add_record(self: &Arc<Self>, record: &ClientJournalRecord) -> JournalRecordGuard {
         let entry = JournalRecordGuard {
             journal: Arc::clone(self),
-            slot_index: self.space().record_slot_allocator.allocate(),
+            slot_index: self.space.lock().record_slot_allocator.allocate(),
         };
         entry.overwrite(record);
         entry
@@ -340,7 +333,7 @@ impl Journal {
         self: &Arc<Self>,
         prefers_resident: bool,
     ) -> JournalPayloadSlot {
-        let mut space = self.space();
+        let mut space = self.space.lock();
         let used = RESIDENT_PAYLOAD_SLOT_COUNT as usize - space.free_resident_payload_slots.len();
         let is_resident = prefers_resident && used < space.used_resident_slots_max;
         let resident_slot =
@@ -484,7 +477,7 @@ impl JournalRecordGuard {
 impl Drop for JournalRecordGuard {
     fn drop(&mut self) {
         self.journal.write_slot(self.slot_index, &[0; 4]);
-        self.journal.space().record_slot_allocator.free_slots.insert(self.slot_index);
+        self.journal.space.lock().record_slot_allocator.free_slots.insert(self.slot_index);
     }
 }
 
@@ -525,12 +518,12 @@ impl JournalPayloadSlot {
 impl Drop for JournalPayloadSlot {
     fn drop(&mut self) {
         if self.slot_index < RESIDENT_PAYLOAD_SLOT_COUNT {
-            let mut space = self.journal.space();
+            let mut space = self.journal.space.lock();
             space.ticks_since_resident_slot_use = Some(0);
             return space.free_resident_payload_slots.push(self.slot_index);
         }
         self.journal.free_payload_slot_pages(self.slot_index..self.slot_index + 1);
-        self.journal.space().payload_slot_allocator.free_slots.insert(self.slot_index);
+        self.journal.space.lock().payload_slot_allocator.free_slots.insert(self.slot_index);
     }
 }
 

@@ -1,11 +1,12 @@
 //! Allocates the sequence numbers that make a session's requests exactly-once, and tracks the
 //! lowest number without a reply (I7).
 
+use crate::base::mutex::Mutex;
 use crate::journal::file::{Journal, JournalRecordGuard};
 use crate::journal::saved::{ClientJournalRecord, MutationOrigin};
 use ebb_dataplane_protocol::Sequence;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Allocates sequence numbers. Clones are cheap, and share the numbers.
 #[derive(Clone, Debug, Default)]
@@ -26,10 +27,6 @@ pub(crate) struct UnansweredRequestGuard {
     request_sequence: u64,
     allocator_state: Arc<Mutex<RequestSequenceState>>,
     journal_record: Option<JournalRecordGuard>,
-}
-
-fn lock(state: &Mutex<RequestSequenceState>) -> MutexGuard<'_, RequestSequenceState> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the µs since the machine booted, as the starting value for a counter of requests, calls
@@ -54,7 +51,7 @@ impl RequestSequenceAllocator {
     /// Allocates the next request sequence number. The number counts as unanswered until the
     /// returned guard is dropped.
     pub(crate) fn allocate(&self) -> UnansweredRequestGuard {
-        let mut s = lock(&self.state);
+        let mut s = self.state.lock();
         s.last_allocated_sequence += 1;
         let request_sequence = s.last_allocated_sequence;
         s.unanswered_sequences.insert(request_sequence);
@@ -87,7 +84,7 @@ impl RequestSequenceAllocator {
         sequence: Sequence,
         journal_record: Option<JournalRecordGuard>,
     ) -> UnansweredRequestGuard {
-        lock(&self.state).unanswered_sequences.insert(sequence.0);
+        self.state.lock().unanswered_sequences.insert(sequence.0);
         UnansweredRequestGuard {
             request_sequence: sequence.0,
             allocator_state: Arc::clone(&self.state),
@@ -98,7 +95,7 @@ impl RequestSequenceAllocator {
     /// The lowest sequence number without a reply. Servers may forget their replies to all lower
     /// numbers.
     pub(crate) fn lowest_unanswered_sequence(&self) -> Sequence {
-        let s = lock(&self.state);
+        let s = self.state.lock();
         Sequence(s.unanswered_sequences.first().copied().unwrap_or(s.last_allocated_sequence + 1))
     }
 }
@@ -116,7 +113,7 @@ impl Drop for UnansweredRequestGuard {
         // request counts as answered, the metadata plane may forget the reply. In the other order,
         // a crash in between would leave a record whose reply the next process needs but can't get.
         self.journal_record = None;
-        lock(&self.allocator_state).unanswered_sequences.remove(&self.request_sequence);
+        self.allocator_state.lock().unanswered_sequences.remove(&self.request_sequence);
     }
 }
 

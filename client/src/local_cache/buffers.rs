@@ -3,7 +3,8 @@
 
 use super::file::BLOCK;
 use crate::base::budget::{BufferMemory, BufferReservation};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use crate::base::mutex::Mutex;
+use std::sync::Arc;
 
 /// The size of a reused buffer: that of a readahead block, and of the kernel's largest read.
 const POOLED_BUFFER_BYTES: usize = 1 << 20;
@@ -31,23 +32,19 @@ impl BufferPool {
         Self { free_buffers: Arc::default(), buffer_memory }
     }
 
-    fn free_buffers(&self) -> MutexGuard<'_, Vec<FreeBuffer>> {
-        self.free_buffers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a buffer with arbitrary content. Only one that `is_short_lived` may take more memory
     /// than `length`, because its holder counts no more than that.
     pub(super) fn take(&self, length: usize, is_short_lived: bool) -> AlignedBuffer {
         let capacity = if is_short_lived { length.max(POOLED_BUFFER_BYTES) } else { length };
         let pool = (capacity == POOLED_BUFFER_BYTES).then(|| self.clone());
-        let reused = pool.as_ref().and_then(|pool| pool.free_buffers().pop());
+        let reused = pool.as_ref().and_then(|pool| pool.free_buffers.lock().pop());
         let memory =
             reused.map_or_else(|| vec![0; capacity + BLOCK as usize], |(memory, _)| memory);
         AlignedBuffer { memory, length, pool }
     }
 
     pub(super) fn clear(&self) {
-        self.free_buffers().clear();
+        self.free_buffers.lock().clear();
     }
 }
 
@@ -74,7 +71,7 @@ impl AsMut<[u8]> for AlignedBuffer {
 impl Drop for AlignedBuffer {
     fn drop(&mut self) {
         let Some(pool) = &self.pool else { return };
-        let mut free = pool.free_buffers();
+        let mut free = pool.free_buffers.lock();
         if free.len() < FREE_BUFFERS_MAX
             && let Some(reservation) = pool.buffer_memory.try_reserve(self.memory.len())
         {

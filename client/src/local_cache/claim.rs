@@ -132,7 +132,7 @@ impl LocalCache {
         missed: &Range<u64>,
         wants_piece: bool,
     ) -> ClaimOutcome {
-        if self.state().is_paused() {
+        if self.state.lock().is_paused() {
             return ClaimOutcome::ToDo(None);
         }
         let start = missed.start / PIECE_BYTES * PIECE_BYTES;
@@ -141,7 +141,7 @@ impl LocalCache {
             && missed.end - missed.start <= SMALL_MISS_BYTES_MAX
             && missed.start > 0
             && missed.end < key.size
-            && self.state().fills.is_less_than_half_full();
+            && self.state.lock().fills.is_less_than_half_full();
         let claimed = if wants_piece { piece.clone() } else { missed.clone() };
         let mut outcome = self.claim_range(key, claimed, missed.clone()).await;
         if wants_piece && let ClaimOutcome::ToDo(Some(claim)) = &mut outcome {

@@ -59,7 +59,7 @@ impl LocalCache {
             cache.store(&fill).inspect_err(|e| cache.pause(e))
         };
         run_blocking(store).await??;
-        self.state().stats.stored_bytes += length;
+        self.state.lock().stats.stored_bytes += length;
         Ok(())
     }
 
@@ -78,7 +78,7 @@ impl LocalCache {
         }
         let length = end - offset;
         let memory = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             // The alignment of the copy takes one more block.
             let has_room =
                 !state.is_paused() && state.fills.bytes + length + BLOCK <= FILL_QUEUE_BYTES_MAX;
@@ -92,7 +92,7 @@ impl LocalCache {
         };
         let blocks = memory.attach_to(aligned_copy(&blocks[..length as usize]));
         let had_thread = {
-            let fills = &mut self.state().fills;
+            let fills = &mut self.state.lock().fills;
             fills.waiting.push_back(Fill { key, offset, blocks, _claim: claim });
             std::mem::replace(&mut fills.has_thread, true)
         };
@@ -105,24 +105,24 @@ impl LocalCache {
     /// Waits for a short time until the queue is stored, so that the next process finds it.
     pub(crate) async fn drain_fills(&self) {
         let drained = self.fills_drained.notified();
-        if self.state().fills.bytes > 0 {
+        if self.state.lock().fills.bytes > 0 {
             let _ = tokio::time::timeout(FILL_DRAIN_TIMEOUT, drained).await;
         }
     }
 
     fn next_fill(&self) -> Option<Fill> {
-        let fills = &mut self.state().fills;
+        let fills = &mut self.state.lock().fills;
         fills.has_thread = !fills.waiting.is_empty();
         fills.waiting.pop_front()
     }
 
     fn store_queued_fills(&self) {
         while let Some(fill) = self.next_fill() {
-            let is_paused = self.state().is_paused();
+            let is_paused = self.state.lock().is_paused();
             let is_stored = !is_paused && self.store(&fill).inspect_err(|e| self.pause(e)).is_ok();
             let length = fill.blocks.len() as u64;
             drop(fill);
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.fills.bytes -= length + BLOCK;
             match is_stored {
                 true => state.stats.stored_bytes += length,
@@ -140,7 +140,7 @@ impl LocalCache {
         match store() {
             Err(e) if e.kind() == ErrorKind::NotFound => {
                 self.report(e.kind(), "the directory was removed, and is made again");
-                self.state().directory = None;
+                self.state.lock().directory = None;
                 store()
             }
             result => result,

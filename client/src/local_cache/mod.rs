@@ -28,6 +28,7 @@ pub use whole::WholeFile;
 
 use crate::base::budget::BufferMemory;
 use crate::base::config::LocalCacheConfig;
+use crate::base::mutex::Mutex;
 use crate::base::stats::LocalCacheStats;
 use bytes::Bytes;
 use directory::CacheDirectory;
@@ -37,7 +38,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -126,10 +127,6 @@ impl LocalCache {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, CacheState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the bytes of `range`, if the cache has all of them intact.
     pub(crate) async fn read(self: &Arc<Self>, key: CacheKey, range: Range<u64>) -> Option<Bytes> {
         let is_quick = range.end - range.start <= INLINE_READ_BYTES_MAX;
@@ -149,7 +146,7 @@ impl LocalCache {
     ) -> Option<Bytes> {
         let file = match key.can_be_whole() {
             true => self.open_file(&*self.directory_if_open()?, key).ok()?,
-            false => self.state().open_files.get(&key).cloned()?,
+            false => self.state.lock().open_files.get(&key).cloned()?,
         };
         (file.is_whole || !must_be_whole).then(|| file.read_for(range, &self.buffers, true).ok())?
     }
@@ -157,7 +154,7 @@ impl LocalCache {
     /// Allows one more file to be made whole in the background, unless the cache can't take it.
     pub(crate) fn begin_completion(&self, key: CacheKey) -> Option<OwnedSemaphorePermit> {
         let permit = Arc::clone(&self.completion_permits).try_acquire_owned().ok();
-        permit.filter(|_| self.check_room_for(key).is_ok() && !self.state().is_paused())
+        permit.filter(|_| self.check_room_for(key).is_ok() && !self.state.lock().is_paused())
     }
 
     /// Fails if even an empty cache has no room for the object.
@@ -204,7 +201,7 @@ impl LocalCache {
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &CacheDirectory) -> T + Send + 'static,
     ) -> Option<T> {
-        if self.directory_if_open().is_none() && self.state().is_paused() {
+        if self.directory_if_open().is_none() && self.state.lock().is_paused() {
             return None;
         }
         let (permit, cache) =
@@ -252,7 +249,7 @@ impl LocalCache {
 
     /// Makes the next use open the key's file again.
     pub(crate) fn close_file(&self, key: CacheKey) {
-        let _closed_without_lock = self.state().open_files.remove(&key);
+        let _closed_without_lock = self.state.lock().open_files.remove(&key);
     }
 
     /// Opens the directory, unless it is open or unusable.
@@ -263,7 +260,7 @@ impl LocalCache {
     }
 
     fn directory_if_open(&self) -> Option<Arc<CacheDirectory>> {
-        self.state().directory.clone()
+        self.state.lock().directory.clone()
     }
 
     fn open_directory(&self) -> io::Result<Arc<CacheDirectory>> {
@@ -271,16 +268,16 @@ impl LocalCache {
             return Ok(directory);
         }
         let directory = Arc::new(CacheDirectory::open(&self.config.dir)?);
-        self.state().directory = Some(Arc::clone(&directory));
+        self.state.lock().directory = Some(Arc::clone(&directory));
         Ok(directory)
     }
 
     fn open_file(&self, directory: &CacheDirectory, key: CacheKey) -> io::Result<Arc<CacheFile>> {
-        if let Some(file) = self.state().open_files.get(&key) {
+        if let Some(file) = self.state.lock().open_files.get(&key) {
             return Ok(Arc::clone(file));
         }
         let file = Arc::new(directory.open_to_read(key)?);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.open_files.len() < OPEN_CACHE_FILES_MAX {
             state.open_files.entry(key).or_insert_with(|| Arc::clone(&file));
             drop(state);
@@ -292,7 +289,7 @@ impl LocalCache {
     /// Closes the cache's files. Must be called regularly, because only an open records that a file
     /// is in use, and only a close frees the space of an evicted file.
     pub(crate) fn close_files(&self) {
-        let files = std::mem::take(&mut self.state().open_files);
+        let files = std::mem::take(&mut self.state.lock().open_files);
         if files.is_empty() {
             self.buffers.clear();
         } else {
@@ -302,43 +299,43 @@ impl LocalCache {
     }
 
     fn pause(&self, error: &io::Error) {
-        self.state().failed_at = Some(Instant::now());
+        self.state.lock().failed_at = Some(Instant::now());
         self.report(error.kind(), &format!("nothing is added: {error}"));
     }
 
     /// Shows a problem in the stats, and logs the first one of each kind.
     pub(crate) fn report(&self, kind: ErrorKind, what: &str) {
         let problem = format!("local cache in {}: {what}", self.config.dir.display());
-        let is_first = self.state().logged_problems.insert(kind);
+        let is_first = self.state.lock().logged_problems.insert(kind);
         if is_first {
             // A mount in the foreground logs only errors.
             tracing::error!("{problem}");
         }
-        self.state().stats.last_problem = Some(problem);
+        self.state.lock().stats.last_problem = Some(problem);
     }
 
     /// Counts a read that the cache has answered.
     pub(crate) fn record_hit(&self, bytes: &Bytes) {
-        let stats = &mut self.state().stats;
+        let stats = &mut self.state.lock().stats;
         stats.hits += 1;
         stats.hit_bytes += bytes.len() as u64;
     }
 
     /// Counts a read that goes to a data node.
     pub(crate) fn record_miss(&self) {
-        self.state().stats.misses += 1;
+        self.state.lock().stats.misses += 1;
     }
 
     /// Returns the number of hits since the last call.
     pub(crate) fn take_unreported_hits(&self) -> u32 {
-        let CacheState { stats, hits_reported_to_leader, .. } = &mut *self.state();
+        let CacheState { stats, hits_reported_to_leader, .. } = &mut *self.state.lock();
         let hits = stats.hits - std::mem::replace(hits_reported_to_leader, stats.hits);
         hits.try_into().unwrap_or(u32::MAX)
     }
 
     pub(crate) fn stats(&self) -> LocalCacheStats {
         let pieces = claim::PIECE_CLAIMS_MAX - self.piece_permits.available_permits();
-        let state = self.state();
+        let state = self.state.lock();
         let queued_bytes = state.fills.pending_bytes() + pieces as u64 * claim::PIECE_BYTES;
         LocalCacheStats { queued_bytes, size_bytes: self.config.size_bytes, ..state.stats.clone() }
     }

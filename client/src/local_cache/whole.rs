@@ -85,7 +85,7 @@ impl LocalCache {
         }
         if is_intact {
             run_blocking(move || file.write_mark(&mark)).await??;
-            self.state().stats.whole_files += 1;
+            self.state.lock().stats.whole_files += 1;
         }
         self.close_file(key);
         Ok(())

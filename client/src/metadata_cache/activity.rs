@@ -1,8 +1,8 @@
 //! Tracks whether programs use the client's cache. A client that doesn't is *idle*, and stops
 //! renewing its lease (docs/change/PROTOCOL.md, R173).
 
+use crate::base::mutex::Mutex;
 use ebb_metaplane_protocol::lease::CLIENT_IDLE_AFTER;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use tokio::sync::Notify;
 
@@ -21,14 +21,10 @@ impl Default for CacheActivity {
 }
 
 impl CacheActivity {
-    fn last_used_at(&self) -> MutexGuard<'_, Instant> {
-        self.last_used_at.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn record_use(&self) {
         // The clock is read under the lock. So if `is_idle` has returned true, the next use sees an
         // idle time, too.
-        let mut last_used_at = self.last_used_at();
+        let mut last_used_at = self.last_used_at.lock();
         let now = Instant::now();
         if now.duration_since(std::mem::replace(&mut *last_used_at, now)) >= CLIENT_IDLE_AFTER {
             self.lease_needed.notify_waiters();
@@ -36,6 +32,6 @@ impl CacheActivity {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.last_used_at().elapsed() >= CLIENT_IDLE_AFTER
+        self.last_used_at.lock().elapsed() >= CLIENT_IDLE_AFTER
     }
 }

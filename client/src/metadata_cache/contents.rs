@@ -6,10 +6,11 @@
 //! R170).
 
 use crate::base::config::READAHEAD_DATA_AGE_MAX;
+use crate::base::mutex::Mutex;
 use crate::metadata_cache::lease::TwoGenerationCache;
 use bytes::Bytes;
 use ebb_metaplane_protocol::attr::Attr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 
@@ -71,10 +72,6 @@ impl CachedFileContent {
 pub(crate) struct SmallFileCache(Mutex<TwoGenerationCache<CachedFileContent>>);
 
 impl SmallFileCache {
-    fn lock_entries(&self) -> MutexGuard<'_, TwoGenerationCache<CachedFileContent>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the cache entry for the file version in `attr`, and creates an unfilled entry if
     /// there is none. `None`: the file is empty, or too large to cache.
     pub(crate) fn get_or_insert(&self, attr: &Attr) -> Option<CachedFileContent> {
@@ -82,7 +79,7 @@ impl SmallFileCache {
             return None;
         }
         if let Some(content) =
-            self.lock_entries().get(attr.inode).filter(|content| content.matches_version(attr))
+            self.0.lock().get(attr.inode).filter(|content| content.matches_version(attr))
         {
             return Some(content.clone());
         }
@@ -97,7 +94,7 @@ impl SmallFileCache {
 
     /// Inserts a small file's bytes into the cache, replacing any earlier entry of the same file.
     pub(crate) fn insert(&self, content: &CachedFileContent) {
-        let (mut all, Attr { inode, size, .. }) = (self.lock_entries(), &content.file_attr);
+        let (mut all, Attr { inode, size, .. }) = (self.0.lock(), &content.file_attr);
         // Remove the old entry first. An insert over an existing entry keeps the old size in the
         // cache's accounting, so a file that has grown would be undercounted.
         all.remove(*inode);
@@ -107,7 +104,7 @@ impl SmallFileCache {
 
     /// The file's bytes, if the cache has them for the version in `attr`.
     pub(crate) fn bytes_of(&self, attr: &Attr) -> Option<Bytes> {
-        let all = self.lock_entries();
+        let all = self.0.lock();
         all.get(attr.inode)
             .filter(|content| content.matches_version(attr))?
             .bytes
@@ -119,7 +116,7 @@ impl SmallFileCache {
     /// Removes the file's entry from the cache. Returns the entry only if its bytes are still valid
     /// for a file with the attributes `attr`.
     pub(crate) fn remove(&self, attr: &Attr) -> Option<CachedFileContent> {
-        self.lock_entries().remove(attr.inode).filter(|content| content.matches_version(attr))
+        self.0.lock().remove(attr.inode).filter(|content| content.matches_version(attr))
     }
 
     /// Locks the file's cache entry, so that the caller can fetch the bytes. Other readers of the
@@ -135,7 +132,7 @@ impl SmallFileCache {
     /// ([`TwoGenerationCache::evict_old_generation_if_due`]). Regular calls keep the cached files
     /// within about [`CONTENT_AGE_MAX`].
     pub(crate) fn evict_expired(&self) {
-        self.lock_entries().evict_old_generation_if_due(
+        self.0.lock().evict_old_generation_if_due(
             Instant::now(),
             CONTENT_CACHE_BYTES_MAX,
             CONTENT_AGE_MAX,

@@ -118,7 +118,7 @@ impl MetadataCache {
         change: &DelegatedChange,
         dropped_leases: &mut Vec<DroppedLease>,
     ) {
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         let (inode, name) = match &change.kind {
             DelegatedChangeKind::Return { .. } => return,
             DelegatedChangeKind::Set { .. } | DelegatedChangeKind::Commit { .. } => {
@@ -153,7 +153,7 @@ impl MetadataCache {
     ) {
         let inodes =
             Vec::from_iter(invalidated.recall_exemptions.drain(..).map(|exempt| exempt.inode));
-        self.cache().end_local_mutation(&inodes, store_reply);
+        self.cache.lock().end_local_mutation(&inodes, store_reply);
     }
 
     /// Caches the changed attributes from the reply to this client's mutation `op`. While `op` was

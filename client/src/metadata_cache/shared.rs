@@ -3,6 +3,7 @@
 //! reading that are only in the leader's memory, not in the Raft log (R59).
 
 use crate::Result;
+use crate::base::mutex::Mutex;
 use crate::metadata_cache::activity::CacheActivity;
 use crate::metadata_cache::contents::{CachedFileContent, SmallFileCache};
 use crate::metadata_cache::lease::{
@@ -22,7 +23,7 @@ use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use futures::future::BoxFuture;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
 /// A callback that invalidates inodes in another cache, such as the kernel's. The callback must
@@ -105,7 +106,7 @@ pub(crate) trait OpenFileTable: Send + Sync {
 /// open files for reading.
 #[derive(Default)]
 pub(crate) struct MetadataCache {
-    cache: Mutex<LeasedMetadataCache>,
+    pub(super) cache: Mutex<LeasedMetadataCache>,
     unleased_dir_names: Mutex<UnleasedDirNames>,
     pub(crate) activity: CacheActivity,
     /// The callbacks that invalidate dependent caches, such as the kernel's inode and dentry
@@ -165,46 +166,38 @@ impl MetadataCache {
     /// a dummy lease, [`PLACEHOLDER_LEASE_AFTER_CRASH`], which the client soon replaces by a
     /// handle.
     pub(crate) fn new_placeholder_lease_after_crash(&self, inode: InodeId) -> OpenFileLease {
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         cache.increment_open_lease_refcount(inode, 0);
         let request_start = cache.mark_request_start(Instant::now());
         OpenFileLease { lease: PLACEHOLDER_LEASE_AFTER_CRASH, request_start }
     }
 
-    pub(super) fn cache(&self) -> MutexGuard<'_, LeasedMetadataCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn unleased_dir_names(&self) -> MutexGuard<'_, UnleasedDirNames> {
-        self.unleased_dir_names.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Locks the cache for a program's call. That ends an idle time, so the lease is renewed.
     pub(super) fn cache_for_use(&self) -> MutexGuard<'_, LeasedMetadataCache> {
         self.activity.record_use();
-        self.cache()
+        self.cache.lock()
     }
 
     /// Returns the time left on this client's cache lease from the metadata shard `shard`.
     pub(crate) fn lease_remaining(&self, shard: u8) -> Option<Duration> {
-        self.cache().lease_expires_at(shard)?.checked_duration_since(Instant::now())
+        self.cache.lock().lease_expires_at(shard)?.checked_duration_since(Instant::now())
     }
 
     /// The attributes of an inode, if the cache has them.
     pub(crate) fn attr(&self, inode: InodeId) -> Option<Attr> {
-        self.cache().unexpired_attr(inode, Instant::now()).cloned()
+        self.cache.lock().unexpired_attr(inode, Instant::now()).cloned()
     }
 
     /// The cached attributes of an inode, even without a lease. See
     /// [`LeasedMetadataCache::unrecalled_attr`].
     pub(crate) fn unrecalled_attr(&self, inode: InodeId) -> Option<Attr> {
-        self.cache().unrecalled_attr(inode, Instant::now()).cloned()
+        self.cache.lock().unrecalled_attr(inode, Instant::now()).cloned()
     }
 
     /// The inode that a name had when it was cached, or when a recent lookup found a directory.
     pub(crate) fn last_known_inode(&self, place: NameInDir<'_>) -> Option<InodeId> {
-        let cached = self.cache().last_known_inode(place.dir, place.name);
-        cached.or_else(|| self.unleased_dir_names().last_known_inode(place))
+        let cached = self.cache.lock().last_known_inode(place.dir, place.name);
+        cached.or_else(|| self.unleased_dir_names.lock().last_known_inode(place))
     }
 
     /// Answers a metadata query from the cache. Returns `None` on a cache miss.
@@ -235,8 +228,8 @@ impl MetadataCache {
     /// Returns the query for a lookup. It also asks for what the program will probably need next:
     /// the following entries of the directory, or an open lease on the file (R169, R224).
     pub(crate) fn plan_lookup(&self, parent: InodeId, name: &[u8]) -> Query {
-        self.unleased_dir_names().forget(NameInDir { dir: parent, name });
-        let (cache, now, name) = (self.cache(), Instant::now(), name.to_vec());
+        self.unleased_dir_names.lock().forget(NameInDir { dir: parent, name });
+        let (cache, now, name) = (self.cache.lock(), Instant::now(), name.to_vec());
         match cache.should_open_with_lookup(parent, now) {
             true => Query::FetchName { parent, name },
             false => Query::Lookup { parent, name, prefetch: cache.dir_entry_prefetch_count(now) },
@@ -246,7 +239,7 @@ impl MetadataCache {
     /// Notes the time of a query, for [`Self::store_query_reply`]. Must be called before the query
     /// is sent.
     pub(crate) fn mark_request_start(&self) -> CacheStateAtRequestStart {
-        self.cache().mark_request_start(Instant::now())
+        self.cache.lock().mark_request_start(Instant::now())
     }
 
     /// Caches the leader's reply to a query. Returns the same reply without the lease information.
@@ -258,7 +251,7 @@ impl MetadataCache {
     ) -> Result<QueryReply> {
         if let Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } = query {
             if let QueryReply::Attr(dir @ Attr { kind: FileKind::Directory, .. }) = &reply {
-                self.unleased_dir_names().record(NameInDir { dir: *parent, name }, dir.inode);
+                self.unleased_dir_names.lock().record(NameInDir { dir: *parent, name }, dir.inode);
             }
             let found = match &reply {
                 QueryReply::Leased(attr, _) => attr.as_ref(),
@@ -266,7 +259,7 @@ impl MetadataCache {
                 QueryReply::Fetched(Some(fetched)) => Some(&fetched.opened_file.attr),
                 _ => None,
             };
-            let (mut cache, now) = (self.cache(), Instant::now());
+            let (mut cache, now) = (self.cache.lock(), Instant::now());
             cache.record_uncached_lookup(*parent, name, found.is_some(), now);
             if let Some(file) = found.filter(|attr| attr.kind == FileKind::File) {
                 cache.record_looked_up_file(file.inode, now);
@@ -275,13 +268,13 @@ impl MetadataCache {
         let (attr, lease) = match reply {
             QueryReply::Fetched(Some(fetched)) if matches!(query, Query::FetchName { .. }) => {
                 let OpenWithLeaseReply { cache_lease, opened_file, .. } = *fetched;
-                let mut cache = self.cache();
+                let mut cache = self.cache.lock();
                 cache.try_store_open_lease(request_start, cache_lease, &opened_file);
                 cache.mark_opened(opened_file.attr.inode, Instant::now());
                 (Some(opened_file.attr), cache_lease)
             }
             QueryReply::LeasedPage(page) if let Query::Lookup { parent, name, .. } = query => {
-                self.cache().store_readdir_reply(request_start, *parent, name, &page);
+                self.cache.lock().store_readdir_reply(request_start, *parent, name, &page);
                 (page.entries.into_iter().next().map(|own| own.attr), page.cache_lease)
             }
             QueryReply::Leased(attr, lease) => (attr, lease),
@@ -289,25 +282,31 @@ impl MetadataCache {
                 if let Query::ReadDir { inode, after, .. } | Query::ReadNames { inode, after, .. } =
                     query
                 {
-                    self.cache().store_readdir_reply(request_start, *inode, after, &page);
+                    self.cache.lock().store_readdir_reply(request_start, *inode, after, &page);
                 }
                 let LeasedDirPage { entries, is_last_page, .. } = page;
                 return Ok(QueryReply::Page { entries, end: is_last_page });
             }
             QueryReply::LeasedRoot(attr, leases) => {
-                self.cache().store_root_dir_attr(request_start, &leases, &attr);
+                self.cache.lock().store_root_dir_attr(request_start, &leases, &attr);
                 return Ok(QueryReply::Attr(attr));
             }
             reply => return Ok(reply),
         };
         match (query, &attr) {
             (Query::Lookup { parent, name, .. } | Query::FetchName { parent, name }, attr) => {
-                self.cache().store_dir_entry(request_start, lease, *parent, name, attr.as_ref());
+                self.cache.lock().store_dir_entry(
+                    request_start,
+                    lease,
+                    *parent,
+                    name,
+                    attr.as_ref(),
+                );
             }
-            (_, Some(attr)) => self.cache().store_attr(request_start, lease, attr),
+            (_, Some(attr)) => self.cache.lock().store_attr(request_start, lease, attr),
             (_, None) => {}
         }
-        if self.cache().is_full() {
+        if self.cache.lock().is_full() {
             self.reset();
         }
         attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into())
@@ -345,7 +344,7 @@ impl MetadataCache {
 
     /// See [`LeasedMetadataCache::may_prefetch_clean_bytes`].
     pub(crate) fn may_prefetch_clean_bytes(&self) -> bool {
-        self.cache().may_prefetch_clean_bytes()
+        self.cache.lock().may_prefetch_clean_bytes()
     }
 
     /// Those of `inodes` that can be opened without a request, with their attributes and grants.
@@ -369,7 +368,7 @@ impl MetadataCache {
         request_start: CacheStateAtRequestStart,
         fetched: &mut OpenWithLeaseReply,
     ) -> Option<FileOpenedUnderLease> {
-        let (mut cache, lease) = (self.cache(), fetched.cache_lease);
+        let (mut cache, lease) = (self.cache.lock(), fetched.cache_lease);
         fetched
             .prefetched_files
             .retain(|file| cache.try_store_open_lease(request_start, lease, file));
@@ -392,7 +391,7 @@ impl MetadataCache {
         name: &[u8],
         fetched: &mut OpenWithLeaseReply,
     ) -> Option<FileOpenedUnderLease> {
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         cache.store_dir_entry(
             request_start,
             fetched.cache_lease,
@@ -432,7 +431,7 @@ impl MetadataCache {
     /// Drops a file's cached bytes, and the cached lease that allows opening the file. The file's
     /// next open and read then send requests.
     pub(crate) fn evict_open_lease_and_content(&self, attr: &Attr) {
-        self.cache().evict_cached_open_lease(attr.inode);
+        self.cache.lock().evict_cached_open_lease(attr.inode);
         self.small_file_cache.remove(attr);
     }
 
@@ -441,27 +440,27 @@ impl MetadataCache {
     /// since `open_lease.request_start` (by a recall, for example), or while this client changes
     /// the inode.
     pub(crate) fn is_open_lease_valid(&self, open_lease: &OpenFileLease, inode: InodeId) -> bool {
-        self.cache().is_open_lease_valid(open_lease.request_start, open_lease.lease, inode)
+        self.cache.lock().is_open_lease_valid(open_lease.request_start, open_lease.lease, inode)
     }
 
     /// Records that one open file no longer uses the inode's open lease (the leader's in-memory
     /// record of an open for reading). The client gives the lease back once no open file uses it,
     /// and the cache has evicted it.
     pub(crate) fn release_open_lease(&self, inode: InodeId) {
-        self.cache().release_open_lease(inode);
+        self.cache.lock().release_open_lease(inode);
     }
 
     /// Handles a watch call (the long poll that renews the cache lease) that got no reply. The call
     /// listed leases on files that the client gives back, so the next watch call must list them
     /// again.
     pub(crate) fn requeue_unacked_lease_returns(&self, watch: &RecallWatchRequest) {
-        self.cache().requeue_unacked_lease_returns(watch);
+        self.cache.lock().requeue_unacked_lease_returns(watch);
     }
 
     /// Registers a `FileSystem`'s table of open files, so that the leader's recalls of leases and
     /// delegations reach those files.
     pub(crate) fn add_open_file_table(&self, files: Weak<dyn OpenFileTable>) {
-        self.open_file_tables.lock().unwrap_or_else(PoisonError::into_inner).push(files);
+        self.open_file_tables.lock().push(files);
     }
 
     /// Starts a task that gives the leader back leases under which files were opened for reading.
@@ -472,7 +471,7 @@ impl MetadataCache {
         recalled: &[(InodeId, u64)],
         cache_epoch: u64,
     ) {
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         cache.handle_recall_of_open_leases(recalled);
         if cache_epoch == 0
             || recalled.is_empty() && cache.are_outdated_leases_replaced(cache_epoch)
@@ -494,12 +493,12 @@ impl MetadataCache {
                     return;
                 }
             }
-            leased.cache().mark_outdated_leases_replaced(cache_epoch);
+            leased.cache.lock().mark_outdated_leases_replaced(cache_epoch);
         });
     }
 
     fn open_file_tables(&self) -> Vec<Weak<dyn OpenFileTable>> {
-        let mut all = self.open_file_tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.open_file_tables.lock();
         all.retain(|files| files.strong_count() > 0);
         all.clone()
     }
@@ -539,7 +538,7 @@ impl MetadataCache {
         if inodes.is_empty() {
             return None;
         }
-        self.unleased_dir_names().forget_names_in(inodes);
+        self.unleased_dir_names.lock().forget_names_in(inodes);
         let invalidation_callbacks =
             self.invalidation_callbacks.read().unwrap_or_else(PoisonError::into_inner);
         invalidation_callbacks.iter().filter_map(|forget| forget(inodes, why)).max()
@@ -548,7 +547,7 @@ impl MetadataCache {
     /// How long another cache, such as the kernel's, may keep `attr`. `None` unless this cache has
     /// the same attributes under a lease.
     pub(crate) fn attr_lease_remaining(&self, attr: &Attr) -> Option<Duration> {
-        self.cache().attr_lease_remaining(attr, Instant::now())
+        self.cache.lock().attr_lease_remaining(attr, Instant::now())
     }
 
     /// Returns how long another cache, such as the kernel's, may keep the entry `name` of `dir`.
@@ -559,7 +558,7 @@ impl MetadataCache {
         name: &[u8],
         inode: InodeId,
     ) -> Option<Duration> {
-        self.cache().name_lease_remaining(dir, name, inode, Instant::now())
+        self.cache.lock().name_lease_remaining(dir, name, inode, Instant::now())
     }
 
     /// The inode at a path, if the cache has all names on the way. Follows no symbolic link.
@@ -575,16 +574,12 @@ impl MetadataCache {
     /// example, when the session is replaced or closed, when the cache is full, or when a mutation
     /// got no reply.
     pub(crate) fn reset(&self) {
-        let mut kernel_cache_expiry = self.lock_kernel_cache_expiry();
-        let had = self.cache().reset_returning_dropped_inodes();
+        let mut kernel_cache_expiry = self.kernel_cache_expires_at.lock();
+        let had = self.cache.lock().reset_returning_dropped_inodes();
         *kernel_cache_expiry = self
             .run_invalidation_callbacks(&had, CacheInvalidationCause::All)
             .max(*kernel_cache_expiry);
         self.activity.lease_needed.notify_waiters();
-    }
-
-    fn lock_kernel_cache_expiry(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.kernel_cache_expires_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Builds the next watch call: the long poll at a metadata shard's leader that renews the cache
@@ -595,9 +590,9 @@ impl MetadataCache {
         &self,
         shard: u8,
     ) -> std::result::Result<RecallWatchRequest, Instant> {
-        let kernel_cache_expiry = self.lock_kernel_cache_expiry();
+        let kernel_cache_expiry = self.kernel_cache_expires_at.lock();
         self.small_file_cache.evict_expired();
-        let (mut cache, now) = (self.cache(), Instant::now());
+        let (mut cache, now) = (self.cache.lock(), Instant::now());
         cache.evict_expired_open_leases(now);
         let watch = cache.try_build_watch_call(shard, *kernel_cache_expiry, now)?;
         Ok(RecallWatchRequest { is_idle: self.activity.is_idle(), ..watch })
@@ -612,8 +607,8 @@ impl MetadataCache {
         sent: Instant,
         answer: &RecallWatchReply,
     ) {
-        let mut kernel_cache_expiry = self.lock_kernel_cache_expiry();
-        let mut cache = self.cache();
+        let mut kernel_cache_expiry = self.kernel_cache_expires_at.lock();
+        let mut cache = self.cache.lock();
         let cleared = cache.dirs_to_drop_if_cache_epoch_changed(shard, answer);
         cache.handle_watch_reply(shard, watch, sent, answer);
         drop(cache);
@@ -625,12 +620,12 @@ impl MetadataCache {
         drop(kernel_cache_expiry);
         let used = self
             .run_invalidation_callbacks(&answer.recalled_inodes, CacheInvalidationCause::Others);
-        let mut kernel_cache_expiry = self.lock_kernel_cache_expiry();
+        let mut kernel_cache_expiry = self.kernel_cache_expires_at.lock();
         *kernel_cache_expiry = used.max(*kernel_cache_expiry);
     }
 
     /// Hits and misses of the cache.
     pub(crate) fn stats(&self) -> MetadataCacheStats {
-        self.cache().stats()
+        self.cache.lock().stats()
     }
 }

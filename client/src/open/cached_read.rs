@@ -14,7 +14,7 @@ use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::{Query, QueryReply};
 use ebb_rpc::awake::timeout_excluding_stalls;
 use std::ops::Range;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a read without a lease waits for the leader. Then it goes to a data node.
@@ -40,7 +40,7 @@ impl OpenFile {
     ) -> Option<Bytes> {
         let (inode, cluster) = (&self.inode, &self.inode.fs_state.cluster);
         let cache = cluster.local_cache.as_ref()?;
-        let detector = || self.read_pattern_detector.lock().unwrap_or_else(PoisonError::into_inner);
+        let detector = || self.read_pattern_detector.lock();
         let must_be_whole = must_be_whole || detector().read_hint_flags() == FLAG_SEQUENTIAL_READ;
         let (key, grant) = inode.cache_key_and_grant()?;
         // The attributes are current at a moment during the read, and the key's bytes never change.

@@ -1,12 +1,13 @@
 //! An open file: one open of an inode, by one program.
 
 use crate::Result;
+use crate::base::mutex::Mutex;
 use crate::journal::file::JournalRecordGuard;
 use crate::open::inode::OpenInode;
 use crate::open::readahead::ReadPatternDetector;
 use ebb_metaplane_protocol::attr::Attr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 /// The user and group that own a new file or directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

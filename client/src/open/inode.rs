@@ -7,6 +7,7 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::base::mutex::Mutex;
 use crate::connection::grant::CachedAccessGrant;
 use crate::journal::call::Syscall;
 use crate::journal::file::{Journal, JournalRecordGuard};
@@ -33,7 +34,7 @@ use ebb_metaplane_protocol::op::WriteCommitRequest;
 use futures::future::{BoxFuture, Shared as SharedFuture};
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, OnceLock, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
@@ -221,7 +222,7 @@ impl OpenInode {
     }
 
     pub(crate) fn state(&self) -> InodeStateGuard<'_> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         InodeStateGuard { state, needs_journal_save: false }
     }
 

@@ -60,7 +60,7 @@ impl FileSystemState {
             Some(OpenFileStateAtLeader::Leased(open_lease)) => matches(file.inode.id, open_lease),
             _ => false,
         };
-        self.open_files_by_handle().values().filter(has).cloned().collect()
+        self.open_files_by_handle.lock().values().filter(has).cloned().collect()
     }
 
     /// Opens files at the metadata leader that so far are open only under a lease, so that the

@@ -3,6 +3,7 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::base::mutex::Mutex;
 use crate::connection::grant::CachedAccessGrant;
 use crate::journal::file::JournalRecordGuard;
 use crate::open::inode::{InodeState, OpenInode};
@@ -10,7 +11,6 @@ use ebb_dataplane_protocol::{ContentId, InodeId};
 use ebb_metaplane_protocol::attr::Attr;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
 /// Maximum number of this client's blocking file lock requests that wait at the leader. Further
@@ -73,21 +73,18 @@ impl Default for FileLockTracker {
 }
 
 impl FileLockTracker {
-    fn holders_by_inode(&self) -> MutexGuard<'_, LockHoldersByInode> {
-        self.holders_by_inode.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether an owner may have locks on a file.
     pub(crate) fn owner_may_hold_locks(&self, inode: InodeId, owner: u64) -> bool {
         let own =
             LockHolder { owner, file_handle: 0 }..=LockHolder { owner, file_handle: u64::MAX };
-        self.holders_by_inode().get(&inode).is_some_and(|all| all.range(own).next().is_some())
+        self.holders_by_inode.lock().get(&inode).is_some_and(|all| all.range(own).next().is_some())
     }
 
     /// Whether any lock owner may hold locks that were taken through the open file with the handle
     /// number `file_handle`.
     pub(crate) fn handle_may_hold_locks(&self, inode: InodeId, file_handle: u64) -> bool {
-        self.holders_by_inode()
+        self.holders_by_inode
+            .lock()
             .get(&inode)
             .is_some_and(|all| all.keys().any(|locker| locker.file_handle == file_handle))
     }
@@ -107,7 +104,7 @@ impl FileLockTracker {
         locker: LockHolder,
         entry: impl FnOnce() -> Option<JournalRecordGuard>,
     ) -> RecordedLockRequest {
-        let mut lock_holders = self.holders_by_inode();
+        let mut lock_holders = self.holders_by_inode.lock();
         let (all, lock_request_number) =
             (lock_holders.entry(inode).or_default(), self.allocate_lock_request_number());
         let known = all.remove(&locker);
@@ -130,7 +127,7 @@ impl FileLockTracker {
         inode: &OpenInode,
         has_no_locks: impl Fn(LockHolder, u64) -> bool,
     ) {
-        let mut lock_holders = self.holders_by_inode();
+        let mut lock_holders = self.holders_by_inode.lock();
         let Some(all) = lock_holders.get_mut(&inode.id) else { return };
         all.retain(|locker, noted| !has_no_locks(*locker, noted.lock_request_number));
         if all.is_empty() {

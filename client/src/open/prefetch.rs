@@ -28,6 +28,7 @@
 //! many (R297). *Costs*: when a program stops, up to 128 files were read in vain.
 
 use crate::base::budget::BufferReservation;
+use crate::base::mutex::Mutex;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::grant::CachedAccessGrant;
 use crate::connection::pool::{DataNodeConnection, DataNodeCoreAddress};
@@ -47,7 +48,7 @@ use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::query::{FileWithOpenLease, PREFETCH_FILES_MAX};
 use ebb_rpc::Frame;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 
@@ -70,24 +71,16 @@ pub(crate) struct BackgroundPrefetch {
 }
 
 impl BackgroundPrefetch {
-    fn inodes(&self) -> MutexGuard<'_, Vec<InodeId>> {
-        self.inodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn unopened_files(&self) -> MutexGuard<'_, VecDeque<InodeId>> {
-        self.unopened_files.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins a prefetch of `inodes`, which ends with the guard. `None`: another one is running.
     pub(crate) fn try_begin(&self, inodes: &[InodeId]) -> Option<OwnedMutexGuard<()>> {
         let running = Arc::clone(&self.running).try_lock_owned().ok()?;
-        *self.inodes() = inodes.to_vec();
+        *self.inodes.lock() = inodes.to_vec();
         Some(running)
     }
 
     /// Returns a future for the end of the running prefetch, if that has asked for `inode`.
     pub(crate) fn end_if_fetching(&self, inode: InodeId) -> Option<impl Future<Output = ()>> {
-        let is_fetching = self.running.try_lock().is_err() && self.inodes().contains(&inode);
+        let is_fetching = self.running.try_lock().is_err() && self.inodes.lock().contains(&inode);
         is_fetching.then_some(async { drop(self.running.lock().await) })
     }
 }
@@ -123,7 +116,7 @@ pub(crate) fn prefetch_next_files(
     let (now, later): (Vec<_>, Vec<_>) =
         files.iter().partition(|file| with_clean || file.attr.is_dirty);
     let asked = prefetch_small_files(shared, now, session_epoch);
-    let mut unopened = shared.background_prefetch.unopened_files();
+    let mut unopened = shared.background_prefetch.unopened_files.lock();
     unopened.extend(asked.into_iter().chain(later.iter().map(|file| file.attr.inode)));
     let surplus = unopened.len().saturating_sub(2 * PREFETCH_FILES_MAX as usize);
     unopened.drain(..surplus);
@@ -133,7 +126,7 @@ pub(crate) fn prefetch_next_files(
 pub(crate) fn prefetch_again_from(shared: &FileSystemState, opened: &Attr, session_epoch: u64) {
     let (cluster, cache) = (&shared.cluster, &shared.cluster.metadata_cache);
     let inodes = {
-        let mut unopened = shared.background_prefetch.unopened_files();
+        let mut unopened = shared.background_prefetch.unopened_files.lock();
         let Some(at) = unopened.iter().position(|inode| *inode == opened.inode) else { return };
         let inodes = Vec::from_iter(unopened.range(at..).take(FILES_TO_ASK_AGAIN).copied());
         unopened.drain(..=at);

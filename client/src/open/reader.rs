@@ -12,6 +12,7 @@
 use crate::Result;
 use crate::base::config::READAHEAD_DATA_AGE_MAX;
 use crate::base::error::ClientError;
+use crate::base::mutex::Mutex;
 use crate::connection::transfer;
 use crate::metadata_cache::contents::CachedFileContent;
 use crate::open::inode::{InodeState, OpenInode, ReadaheadFuture};
@@ -22,8 +23,8 @@ use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
 use futures::FutureExt;
 use futures::future::try_join_all;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 use tokio::task::JoinHandle;
 
@@ -82,7 +83,7 @@ impl OpenInode {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file.
     pub(crate) async fn read(
         self: &Arc<Self>,
-        detector: &std::sync::Mutex<ReadPatternDetector>,
+        detector: &Mutex<ReadPatternDetector>,
         offset: u64,
         len: u64,
     ) -> Result<Bytes> {
@@ -124,7 +125,7 @@ impl OpenInode {
 
     async fn read_up_to_known_size(
         self: &Arc<Self>,
-        detector: &std::sync::Mutex<ReadPatternDetector>,
+        detector: &Mutex<ReadPatternDetector>,
         offset: u64,
         len: u64,
     ) -> Result<Bytes> {
@@ -161,7 +162,7 @@ impl OpenInode {
             }
             let config = &self.fs_state.cluster.config;
             let (block, window) = (config.readahead_request_bytes, config.readahead_window_bytes);
-            let mut detector = detector.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut detector = detector.lock();
             // Beyond its configured size, the window is at most what the reader has just taken. A
             // larger one would expire before it is read (R279).
             let recent_bytes = detector.recent_reads.record(offset..end, Instant::now());

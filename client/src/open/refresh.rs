@@ -8,6 +8,7 @@
 //! are outdated.
 
 use crate::Result;
+use crate::base::mutex::Mutex;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::{FileSystemState, MAINTENANCE_INTERVAL};
 use ebb_dataplane_protocol::AccessGrantMode;
@@ -16,7 +17,7 @@ use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::op::WriteCommitRequest;
 use ebb_metaplane_protocol::{Query, QueryReply};
 use futures::future::{BoxFuture, join_all};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -51,12 +52,6 @@ impl Default for OpenFileRefresher {
             concurrency_permits: Semaphore::new(CONCURRENT_FILE_REFRESHES_MAX),
             data_invalidation_callbacks: Mutex::default(),
         }
-    }
-}
-
-impl OpenFileRefresher {
-    fn data_invalidation_callbacks(&self) -> MutexGuard<'_, Vec<DataInvalidationCallback>> {
-        self.data_invalidation_callbacks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -242,7 +237,12 @@ impl OpenInode {
         self.drop_readahead_blocks();
         let attr = self.state().effective_attr();
         let drops = Vec::from_iter(
-            self.fs_state.refresher.data_invalidation_callbacks().iter().map(|f| f(attr.clone())),
+            self.fs_state
+                .refresher
+                .data_invalidation_callbacks
+                .lock()
+                .iter()
+                .map(|f| f(attr.clone())),
         );
         join_all(drops).await;
     }
@@ -281,7 +281,7 @@ impl FileSystemState {
         // number, so it can lack an older `OpenInode` whose S3 object was replaced but which is
         // still open.
         let open = Vec::from_iter(
-            self.open_files_by_handle().values().map(|file| Arc::clone(&file.inode)),
+            self.open_files_by_handle.lock().values().map(|file| Arc::clone(&file.inode)),
         );
         open.into_iter().for_each(OpenInode::spawn_remote_change_check_if_due);
     }
@@ -292,11 +292,11 @@ impl FileSystemState {
     /// That cache may have missed invalidations while the mount's server was restarting. So this
     /// also marks the cached bytes of all dirty or recently changed open files as outdated.
     pub(crate) fn add_data_invalidation_callback(&self, drop_bytes: DataInvalidationCallback) {
-        self.refresher.data_invalidation_callbacks().push(drop_bytes);
+        self.refresher.data_invalidation_callbacks.lock().push(drop_bytes);
         let since = crate::base::now()
             .0
             .saturating_sub(ASSUMED_MOUNT_RESTART_DURATION_MAX.as_nanos() as i64);
-        let open = Vec::from_iter(self.open_inodes().values().cloned());
+        let open = Vec::from_iter(self.open_inodes.lock().values().cloned());
         for inode in open {
             let mut state = inode.state();
             state.refresh_state.is_cached_data_outdated |=

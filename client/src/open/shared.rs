@@ -4,6 +4,7 @@
 use crate::Result;
 use crate::base::budget::MemoryBudget;
 use crate::base::config::READAHEAD_DATA_AGE_MAX;
+use crate::base::mutex::Mutex;
 use crate::base::scale::ScaledSemaphore;
 use crate::base::turns::ReadTurns;
 use crate::connection::cluster::{self};
@@ -22,7 +23,7 @@ use ebb_metaplane_protocol::{Op, OpReply, Query};
 use futures::future::BoxFuture;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
@@ -38,10 +39,6 @@ const JOINED_READS_BEYOND_BUDGET_MAX: usize = 8;
 pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 /// The same interval for an idle client that has no file open.
 const IDLE_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
-
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The state that all clones of a file system share.
 pub(crate) struct FileSystemState {
@@ -60,8 +57,8 @@ pub(crate) struct FileSystemState {
     pub(crate) prefetch_permits: Arc<ScaledSemaphore>,
     /// Limits the number of write requests in flight to data nodes.
     pub(crate) write_request_permits: Arc<ScaledSemaphore>,
-    open_inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
-    open_files_by_handle: Mutex<HashMap<u64, Arc<OpenFile>>>,
+    pub(crate) open_inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
+    pub(crate) open_files_by_handle: Mutex<HashMap<u64, Arc<OpenFile>>>,
     /// The counter that numbers `FileHandle`s and open inodes. An open inode's number identifies it
     /// in the mount's crash-recovery journal.
     next_handle_or_journal_id: AtomicU64,
@@ -142,22 +139,14 @@ impl FileSystemState {
         FileHandle(self.allocate_handle_or_journal_id() | u64::from(write))
     }
 
-    pub(crate) fn open_inodes(&self) -> MutexGuard<'_, HashMap<InodeId, Arc<OpenInode>>> {
-        lock(&self.open_inodes)
-    }
-
-    pub(crate) fn open_files_by_handle(&self) -> MutexGuard<'_, HashMap<u64, Arc<OpenFile>>> {
-        lock(&self.open_files_by_handle)
-    }
-
     pub(crate) fn find_open_inode(&self, id: InodeId) -> Option<Arc<OpenInode>> {
-        self.open_inodes().get(&id).cloned()
+        self.open_inodes.lock().get(&id).cloned()
     }
 
     /// The mutex that a task holds while it acquires or returns the right to append to the file
     /// `id`.
     pub(crate) fn append_mutex(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut append_mutexes = lock(&self.append_mutexes_by_inode);
+        let mut append_mutexes = self.append_mutexes_by_inode.lock();
         // Removes locks that no task uses.
         append_mutexes.retain(|other, mutex| *other == id || Arc::strong_count(mutex) > 1);
         Arc::clone(append_mutexes.entry(id).or_default())
@@ -191,12 +180,12 @@ impl FileSystemState {
     /// Returns whether `instant` is later than this client's last removal or replacement of a name.
     /// If so, a link count that was fetched at `instant` already reflects that removal.
     pub(crate) fn has_no_local_unlink_since(&self, instant: Instant) -> bool {
-        lock(&self.last_local_unlink_at).is_none_or(|unlinked_at| unlinked_at < instant)
+        self.last_local_unlink_at.lock().is_none_or(|unlinked_at| unlinked_at < instant)
     }
 
     /// Records that a name was removed or replaced, or may have been.
     pub(crate) fn record_local_unlink(&self) {
-        *lock(&self.last_local_unlink_at) = Some(Instant::now());
+        *self.last_local_unlink_at.lock() = Some(Instant::now());
     }
 
     /// Sends an operation whose reply has the attributes of an inode. If the reply says that the
@@ -216,7 +205,7 @@ impl FileSystemState {
 
     /// Sends all buffered writes of all files, because a writer waits for buffer space.
     pub(crate) fn send_all_buffered_writes(&self) {
-        let open: Vec<_> = self.open_inodes().values().cloned().collect();
+        let open: Vec<_> = self.open_inodes.lock().values().cloned().collect();
         for inode in open {
             let ready = {
                 let mut state = inode.state();
@@ -232,7 +221,7 @@ impl FileSystemState {
     /// reported.
     pub(crate) fn queue_handle_release(self: &Arc<Self>, remote: ServerSideFileHandle) {
         let many = {
-            let mut pending_releases = lock(&self.closed_handles_to_release);
+            let mut pending_releases = self.closed_handles_to_release.lock();
             pending_releases.push(remote);
             pending_releases.len() >= HANDLES_PER_RELEASE_MAX / 2
         };
@@ -245,7 +234,7 @@ impl FileSystemState {
     /// Asks the metadata plane, in the background, to release the queued handles of closed files.
     /// Skips the handles of an expired session, which are already gone.
     pub(crate) fn send_handle_releases(self: &Arc<Self>) {
-        let closed = std::mem::take(&mut *lock(&self.closed_handles_to_release));
+        let closed = std::mem::take(&mut *self.closed_handles_to_release.lock());
         let (_, epoch) = self.cluster.session.id_and_epoch();
         let handles: Vec<_> =
             closed.iter().filter(|r| r.session_epoch == epoch).map(|r| r.handle).collect();
@@ -278,12 +267,12 @@ async fn run_maintenance(shared: Weak<FileSystemState>) {
             journal.free_idle_pages();
         }
         shared.cluster.local_cache.as_ref().inspect(|cache| cache.close_files());
-        let open: Vec<_> = shared.open_inodes().values().cloned().collect();
+        let open: Vec<_> = shared.open_inodes.lock().values().cloned().collect();
         let cache = &shared.cluster.metadata_cache;
         if open.is_empty()
             && cache.activity.is_idle()
             && !cache.is_takeover_restoring_files()
-            && shared.open_files_by_handle().is_empty()
+            && shared.open_files_by_handle.lock().is_empty()
         {
             // One process may have thousands of idle clients, and they shouldn't keep it busy.
             let needed = Arc::clone(&shared.maintenance_needed);

@@ -13,6 +13,7 @@ use crate::Result;
 use crate::base::budget::MemoryBudget;
 use crate::base::config::ClientConfig;
 use crate::base::error::ClientError;
+use crate::base::mutex::Mutex;
 use crate::base::scale::BufferScale;
 use crate::connection::status::{FailedWrite, WriteFailureCause};
 use crate::journal::call::run_cancel_safe_interruptible;
@@ -24,7 +25,6 @@ use ebb_rpc::awake::timeout_excluding_stalls;
 use futures::FutureExt;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -71,16 +71,12 @@ impl StuckWrites {
     pub(crate) fn give_up(&self) {
         self.is_given_up.store(true, Relaxed);
     }
-
-    fn by_silent_node(&self) -> MutexGuard<'_, BTreeMap<NodeId, StuckCount>> {
-        self.by_silent_node.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl OpenInode {
     /// The failure of an earlier write that a write at `offset` would meet, too.
     pub(crate) fn obstacle_at(&self, state: &InodeState, offset: u64) -> Option<FailedWrite> {
-        let silent_nodes = self.fs_state.stuck_writes.by_silent_node();
+        let silent_nodes = self.fs_state.stuck_writes.by_silent_node.lock();
         let of_node = || {
             silent_nodes.first_key_value()?;
             let map = self.fs_state.cluster.cluster_map_cache.get();
@@ -161,7 +157,9 @@ impl OpenInode {
             state.stuck.get_or_insert_with(new).write_count += 1;
             state.record_stuck_range(start..start + data.len() as u64);
         }
-        node.inspect(|node| all.by_silent_node().entry(*node).or_insert_with(new).write_count += 1);
+        node.inspect(|node| {
+            all.by_silent_node.lock().entry(*node).or_insert_with(new).write_count += 1
+        });
         let (bytes, short_bytes) = (data.len(), bytes_if_short_segment(data.len()));
         let is_moved = all.budget.try_reserve(bytes);
         let copy_count = 1 + usize::from(shared.cluster.journal.is_some());
@@ -198,7 +196,7 @@ impl OpenInode {
             stuck.write_count -= 1;
             stuck.write_count == 0
         };
-        all.by_silent_node().retain(|other, stuck| Some(*other) != node || !is_last(stuck));
+        all.by_silent_node.lock().retain(|other, stuck| Some(*other) != node || !is_last(stuck));
         self.state().stuck.take_if(is_last);
         result
     }

@@ -17,7 +17,7 @@ use ebb_dataplane_protocol::header::{FLAG_SEQUENTIAL_READ, SEQUENTIAL_GET_BYTES}
 use futures::{StreamExt, stream};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum number of passes over a file. Another one follows if blocks were damaged or removed.
@@ -67,7 +67,7 @@ impl OpenInode {
     ) {
         let key = self.cache_key_and_grant().map(|(key, _)| key);
         let Some(key) = key.filter(|key| key.can_be_whole()) else { return };
-        let mut coverage = self.read_coverage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut coverage = self.read_coverage.lock();
         coverage.bytes += range.end - range.start;
         coverage.has_reached_end |= range.end >= key.size;
         if !coverage.has_reached_end || coverage.bytes < key.size {

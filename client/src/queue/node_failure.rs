@@ -14,6 +14,7 @@
 //! Once its batch is applied, the file is no longer queued, and is as safe as any other dirty file
 //! ("When a data node dies" in ARCHITECTURE.md).
 
+use crate::base::mutex::Mutex;
 use crate::queue::pending::StagedFiles;
 use crate::queue::state::ChangeQueue;
 use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, InodeId, NodeId, PgEntry};
@@ -21,7 +22,6 @@ use ebb_rpc::awake::timeout_excluding_stalls;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// If the writes of staged files take this long, the client begins to watch their nodes.
@@ -31,23 +31,16 @@ const NODE_WATCH_DELAY: Duration = Duration::from_secs(2);
 const SILENT_NODE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The staged inodes whose writes have not ended yet.
-#[derive(Default)]
-pub(super) struct WritesInFlight(Mutex<BTreeSet<InodeId>>);
+pub(super) type WritesInFlight = Mutex<BTreeSet<InodeId>>;
 
-impl WritesInFlight {
-    pub(super) fn inodes(&self) -> MutexGuard<'_, BTreeSet<InodeId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn count_by_node(&self, map: &ClusterMap) -> BTreeMap<NodeId, usize> {
-        let mut counts = BTreeMap::new();
-        for inode in self.inodes().iter() {
-            if let Some(primary) = map.pg_of(*inode, ChunkIndex(0)).and_then(|pg| pg.1.primary()) {
-                *counts.entry(primary.node).or_default() += 1;
-            }
+fn count_by_node(in_flight: &WritesInFlight, map: &ClusterMap) -> BTreeMap<NodeId, usize> {
+    let mut counts = BTreeMap::new();
+    for inode in in_flight.lock().iter() {
+        if let Some(primary) = map.pg_of(*inode, ChunkIndex(0)).and_then(|pg| pg.1.primary()) {
+            *counts.entry(primary.node).or_default() += 1;
         }
-        counts
     }
+    counts
 }
 
 impl ChangeQueue<'_> {
@@ -66,11 +59,11 @@ impl ChangeQueue<'_> {
             let Ok(map) = self.connection.refresh_cluster_map().await else {
                 continue;
             };
-            let before = in_flight.count_by_node(&map);
+            let before = count_by_node(in_flight, &map);
             let _ = timeout_excluding_stalls(SILENT_NODE_TIMEOUT, pending::<()>()).await;
             let map = self.connection.cluster_map();
             let mut silent = known.to_vec();
-            for (node, count) in in_flight.count_by_node(&map) {
+            for (node, count) in count_by_node(in_flight, &map) {
                 if before.get(&node) == Some(&count) && !known.contains(&node) {
                     silent.push(node);
                 }

@@ -49,9 +49,9 @@ impl ChangeQueue<'_> {
     ) -> Result<StagedWrite> {
         let write = self.connection.begin_staged_write(grant, session_epoch, file)?;
         let inode = write.inode;
-        in_flight.inodes().insert(inode);
+        in_flight.lock().insert(inode);
         let written = write.acknowledged.await;
-        in_flight.inodes().remove(&inode);
+        in_flight.lock().remove(&inode);
         Ok(StagedWrite { inode, generation: written? })
     }
 }

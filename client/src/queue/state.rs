@@ -5,6 +5,7 @@
 
 use crate::base::budget::BufferMemory;
 use crate::base::error::ClientError;
+use crate::base::mutex::Mutex;
 use crate::journal::file::Journal;
 use crate::journal::sequence::first_unused_id_since_boot;
 use crate::metadata_cache::shared::MetadataCache;
@@ -19,7 +20,7 @@ use ebb_rpc::LogLimiter;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -166,7 +167,7 @@ impl<'a> ChangeQueue<'a> {
 
     /// Locks the queue. If the session has changed, its delegations are dropped first.
     pub(crate) fn lock(self) -> MutexGuard<'a, QueueState> {
-        let mut state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.shared.state.lock();
         state.delegations.set_session(self.connection.session_id(), self.connection.shard_count());
         state
     }
