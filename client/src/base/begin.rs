@@ -7,46 +7,25 @@
 
 use crate::base::mutex::Mutex;
 use futures::FutureExt;
-use futures::future::RemoteHandle;
-use std::future::Future;
-use std::pin::Pin;
+use futures::future::{BoxFuture, RemoteHandle};
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Wake, Waker};
 use tokio::runtime::Handle;
 
-type BoxedTaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
-
-enum FutureSpawnState {
-    /// The thread that called `poll_inline_then_spawn` is polling the future for the first time.
-    Polling,
-    /// The future's waker was called during the first poll. If that poll returns `Pending`, the
-    /// future must be spawned as a tokio task at once, because no further wake-up may come.
-    WokenDuringPoll,
-    /// The future's first poll has returned `Pending`. The future is stored here until its waker is
-    /// called.
-    Parked(BoxedTaskFuture),
-    /// The future has finished, or was spawned as a tokio task. Further calls of the first poll's
-    /// waker do nothing.
-    DoneOrSpawned,
+#[derive(Default)]
+struct SpawnState {
+    /// Whether the waker was called. If that happens during the first poll, and the poll returns
+    /// `Pending`, the future must be spawned at once, because no further wake-up may come.
+    is_woken: bool,
+    /// The future, from the `Pending` of its first poll until its waker is called.
+    parked: Option<BoxFuture<'static, ()>>,
 }
 
 /// The waker for the first poll of a future in [`poll_inline_then_spawn`]. If that poll returns
 /// `Pending`, this waker stores the future, and spawns it as a tokio task when woken.
 struct SpawnFutureOnWake {
     runtime: Handle,
-    state: Mutex<FutureSpawnState>,
-}
-
-impl SpawnFutureOnWake {
-    /// Replaces the poll state by the result of `to`, and returns the previous state.
-    fn replace_spawn_state(
-        &self,
-        to: impl FnOnce(&FutureSpawnState) -> FutureSpawnState,
-    ) -> FutureSpawnState {
-        let mut state = self.state.lock();
-        let next = to(&state);
-        std::mem::replace(&mut state, next)
-    }
+    state: Mutex<SpawnState>,
 }
 
 impl Wake for SpawnFutureOnWake {
@@ -55,15 +34,10 @@ impl Wake for SpawnFutureOnWake {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let was = self.replace_spawn_state(|state| match state {
-            FutureSpawnState::Polling | FutureSpawnState::WokenDuringPoll => {
-                FutureSpawnState::WokenDuringPoll
-            }
-            FutureSpawnState::Parked(_) | FutureSpawnState::DoneOrSpawned => {
-                FutureSpawnState::DoneOrSpawned
-            }
-        });
-        if let FutureSpawnState::Parked(work) = was {
+        let mut state = self.state.lock();
+        state.is_woken = true;
+        if let Some(work) = state.parked.take() {
+            drop(state);
             // Spawn the parked future `work`. tokio polls each new task, and in that poll `work`
             // replaces this waker by the task's own. So later wake-ups need no forwarding.
             self.runtime.spawn(work);
@@ -75,25 +49,19 @@ impl Wake for SpawnFutureOnWake {
 /// a tokio task as soon as its waker is called.
 pub fn poll_inline_then_spawn(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     let _entered = runtime.enter();
-    let mut work: BoxedTaskFuture = Box::pin(work);
-    let spawning_waker = Arc::new(SpawnFutureOnWake {
-        runtime: runtime.clone(),
-        state: Mutex::new(FutureSpawnState::Polling),
-    });
+    let mut work = work.boxed();
+    let spawning_waker =
+        Arc::new(SpawnFutureOnWake { runtime: runtime.clone(), state: Mutex::default() });
     let waker = Waker::from(Arc::clone(&spawning_waker));
-    if let Poll::Ready(()) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
-        spawning_waker.replace_spawn_state(|_| FutureSpawnState::DoneOrSpawned);
+    if work.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
         return;
     }
-    let mut work = Some(work);
-    spawning_waker.replace_spawn_state(|state| match state {
-        FutureSpawnState::Polling => {
-            work.take().map_or(FutureSpawnState::DoneOrSpawned, FutureSpawnState::Parked)
-        }
-        _ => FutureSpawnState::DoneOrSpawned,
-    });
-    if let Some(work) = work {
+    let mut state = spawning_waker.state.lock();
+    if state.is_woken {
+        drop(state);
         runtime.spawn(work);
+    } else {
+        state.parked = Some(work);
     }
 }
 
