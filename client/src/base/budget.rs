@@ -181,8 +181,6 @@ impl MemoryBudget {
     pub(crate) async fn wait_for_space(&self, bytes: usize, mut free_some: impl FnMut()) {
         loop {
             let bytes_returned = self.space_freed_notify.notified();
-            tokio::pin!(bytes_returned);
-            bytes_returned.as_mut().enable();
             if self.has_room(bytes) {
                 return;
             }

@@ -10,8 +10,8 @@ use crate::connection::transfer;
 use crate::open::file::FileHandle;
 use crate::open::inode::OpenInode;
 use crate::open::readahead::{ReadPattern, ReadPatternDetector};
+use crate::open::reader::split_at_chunks;
 use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
-use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -150,15 +150,6 @@ async fn prefetch_chunk_part(inode: Weak<OpenInode>, part: Range<u64>) -> Result
         }
         _ => Ok(()),
     }
-}
-
-fn split_at_chunks(start: u64, end: u64) -> impl Iterator<Item = Range<u64>> {
-    let mut at = start;
-    std::iter::from_fn(move || {
-        let part = at..end.min(ChunkIndex::of_offset(at).start_offset() + u64::from(CHUNK_BYTES));
-        at = part.end;
-        (part.start < part.end).then_some(part)
-    })
 }
 
 #[cfg(test)]

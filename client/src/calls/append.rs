@@ -21,8 +21,6 @@ impl FileSystem {
         let file = self.writable_file(handle)?;
         loop {
             let changed = file.inode.write_or_truncate_finished.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
             if let Some(appended) = file.inode.try_append(data)? {
                 return Ok(appended.offset);
             }

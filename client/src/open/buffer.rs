@@ -128,19 +128,12 @@ impl WriteBuffer {
         let end = start + data.len() as u64;
         // Look for an unsent buffered range that this write can be merged into. The range must
         // start at or before the write, and overlap or adjoin it.
-        let before = self
-            .dirty_by_offset
-            .range_mut(..=start)
-            .next_back()
-            .filter(|(s, d)| {
-                **s + d.data.len() as u64 >= start && **s + self.segment_bytes_max >= boundary
-            })
-            .map(|(s, _)| *s);
-        let next = self
-            .dirty_by_offset
-            .range(start..end)
-            .find(|(s, _)| Some(**s) != before)
-            .map(|(s, _)| *s);
+        let last = self.dirty_by_offset.range(..=start).next_back();
+        let before = last.and_then(|(&s, d)| {
+            (s + d.data.len() as u64 >= start && s + self.segment_bytes_max >= boundary)
+                .then_some(s)
+        });
+        let next = self.dirty_by_offset.range(start..end).find(|(s, _)| Some(**s) != before);
         match (before, next) {
             (Some(s), None) => {
                 let d = self.dirty_by_offset.get_mut(&s).expect("just found");
@@ -170,20 +163,9 @@ impl WriteBuffer {
             // The write can't simply extend one buffered range. Merge it with all ranges that it
             // touches into one new range. This is rare.
             _ => {
-                let first = before.unwrap_or(start).min(start);
-                let keys: Vec<u64> = before
-                    .into_iter()
-                    .chain(
-                        self.dirty_by_offset
-                            .range(start..end)
-                            .map(|(s, _)| *s)
-                            .filter(|s| Some(*s) != before),
-                    )
-                    .collect();
-                let parts: Vec<(u64, DirtySegment)> = keys
-                    .iter()
-                    .filter_map(|s| self.dirty_by_offset.remove(s).map(|d| (*s, d)))
-                    .collect();
+                let first = before.unwrap_or(start);
+                let parts =
+                    Vec::from_iter(self.dirty_by_offset.extract_if(first..end, |_, _| true));
                 let old: usize = parts.iter().map(|(_, d)| d.data.len()).sum();
                 let last = parts.iter().map(|(s, d)| s + d.data.len() as u64).fold(end, u64::max);
                 let created_at = parts.iter().map(|(_, d)| d.created_at).min().unwrap_or(now);
@@ -369,49 +351,32 @@ impl WriteBuffer {
     /// of `segment_bytes_max`) or marked for sending, and overlap no segment in flight. They count
     /// as in flight from now on.
     pub(crate) fn take_sendable_segments(&mut self) -> Vec<(u64, Bytes)> {
+        // A new file that ends exactly at this limit can still be queued at its close.
+        let queued_end = STAGED_FILE_BYTES_MAX as u64;
+        let may_be_queued =
+            self.is_first_write_early_send_disabled && self.end_offset() == queued_end;
+        let is_sendable = |start: &u64, d: &mut DirtySegment| {
+            let end = start + d.data.len() as u64;
+            let is_full =
+                end.is_multiple_of(self.segment_bytes_max) && !(may_be_queued && end == queued_end);
+            let overlaps_in_flight = || {
+                let last = self.in_flight_by_offset.range(..end).next_back();
+                last.is_some_and(|(s, f)| s + f.data.len() as u64 > *start)
+            };
+            (is_full || d.id <= self.last_segment_id_due_for_sending) && !overlaps_in_flight()
+        };
+        let ready = Vec::from_iter(self.dirty_by_offset.extract_if(.., is_sendable));
         let mut out = Vec::new();
-        let ready: Vec<u64> = self
-            .dirty_by_offset
-            .iter()
-            .filter(|(start, d)| {
-                let end = **start + d.data.len() as u64;
-                // A new file that ends exactly at this limit can still be queued at its close.
-                let may_be_queued = self.is_first_write_early_send_disabled
-                    && [end, self.end_offset()] == [STAGED_FILE_BYTES_MAX as u64; 2];
-                let full = end.is_multiple_of(self.segment_bytes_max) && !may_be_queued;
-                (full || d.id <= self.last_segment_id_due_for_sending)
-                    && !self.overlaps_in_flight(**start, end)
-            })
-            .map(|(start, _)| *start)
-            .collect();
-        for start in ready {
-            if let Some(DirtySegment { id, data, journal_copy: mut copy, .. }) =
-                self.dirty_by_offset.remove(&start)
-            {
-                let data = Bytes::from(data);
-                if let Some(copy) = &mut copy {
-                    copy.update_record(|saved| saved.is_in_flight = true);
-                }
-                self.in_flight_by_offset.insert(
-                    start,
-                    InFlightSegment {
-                        id,
-                        data: data.clone(),
-                        journal_copy: copy,
-                        restored_request_guard: None,
-                    },
-                );
-                out.push((start, data));
+        for (start, DirtySegment { id, data, mut journal_copy, .. }) in ready {
+            if let Some(copy) = &mut journal_copy {
+                copy.update_record(|saved| saved.is_in_flight = true);
             }
+            let data = Bytes::from(data);
+            out.push((start, data.clone()));
+            let segment = InFlightSegment { id, data, journal_copy, restored_request_guard: None };
+            self.in_flight_by_offset.insert(start, segment);
         }
         out
-    }
-
-    fn overlaps_in_flight(&self, start: u64, end: u64) -> bool {
-        self.in_flight_by_offset
-            .range(..end)
-            .next_back()
-            .is_some_and(|(s, f)| s + f.data.len() as u64 > start)
     }
 
     /// Removes the in-flight write at `file_offset` from the buffer, after the write was

@@ -250,13 +250,7 @@ impl OpenInode {
     }
 
     pub(crate) async fn wait_for_end_of_truncate(&self) {
-        loop {
-            let changed = self.write_or_truncate_finished.notified();
-            if !self.state().is_truncating {
-                return;
-            }
-            changed.await;
-        }
+        self.wait_until(|state| !state.is_truncating).await;
     }
 }
 

@@ -82,12 +82,9 @@ impl OpenFile {
     /// marks the error as reported. So fsync returns each error once per handle.
     pub(crate) fn take_write_failure(&self) -> Result<()> {
         let state = self.inode.state();
-        let before =
+        let reported =
             self.reported_write_failure_count.swap(state.write_failure_count, Ordering::AcqRel);
-        match &state.last_write_error {
-            Some(e) if state.write_failure_count > before => Err(e.clone()),
-            _ => Ok(()),
-        }
+        state.check_write_failures_since(reported)
     }
 
     /// Returns the error of a failed background write, but leaves it pending for the next fsync,
@@ -95,14 +92,6 @@ impl OpenFile {
     /// error: a child process also closes inherited descriptors, and no program checks that result.
     pub(crate) fn peek_write_failure(&self) -> Result<()> {
         let state = self.inode.state();
-        match &state.last_write_error {
-            Some(e)
-                if state.write_failure_count
-                    > self.reported_write_failure_count.load(Ordering::Acquire) =>
-            {
-                Err(e.clone())
-            }
-            _ => Ok(()),
-        }
+        state.check_write_failures_since(self.reported_write_failure_count.load(Ordering::Acquire))
     }
 }

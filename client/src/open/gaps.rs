@@ -25,6 +25,7 @@ const GAPS_PER_FILE_MAX: usize = 16;
 const UNSETTLED_RANGES_MAX: usize = 1_024;
 
 /// What one open inode knows of its failed writes.
+#[derive(Default)]
 pub(crate) struct FailedWrites {
     /// The file is never cut below this size, which a sync, a close or a truncate has confirmed.
     confirmed_size: u64,
@@ -41,15 +42,7 @@ pub(crate) struct FailedWrites {
 
 impl FailedWrites {
     pub(crate) fn new(size: u64) -> Self {
-        let (stored, failed, stuck, may_have_filled_gap) = Default::default();
-        Self {
-            confirmed_size: size,
-            old_data_end: size,
-            stored,
-            failed,
-            stuck,
-            may_have_filled_gap,
-        }
+        Self { confirmed_size: size, old_data_end: size, ..Self::default() }
     }
 
     fn is_settled(&self) -> bool {

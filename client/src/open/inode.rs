@@ -445,6 +445,14 @@ impl InodeState {
         (!others.any(|other| other.server_side_handle() == Some(own))).then_some(ended)
     }
 
+    /// Returns the error of the last failed background write, if more than `count` have failed.
+    pub(crate) fn check_write_failures_since(&self, count: u64) -> Result<()> {
+        match &self.last_write_error {
+            Some(e) if self.write_failure_count > count => Err(e.clone()),
+            _ => Ok(()),
+        }
+    }
+
     /// Records a failed background write.
     pub(crate) fn record_write_failure(&mut self, e: ClientError) {
         self.write_failure_count += 1;

@@ -261,20 +261,12 @@ impl<F: Clone> ReadaheadBlockCache<F> {
 
     /// Drops blocks that overlap a written range. Returns the freed bytes.
     pub(crate) fn drop_range_returning_bytes_freed(&mut self, start: u64, end: u64) -> u64 {
-        let hit: Vec<u64> = self
-            .blocks_by_file_offset
-            .range(..end)
-            .filter(|(_, e)| e.range.end > start)
-            .map(|(s, _)| *s)
-            .collect();
-        hit.into_iter().map(|s| self.remove_block(s)).sum()
+        total_bytes(self.blocks_by_file_offset.extract_if(..end, |_, e| e.range.end > start))
     }
 
     /// Drops all blocks. Returns the freed bytes.
     pub(crate) fn clear_returning_bytes_freed(&mut self) -> u64 {
-        let freed = self.blocks_by_file_offset.values().map(|e| e.range.end - e.range.start).sum();
-        self.blocks_by_file_offset.clear();
-        freed
+        total_bytes(std::mem::take(&mut self.blocks_by_file_offset))
     }
 
     /// Drops the block that was unused for the longest time. Returns the freed bytes, 0 if none.
@@ -287,14 +279,12 @@ impl<F: Clone> ReadaheadBlockCache<F> {
     /// Drops the readahead blocks that were created before `limit`. Returns the number of freed
     /// bytes.
     pub(crate) fn evict_older_than(&mut self, limit: Instant) -> u64 {
-        let old: Vec<u64> = self
-            .blocks_by_file_offset
-            .iter()
-            .filter(|(_, e)| e.created_at < limit)
-            .map(|(s, _)| *s)
-            .collect();
-        old.into_iter().map(|s| self.remove_block(s)).sum()
+        total_bytes(self.blocks_by_file_offset.extract_if(.., |_, e| e.created_at < limit))
     }
+}
+
+fn total_bytes<F>(blocks: impl IntoIterator<Item = (u64, ReadaheadBlock<F>)>) -> u64 {
+    blocks.into_iter().map(|(_, block)| block.range.end - block.range.start).sum()
 }
 
 /// Copies this client's buffered writes (`overlay`) over the bytes that were read from a data node

@@ -18,11 +18,12 @@ use crate::metadata_cache::contents::CachedFileContent;
 use crate::open::inode::{InodeState, OpenInode, ReadaheadFuture};
 use crate::open::readahead::{ReadPatternDetector, apply_buffered_writes};
 use async_recursion::async_recursion as boxed;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
 use futures::FutureExt;
 use futures::future::try_join_all;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -132,15 +133,13 @@ impl OpenInode {
         if let Some(content) = self.current_cached_content() {
             let size = content.file_attr.size;
             let (start, end) = (offset.min(size), offset.saturating_add(len).min(size));
-            return match start < end {
-                true => Ok(Arc::clone(self)
-                    .get_or_fetch_content(&content)
-                    .await?
-                    .slice(start as usize..end as usize)),
-                false => Ok(Bytes::new()),
-            };
+            if start >= end {
+                return Ok(Bytes::new());
+            }
+            let bytes = Arc::clone(self).get_or_fetch_content(&content).await?;
+            return Ok(bytes.slice(start as usize..end as usize));
         }
-        let (overlay, parts, start) = {
+        let (overlay, mut parts) = {
             let mut state = self.state();
             if state.is_stale {
                 return Err(ClientError::Stale);
@@ -178,9 +177,8 @@ impl OpenInode {
                 0 => split_read_at_chunk_boundaries(offset, end, hint_flags),
                 ahead => self.plan_read_with_readahead(&mut state, offset, end, ahead, hint_flags),
             };
-            (overlay, parts, offset)
+            (overlay, parts)
         };
-        let mut parts = parts;
         let base = match parts.pop() {
             Some(only) if parts.is_empty() => self.fetch_read_segment(only).await?,
             last => {
@@ -188,7 +186,7 @@ impl OpenInode {
                 self.fetch_and_join_segments(parts).await?
             }
         };
-        Ok(apply_buffered_writes(base, start, &overlay))
+        Ok(apply_buffered_writes(base, offset, &overlay))
     }
 
     /// Fetches the parts of a read, and joins them. The first pieces stay in memory until the last
@@ -208,12 +206,7 @@ impl OpenInode {
             _permit = Some(self.fs_state.joined_read_permits.acquire().await);
         }
         let pieces = try_join_all(parts.into_iter().map(|part| self.fetch_read_segment(part)));
-        let pieces = pieces.await?;
-        let mut whole = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
-        for piece in &pieces {
-            whole.extend_from_slice(piece);
-        }
-        Ok(whole.freeze())
+        Ok(pieces.await?.concat().into())
     }
 
     /// Tells a data node, in the background, that the bytes from `offset` on will be read soon. The
@@ -388,14 +381,18 @@ fn split_read_at_chunk_boundaries(
     end: u64,
     hint_flags: u16,
 ) -> Vec<ReadSegmentSource> {
-    let mut parts = Vec::new();
-    let mut start = offset;
-    while start < end {
-        let upto = end.min(ChunkIndex::of_offset(start).start_offset() + u64::from(CHUNK_BYTES));
-        parts.push(ReadSegmentSource::Request { start, end: upto, hint_flags });
-        start = upto;
-    }
-    parts
+    let request = |Range { start, end }| ReadSegmentSource::Request { start, end, hint_flags };
+    split_at_chunks(offset, end).map(request).collect()
+}
+
+/// Splits the byte range `start..end` into one range for each chunk that it touches.
+pub(crate) fn split_at_chunks(start: u64, end: u64) -> impl Iterator<Item = Range<u64>> {
+    let mut at = start;
+    std::iter::from_fn(move || {
+        let part = at..end.min(ChunkIndex::of_offset(at).start_offset() + u64::from(CHUNK_BYTES));
+        at = part.end;
+        (part.start < part.end).then_some(part)
+    })
 }
 
 #[cfg(test)]

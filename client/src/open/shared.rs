@@ -207,12 +207,7 @@ impl FileSystemState {
     pub(crate) fn send_all_buffered_writes(&self) {
         let open: Vec<_> = self.open_inodes.lock().values().cloned().collect();
         for inode in open {
-            let ready = {
-                let mut state = inode.state();
-                state.buffer.force_send_all_segments();
-                state.buffer.take_sendable_segments()
-            };
-            inode.send_segments(ready);
+            inode.send_buffered_writes();
         }
     }
 

@@ -171,11 +171,9 @@ impl OpenInode {
         }
         // Buffer the data in pieces of at most `write_segment_bytes`, so that a write can be larger
         // than the whole buffer.
-        for (i, piece) in
-            data.chunks(self.fs_state.cluster.config.write_segment_bytes.max(1)).enumerate()
-        {
-            let at = offset + (i * self.fs_state.cluster.config.write_segment_bytes.max(1)) as u64;
-            self.write_up_to_one_segment(at, piece).await?;
+        let piece_bytes = self.fs_state.cluster.config.write_segment_bytes.max(1);
+        for (i, piece) in data.chunks(piece_bytes).enumerate() {
+            self.write_up_to_one_segment(offset + (i * piece_bytes) as u64, piece).await?;
         }
         Ok(())
     }
@@ -185,13 +183,10 @@ impl OpenInode {
         self.admit_write(offset, data.len()).await?;
         loop {
             let changed = self.write_or_truncate_finished.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
             {
                 let mut state = self.state();
                 // After a failure the file may have been cut, and this write would leave a hole.
-                let has_failed = state.write_failure_count > failures_before;
-                let failure = state.last_write_error.clone().filter(|_| has_failed);
+                let failure = state.check_write_failures_since(failures_before).err();
                 if let Some(error) = state.is_stale.then_some(ClientError::Stale).or(failure) {
                     drop(state);
                     self.release_buffer(data.len());
@@ -350,16 +345,25 @@ impl OpenInode {
     /// Sends everything written so far, and waits until it is acknowledged or has failed. In a
     /// mount, that lasts as long as an outage does.
     pub(crate) async fn drain_write_buffer(self: &Arc<Self>) {
-        let (last_segment, ready): (SegmentId, _) = {
-            let mut state = self.state();
-            (state.buffer.force_send_all_segments(), state.buffer.take_sendable_segments())
-        };
+        let last_segment = self.send_buffered_writes();
+        self.wait_until(|state| !state.buffer.has_segments_up_to(last_segment)).await;
+    }
+
+    /// Starts to send everything written so far. Returns the id of the newest segment.
+    pub(crate) fn send_buffered_writes(self: &Arc<Self>) -> SegmentId {
+        let mut state = self.state();
+        let last_segment = state.buffer.force_send_all_segments();
+        let ready = state.buffer.take_sendable_segments();
+        drop(state);
         self.send_segments(ready);
+        last_segment
+    }
+
+    /// Waits until `is_reached`, which is checked again whenever a write or a truncate has ended.
+    pub(super) async fn wait_until(&self, is_reached: impl Fn(&InodeState) -> bool) {
         loop {
             let changed = self.write_or_truncate_finished.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
-            if !self.state().buffer.has_segments_up_to(last_segment) {
+            if is_reached(&self.state()) {
                 return;
             }
             changed.await;
