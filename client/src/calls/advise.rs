@@ -112,11 +112,7 @@ impl NoReadaheadReader {
     /// writing.
     pub fn is_same_size_without_local_writer(&self, size: u64) -> bool {
         let state = self.0.state();
-        state.size() == size
-            && !state
-                .registrations_by_file_handle
-                .keys()
-                .any(|file| FileHandle(*file).is_for_writing())
+        state.size() == size && state.writers().next().is_none()
     }
 }
 

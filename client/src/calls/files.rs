@@ -99,8 +99,7 @@ impl FileSystem {
             exclusive: flags.exclusive,
             open: OpenMode { write: flags.write, ..OpenMode::default() },
         };
-        let (reply, session_epoch) = self.state.cluster.mutate_metadata(op, None).await?;
-        self.finish_open_from_leader_reply(reply, session_epoch, flags)
+        self.open_at_leader(op, flags.write).await
     }
 
     /// Records an open file in the mount's journal, so that the next server process can restore it
@@ -159,22 +158,16 @@ impl FileSystem {
         flags: OpenFlags,
         append: bool,
     ) -> Result<OpenResult> {
-        match self.take_open_result_of_resent_syscall() {
-            Some(file) => Ok(file),
-            None => {
-                if !flags.write && !flags.truncate {
-                    self.wait_for_warm(inode).await?;
-                }
-                let file = self.open_existing(inode, flags, append).await?;
-                // Only opens for a system call are journaled. The kernel doesn't know a file that
-                // the mount opens for itself, so after a restart that file would never be closed.
-                Ok(if Syscall::current().is_some() {
-                    self.record_open_file_in_journal(file)
-                } else {
-                    file
-                })
-            }
+        if let Some(file) = self.take_open_result_of_resent_syscall() {
+            return Ok(file);
         }
+        if !flags.write && !flags.truncate {
+            self.wait_for_warm(inode).await?;
+        }
+        let file = self.open_existing(inode, flags, append).await?;
+        // Only opens for a system call are journaled. The kernel doesn't know a file that the mount
+        // opens for itself, so after a restart that file would never be closed.
+        Ok(if Syscall::current().is_some() { self.record_open_file_in_journal(file) } else { file })
     }
 
     pub(super) async fn open_existing(
@@ -189,10 +182,11 @@ impl FileSystem {
         if append && let Some(file) = self.try_open_beside_kept_open(inode) {
             return Ok(file);
         }
+        let cluster = &self.state.cluster;
         let needs_append_lock = |open: &Arc<OpenInode>| open.state().place.needs_append_lock();
         if let Some(open) = self.state.find_open_inode(inode).filter(needs_append_lock) {
             // A takeover relies on it that an unsent file's first handle has that lock (R271).
-            Box::pin(open.acquire_leader_handles(self.state.cluster.new_call_deadline())).await?;
+            Box::pin(open.acquire_leader_handles(cluster.new_call_deadline())).await?;
         }
         let reads = !flags.write && !flags.truncate;
         let OpenFlags { write, truncate, exclusive: _ } = flags;
@@ -200,35 +194,28 @@ impl FileSystem {
         // right to append. Take the inode's local mutex first, to wait for an earlier close that
         // may still be releasing the append lock.
         let append_mutex = append.then(|| self.state.append_mutex(inode));
-        let append_mutex = match &append_mutex {
-            Some(append_mutex) => Some(
-                self.state
-                    .cluster
-                    .lock_in_call(append_mutex, self.state.cluster.new_call_deadline())
-                    .await?,
-            ),
+        let _append_guard = match &append_mutex {
+            Some(mutex) => Some(cluster.lock_in_call(mutex, cluster.new_call_deadline()).await?),
             None => None,
         };
         // SQLite and DuckDB open a file for writing even if they only read it (R248).
-        let defers_write_grant = write && !truncate && self.state.cluster.local_cache.is_some();
+        let defers_write_grant = write && !truncate && cluster.local_cache.is_some();
         let open = OpenMode { write, truncate, defers_write_grant, is_reclaim: false };
-        let op = match append_mutex {
-            Some(_) => Op::Append { inode, handle: None },
-            None => Op::Open { inode, open },
-        };
+        let op = if append { Op::Append { inode, handle: None } } else { Op::Open { inode, open } };
         if reads && let Some(file) = self.open_read_only_under_lease(inode).await? {
             return Ok(file);
         }
         let known = self.state.find_open_inode(inode).filter(|_| flags.truncate);
         let Some(known) = known else {
-            let (reply, session_epoch) = self.state.cluster.mutate_metadata(op, None).await?;
+            let (reply, session_epoch) = cluster.mutate_metadata(op, None).await?;
             let append_lock = match &reply {
-                OpReply::Opened(opened) if append_mutex.is_some() => {
+                OpReply::Opened(opened) if append => {
                     Some(AppendLock::from_open_reply(session_epoch, opened.has_other_writers))
                 }
                 _ => None,
             };
-            let file = self.finish_open_from_leader_reply(reply, session_epoch, flags)?;
+            let file =
+                self.finish_open(self.state.allocate_file_handle(write), reply, session_epoch)?;
             if append_lock.is_some()
                 && let Some(inode) = self.state.find_open_inode(inode)
             {
@@ -239,32 +226,23 @@ impl FileSystem {
         // This is an O_TRUNC of a file that this client has open already. Buffered writes are sent
         // first, so that none of them lands after the truncate.
         let truncate = known.begin_truncate(0).await?;
-        let (reply, session_epoch) = self.state.cluster.mutate_metadata(op, None).await?;
+        let (reply, session_epoch) = cluster.mutate_metadata(op, None).await?;
         if let OpReply::Opened(opened) = &reply {
             truncate.record_success(&opened.attr, &SetAttr::default());
         }
-        self.finish_open_from_leader_reply(reply, session_epoch, flags)
+        self.finish_open(self.state.allocate_file_handle(write), reply, session_epoch)
     }
 
-    /// Registers an open file from the metadata leader's reply to an open or a create.
-    /// `session_epoch` is the session epoch at the time of the request: a counter that rises each
-    /// time the client replaces an expired session.
-    pub(crate) fn finish_open_from_leader_reply(
-        &self,
-        reply: OpReply,
-        session_epoch: u64,
-        flags: OpenFlags,
-    ) -> Result<OpenResult> {
-        self.finish_open_with_file_handle(
-            self.state.allocate_file_handle(flags.write),
-            reply,
-            session_epoch,
-        )
+    /// Sends `op`, an open or a create, to the metadata leader, and registers the open file.
+    pub(crate) async fn open_at_leader(&self, op: Op, write: bool) -> Result<OpenResult> {
+        let (reply, session_epoch) = self.state.cluster.mutate_metadata(op, None).await?;
+        self.finish_open(self.state.allocate_file_handle(write), reply, session_epoch)
     }
 
-    /// Registers an open file from the metadata leader's reply to an open or a create. The caller
-    /// chooses the file's local handle, `file`.
-    pub(crate) fn finish_open_with_file_handle(
+    /// Registers an open file from the metadata leader's reply to an open or a create, under the
+    /// local handle `file`. `session_epoch` is the session epoch at the time of the request: a
+    /// counter that rises each time the client replaces an expired session.
+    pub(crate) fn finish_open(
         &self,
         file: FileHandle,
         reply: OpReply,
@@ -287,10 +265,9 @@ impl FileSystem {
             session_epoch,
             is_open_for_write: file.is_for_writing(),
         };
-        let (handle, attr) =
-            self.add_to_open_file_table(file, inode, OpenFileStateAtLeader::Handle(remote));
+        let open = self.add_to_open_file_table(file, inode, OpenFileStateAtLeader::Handle(remote));
         let (created, has_other_writers) = (opened.is_newly_created, opened.has_other_writers);
-        Ok(OpenResult { handle, attr, created, has_other_writers })
+        Ok(OpenResult { created, has_other_writers, ..open })
     }
 
     /// Adds an open file to the client's table of open files, and to its inode. Returns the file's
@@ -300,7 +277,7 @@ impl FileSystem {
         file: FileHandle,
         inode: Arc<OpenInode>,
         registration: OpenFileStateAtLeader,
-    ) -> (FileHandle, Attr) {
+    ) -> OpenResult {
         let (id, is_open_for_write) = (file.0, file.is_for_writing());
         let (attr, failures) = {
             let mut state = inode.state();
@@ -316,7 +293,7 @@ impl FileSystem {
             journal_record: OnceLock::new(),
         };
         self.state.open_files_by_handle.lock().insert(id, Arc::new(file));
-        (FileHandle(id), attr)
+        OpenResult::new(FileHandle(id), attr)
     }
 
     /// Returns the state that all opens of an inode share, and counts one more open in it. Creates
@@ -324,11 +301,11 @@ impl FileSystem {
     /// replacement shows as a different `lineage`, a number that rises with each replacement.
     pub(crate) fn acquire_open_inode_ref(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
         let mut inodes = self.state.open_inodes.lock();
-        let same = |i: &&Arc<OpenInode>, lineage: Lineage| {
+        let is_same = |i: &&Arc<OpenInode>| {
             let state = i.state();
             state.object_lineage == lineage && !state.is_stale
         };
-        let inode = match inodes.get(&attr.inode).filter(|i| same(i, lineage)) {
+        let inode = match inodes.get(&attr.inode).filter(is_same) {
             Some(inode) => Arc::clone(inode),
             None => {
                 let number = self.state.allocate_handle_or_journal_id();
@@ -602,10 +579,7 @@ impl FileSystem {
     /// releases the file's handle there.
     async fn commit_attrs_and_close_at_leader(&self, file: &OpenFile) -> Result<()> {
         let (inode, deadline) = (&file.inode, self.state.cluster.new_call_deadline());
-        if matches!(
-            inode.state().registrations_by_file_handle.get(&file.id),
-            Some(OpenFileStateAtLeader::Leased(_))
-        ) {
+        if inode.registration(file.id).is_some_and(|open| open.is_opened_under_lease()) {
             // The file is open only for reading, under a lease instead of a handle at the metadata
             // plane. So there is no new size or attribute to send.
             return Ok(());
@@ -621,9 +595,7 @@ impl FileSystem {
                 break state.remove_registration(file.id);
             }
         };
-        registration
-            .into_iter()
-            .for_each(|registration| self.state.release_handle_or_lease(inode.id, registration));
+        registration.inspect(|open| self.state.release_handle_or_lease(inode.id, *open));
         Ok(())
     }
 

@@ -7,6 +7,7 @@ use crate::base::config::ChangeMode;
 use crate::base::scale::ScaledSemaphore;
 use crate::base::stats::ClientStats;
 use crate::connection::cluster::Cluster;
+use crate::connection::synthetic_dirs::TOKEN_RIGHTS_CACHE_TTL;
 use crate::open::file::{FileHandle, FileOwner};
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::FileSystemState;
@@ -149,7 +150,7 @@ impl FileSystem {
     pub fn attr_cache_ttl(&self, attr: &Attr) -> Option<Duration> {
         let (cluster, inode) = (&self.state.cluster, attr.inode);
         if cluster.synthetic_dir_path(inode).is_some() {
-            Some(crate::connection::synthetic_dirs::TOKEN_RIGHTS_CACHE_TTL)
+            Some(TOKEN_RIGHTS_CACHE_TTL)
         } else if self.state.find_open_inode(inode).is_some() {
             cluster.queue().kernel_cache_ttl_if_delegated(inode, |delegations, _| {
                 delegations.awaits_content(inode)
@@ -167,22 +168,16 @@ impl FileSystem {
     /// How long a cache such as the kernel's may keep the entry `name` of `dir`. `None` if the
     /// client has no lease on the entry, or if the entry doesn't point to `inode`.
     pub fn entry_cache_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Option<Duration> {
-        match self.state.cluster.synthetic_dir_path(dir) {
-            Some(path) => (path != JOBS_PATH)
-                .then_some(crate::connection::synthetic_dirs::TOKEN_RIGHTS_CACHE_TTL),
-            None => {
-                self.state.cluster.metadata_cache.name_lease_remaining(dir, name, inode).or_else(
-                    || {
-                        self.state.cluster.queue().kernel_cache_ttl_if_delegated(
-                            dir,
-                            |delegations, now| {
-                                delegations.lookup_if_known(dir, name, now) == Some(Some(inode))
-                            },
-                        )
-                    },
-                )
-            }
+        let cluster = &self.state.cluster;
+        if let Some(path) = cluster.synthetic_dir_path(dir) {
+            return (path != JOBS_PATH).then_some(TOKEN_RIGHTS_CACHE_TTL);
         }
+        let held = || {
+            cluster.queue().kernel_cache_ttl_if_delegated(dir, |delegations, now| {
+                delegations.lookup_if_known(dir, name, now) == Some(Some(inode))
+            })
+        };
+        cluster.metadata_cache.name_lease_remaining(dir, name, inode).or_else(held)
     }
 
     /// Registers a callback that invalidates an outer cache, such as the kernel's, when the
@@ -320,7 +315,8 @@ impl FileSystem {
     ) -> Result<Attr> {
         let (uid, gid) = (owner.uid, owner.gid);
         let new = NewInodeSpec { kind: FileKind::Directory, mode, uid, gid, content: None };
-        if let Some(made) = self.try_mkdir_or_symlink_locally(parent, name, new).await? {
+        let may_queue = self.can_queue_metadata_changes();
+        if let Some(made) = self.try_create_locally(parent, name, new, may_queue).await? {
             return Ok(made);
         }
         let op = Op::Mkdir { parent, name: name.to_vec(), mode: mode & 0o7777, uid, gid };
@@ -349,14 +345,14 @@ impl FileSystem {
             gid,
             content: Some((QueuedContentKind::Inline, &bytes::Bytes::copy_from_slice(target))),
         };
-        if let Some(made) = self.try_mkdir_or_symlink_locally(parent, name, new).await? {
+        let may_queue = self.can_queue_metadata_changes();
+        if let Some(made) = self.try_create_locally(parent, name, new, may_queue).await? {
             return Ok(made);
         }
-        let (name, content, NewInodeSpec { kind, mode, .. }) =
-            (name.to_vec(), target.to_vec(), new);
-        self.state
-            .mutate_returning_attr(Op::Mknod { parent, name, kind, content, mode, uid, gid })
-            .await
+        let NewInodeSpec { kind, mode, .. } = new;
+        let (name, content) = (name.to_vec(), target.to_vec());
+        let op = Op::Mknod { parent, name, kind, content, mode, uid, gid };
+        self.state.mutate_returning_attr(op).await
     }
 
     /// Creates a named pipe, a socket or a device ([`FileKind::is_special`]). `device` is a
@@ -417,9 +413,7 @@ impl FileSystem {
             return Ok(());
         }
         let op = Op::Unlink { parent, name: name.to_vec(), caller_uid };
-        let removed = self.state.mutate_discarding_reply(op).await;
-        self.state.record_local_unlink();
-        removed
+        self.state.remove_or_replace_name(op).await
     }
 
     /// Removes an empty directory.
@@ -437,9 +431,8 @@ impl FileSystem {
         if caller_uid.is_none() && self.try_unlink_or_rmdir_locally(parent, name, true).await? {
             return Ok(());
         }
-        self.state
-            .mutate_discarding_reply(Op::Rmdir { parent, name: name.to_vec(), caller_uid })
-            .await
+        let op = Op::Rmdir { parent, name: name.to_vec(), caller_uid };
+        self.state.cluster.mutate_metadata(op, None).await.map(drop)
     }
 
     /// Renames; `flags` are `RENAME_NOREPLACE`, `RENAME_EXCHANGE` and `RENAME_KEEP_WRITTEN`.
@@ -470,9 +463,7 @@ impl FileSystem {
         self.store_writes_before_rename(from).await?;
         let (name, new_name) = (name.to_vec(), new_name.to_vec());
         let op = Op::Rename { parent, name, new_parent, new_name, flags, caller_uid };
-        let renamed = self.state.mutate_discarding_reply(op).await;
-        self.state.record_local_unlink();
-        renamed
+        self.state.remove_or_replace_name(op).await
     }
 
     /// Makes the bytes of an open file durable before its new name is, as NFS does. Otherwise a
@@ -535,10 +526,7 @@ impl FileSystem {
         let (counters, leases) = (&cluster.request_counters, cluster.metadata_cache.stats());
         // A close records its loss before it leaves this count, so the count is read first.
         let open: Vec<_> = self.state.open_inodes.lock().values().cloned().collect();
-        let has_writer = |inode: &&Arc<OpenInode>| {
-            let state = inode.state();
-            state.registrations_by_file_handle.keys().any(|id| FileHandle(*id).is_for_writing())
-        };
+        let has_writer = |inode: &&Arc<OpenInode>| inode.state().writers().next().is_some();
         let files_open_for_writing = open.iter().filter(has_writer).count() as u64;
         let queue = cluster.queue().lock();
         let queued_batches = queue.unanswered_batch_count() as u64;

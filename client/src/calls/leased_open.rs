@@ -64,6 +64,7 @@ impl FileSystem {
         };
         self.wait_for_background_prefetch_of(inode).await;
         let unread = self.state.open_count_since_last_read.fetch_add(1, Relaxed);
+        let wants_bytes = unread < UNREAD_OPENS_TO_STOP_PREFETCH;
         let (ticket, ahead) = match cluster.metadata_cache.plan_open_for_read(
             inode,
             &neighbours,
@@ -71,13 +72,9 @@ impl FileSystem {
         ) {
             OpenForReadPlan::Cached(leased_open, ahead) => {
                 if !ahead.candidate_inodes.is_empty() {
-                    self.prefetch_in_background(
-                        inode,
-                        ahead,
-                        unread < UNREAD_OPENS_TO_STOP_PREFETCH,
-                    );
+                    self.prefetch_in_background(inode, ahead, wants_bytes);
                 }
-                if unread < UNREAD_OPENS_TO_STOP_PREFETCH {
+                if wants_bytes {
                     prefetch_again_from(&self.state, &leased_open.file_with_open_lease.attr, epoch);
                 }
                 return Ok(self.register_file_opened_under_lease(*leased_open));
@@ -92,7 +89,7 @@ impl FileSystem {
                 Err(e) => return Err(e),
             };
         let leased_open = cluster.metadata_cache.store_open_reply(ticket, &mut fetched);
-        if !fetched.prefetched_files.is_empty() && unread < UNREAD_OPENS_TO_STOP_PREFETCH {
+        if !fetched.prefetched_files.is_empty() && wants_bytes {
             fetched
                 .prefetched_files
                 .splice(..0, leased_open.iter().map(|own| own.file_with_open_lease.clone()));
@@ -170,12 +167,12 @@ impl FileSystem {
     /// All bytes of a file, if the cache has them. `None` for an open file, which may have newer
     /// writes.
     pub(crate) fn cached_file_content(&self, inode: InodeId) -> Option<Bytes> {
-        let (cluster, is_open) = (&self.state.cluster, self.state.find_open_inode(inode).is_some());
-        let bytes = (!is_open).then(|| {
-            cluster
-                .metadata_cache
-                .small_file_content(inode, cluster.config.s3_revalidation_interval)
-        })??;
+        if self.state.find_open_inode(inode).is_some() {
+            return None;
+        }
+        let cluster = &self.state.cluster;
+        let age_max = cluster.config.s3_revalidation_interval;
+        let bytes = cluster.metadata_cache.small_file_content(inode, age_max)?;
         self.state.open_count_since_last_read.store(0, Relaxed);
         Some(bytes)
     }
@@ -234,7 +231,7 @@ impl FileSystem {
             }
         }
         let open_lease = OpenFileLease { lease, request_start };
-        let (handle, attr) = self.add_to_open_file_table(
+        let opened = self.add_to_open_file_table(
             self.state.allocate_file_handle(false),
             Arc::clone(&inode),
             OpenFileStateAtLeader::Leased(open_lease),
@@ -245,9 +242,9 @@ impl FileSystem {
         if cluster.session.id_and_epoch().1 == epoch
             && cluster.metadata_cache.is_open_lease_valid(&open_lease, id)
         {
-            return Some(OpenResult::new(handle, attr));
+            return Some(opened);
         }
-        let file = self.state.open_files_by_handle.lock().remove(&handle.0);
+        let file = self.state.open_files_by_handle.lock().remove(&opened.handle.0);
         // The lease is no longer valid, so undo the open. This releases the lease at the metadata
         // leader. If a recall has replaced the lease by an ordinary handle meanwhile, that handle
         // is released instead.

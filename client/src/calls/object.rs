@@ -53,13 +53,8 @@ impl FileSystem {
         mode: u32,
         owner: FileOwner,
     ) -> Result<Attr> {
-        let op = Op::MkdirWithoutMarker {
-            parent,
-            name: name.to_vec(),
-            mode,
-            uid: owner.uid,
-            gid: owner.gid,
-        };
+        let FileOwner { uid, gid } = owner;
+        let op = Op::MkdirWithoutMarker { parent, name: name.to_vec(), mode, uid, gid };
         self.state.mutate_returning_attr(op).await
     }
 
@@ -72,11 +67,6 @@ impl FileSystem {
         name: &[u8],
         what: DeleteTarget,
     ) -> Result<()> {
-        let removed = self
-            .state
-            .mutate_discarding_reply(Op::Delete { parent, name: name.to_vec(), what })
-            .await;
-        self.state.record_local_unlink();
-        removed
+        self.state.remove_or_replace_name(Op::Delete { parent, name: name.to_vec(), what }).await
     }
 }

@@ -10,6 +10,7 @@ use crate::base::config::ChangeMode;
 use crate::calls::fs::FileSystem;
 use crate::calls::queued_appends::is_tensorboard_log;
 use crate::journal::call::{check_interrupt_before_modifying_fs, run_cancel_safe_interruptible};
+use crate::metadata_cache::shared::OpenFileTable;
 use crate::open::file::{FileHandle, FileOwner, OpenFile, OpenFlags, OpenResult};
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::OpenFileStateAtLeader;
@@ -59,20 +60,9 @@ impl FileSystem {
         Ok(enqueued)
     }
 
-    /// Creates a directory or a symbolic link locally, and queues the change for the metadata
-    /// leader. That works only if `parent` is delegated to this client for exclusive use. Returns
-    /// `None` if the caller must send the change to the leader directly.
-    pub(crate) async fn try_mkdir_or_symlink_locally(
-        &self,
-        parent: InodeId,
-        name: &[u8],
-        new: NewInodeSpec<'_>,
-    ) -> Result<Option<Attr>> {
-        self.try_create_locally(parent, name, new, self.can_queue_metadata_changes()).await
-    }
-
-    /// Like [`Self::try_mkdir_or_symlink_locally`], for any inode that is not left open. The caller
-    /// decides whether the change may be queued.
+    /// Creates an inode locally without opening it, and queues the change for the metadata leader.
+    /// That works only with `may_queue`, and if `parent` is delegated to this client for exclusive
+    /// use. Returns `None` if the caller must send the change to the leader directly.
     pub(crate) async fn try_create_locally(
         &self,
         parent: InodeId,
@@ -161,9 +151,7 @@ impl FileSystem {
 
     fn add_queued_open(&self, inode: Arc<OpenInode>, write: bool) -> OpenResult {
         let handle = self.state.allocate_file_handle(write);
-        let (handle, attr) =
-            self.add_to_open_file_table(handle, inode, OpenFileStateAtLeader::Queued);
-        OpenResult::new(handle, attr)
+        self.add_to_open_file_table(handle, inode, OpenFileStateAtLeader::Queued)
     }
 
     /// Opens a file without a request, if this client has just created it in a delegated directory.
@@ -215,10 +203,7 @@ impl FileSystem {
         if inode.state().delegated_dir_of_local_create.is_none() {
             return false;
         }
-        let has_other_writer = |state: &InodeState| {
-            let mut handles = state.registrations_by_file_handle.keys();
-            handles.any(|id| *id != file.id && FileHandle(*id).is_for_writing())
-        };
+        let has_other_writer = |state: &InodeState| state.writers().any(|other| other.0 != file.id);
         // A reader's close leaves the bytes to the writer, which may not have written them all.
         let is_left_to_writer = !file.is_open_for_write && has_other_writer(&inode.state());
         let is_done = is_left_to_writer
@@ -267,11 +252,7 @@ impl FileSystem {
         delegations: &mut ClientDelegationTable,
         inode: &OpenInode,
     ) {
-        let is_open = self.state.find_open_inode(inode.id).is_some_and(|open| {
-            let state = open.state();
-            let mut all = state.registrations_by_file_handle.values();
-            all.any(OpenFileStateAtLeader::is_unknown_to_leader)
-        });
+        let is_open = self.state.has_unregistered_open(inode.id);
         if let Some(dir) = inode.state().delegated_dir_of_local_create.take_if(|_| !is_open) {
             delegations.untrack_open_unknown_to_leader(dir, inode.id);
         }

@@ -132,12 +132,8 @@ impl FileSystem {
             state.open_file_count += 1;
             remote
         };
-        let (handle, attr) = self.add_to_open_file_table(
-            self.state.allocate_file_handle(true),
-            Arc::clone(&file.inode),
-            OpenFileStateAtLeader::Handle(remote),
-        );
-        Some(OpenResult::new(handle, attr))
+        let (handle, inode) = (self.state.allocate_file_handle(true), Arc::clone(&file.inode));
+        Some(self.add_to_open_file_table(handle, inode, OpenFileStateAtLeader::Handle(remote)))
     }
 
     /// Sends a file's queued appends, by releasing its kept open. The queue gets the result while

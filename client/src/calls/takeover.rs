@@ -556,7 +556,7 @@ impl FileSystem {
         let reclaim = OpenMode { is_reclaim: true, ..OpenMode::default() };
         let op = Op::Open { inode, open: OpenMode { write: file.is_for_writing(), ..reclaim } };
         let (reply, epoch) = self.state.cluster.mutate_metadata(op, None).await?;
-        let opened = self.finish_open_with_file_handle(file, reply, epoch)?;
+        let opened = self.finish_open(file, reply, epoch)?;
         if file.is_for_writing() {
             self.file(file)?.inode.state().record_write_failure(ClientError::UnsyncedLost);
         }

@@ -4,7 +4,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
+use crate::open::file::{FileHandle, FileOwner, OpenResult};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange, inherited_mode_and_gid};
 use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
@@ -153,9 +153,7 @@ impl FileSystem {
             shard: shard_of_dir_entry(dir, name, cluster.meta_client.shard_count()),
             dir,
         };
-        let flags = OpenFlags { write: true, ..OpenFlags::default() };
-        let (reply, epoch) = cluster.mutate_metadata(op, None).await?;
-        self.finish_open_from_leader_reply(reply, epoch, flags)
+        self.open_at_leader(op, true).await
     }
 
     /// Creates a file without a name, and opens it for writing (O_TMPFILE). The file is removed

@@ -194,9 +194,8 @@ impl OpenInode {
     /// the buffered bytes begin, the inode becomes stale, so that they are never written (R272). So
     /// it does if earlier bytes have no commit, because others may have written over those.
     pub(crate) async fn check_late_appends(&self, deadline: awake::Instant) -> Result<()> {
-        let cluster = &self.fs_state.cluster;
-        let _guard = cluster.lock_in_call(&self.access_grant_renewal_lock, deadline).await?;
-        if !self.state().place.has_late_appends(cluster.session.id_and_epoch().1) {
+        let _guard = self.lock_grant_renewal(deadline).await?;
+        if !self.state().place.has_late_appends(self.fs_state.cluster.session.id_and_epoch().1) {
             return Ok(());
         }
         let (opened, epoch) = self.request_append_lock(deadline).await?;

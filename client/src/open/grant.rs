@@ -14,6 +14,7 @@ use ebb_metaplane_protocol::op::{OpenFileReply, OpenMode};
 use ebb_metaplane_protocol::{FsError, Op};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
+use tokio::sync::MutexGuard;
 
 impl TransferredFile for OpenInode {
     fn cluster(&self) -> &ClusterClientState {
@@ -42,8 +43,7 @@ impl TransferredFile for OpenInode {
     }
 
     async fn current_read_grant(&self, deadline: Instant) -> Result<Arc<CachedAccessGrant>> {
-        let _guard =
-            self.fs_state.cluster.lock_in_call(&self.access_grant_renewal_lock, deadline).await?;
+        let _guard = self.lock_grant_renewal(deadline).await?;
         let regrant = |handle| Op::Regrant { handle, write: false, write_end: 0 };
         let (opened, epoch) = self.send_op_on_open_file_to_leader(false, deadline, regrant).await?;
         self.apply_open_reply(&opened, epoch)
@@ -73,6 +73,10 @@ impl OpenInode {
         Ok(grant)
     }
 
+    pub(super) async fn lock_grant_renewal(&self, deadline: Instant) -> Result<MutexGuard<'_, ()>> {
+        self.fs_state.cluster.lock_in_call(&self.access_grant_renewal_lock, deadline).await
+    }
+
     #[boxed]
     async fn renew_grant(
         &self,
@@ -80,8 +84,7 @@ impl OpenInode {
         refused: Option<&Arc<CachedAccessGrant>>,
         deadline: Instant,
     ) -> Result<Arc<CachedAccessGrant>> {
-        let _guard =
-            self.fs_state.cluster.lock_in_call(&self.access_grant_renewal_lock, deadline).await?;
+        let _guard = self.lock_grant_renewal(deadline).await?;
         if let Some(grant) = self.usable_cached_grant(write_end, refused)? {
             return Ok(grant);
         }
@@ -145,12 +148,10 @@ impl OpenInode {
     /// a request that used it was in flight. An error from that request then doesn't mean that the
     /// file is gone.
     fn is_handle_released(&self, remote: &ServerSideFileHandle) -> bool {
-        let state = self.state();
-        let mut handles = state
-            .registrations_by_file_handle
-            .values()
-            .filter_map(OpenFileStateAtLeader::server_side_handle);
-        !handles.any(|r| r.handle == remote.handle && r.session_epoch == remote.session_epoch)
+        let is_same = |r: ServerSideFileHandle| {
+            r.handle == remote.handle && r.session_epoch == remote.session_epoch
+        };
+        !self.state().server_side_handles().any(is_same)
     }
 
     /// Returns the cached signed access grant, the permission to use this file on the data nodes.
@@ -192,16 +193,11 @@ impl OpenInode {
         self.fail_if_file_locks_lost(epoch)?;
         let old = {
             let state = self.state();
-            let handles = state
-                .registrations_by_file_handle
-                .values()
-                .filter_map(OpenFileStateAtLeader::server_side_handle);
+            let handles = state.server_side_handles().filter(|r| r.session_epoch == epoch);
             // Prefer a handle that is open for writing. The leader delays a file's flush to S3
             // while a handle that got permission to write is open (R107). A reader's handle may
             // stay open long after the writer has closed the file.
-            if let Some(r) =
-                handles.filter(|r| r.session_epoch == epoch).min_by_key(|r| !r.is_open_for_write)
-            {
+            if let Some(r) = handles.min_by_key(|r| !r.is_open_for_write) {
                 return Ok(r);
             }
             // The lease of a replaced object's open has ended without a handle.
@@ -214,21 +210,13 @@ impl OpenInode {
         let remote =
             self.open_new_server_side_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
         let old = {
-            let mut state = self.state();
+            let opens = &mut self.state().registrations_by_file_handle;
             // `remote` is the leader's new handle for this file. Assign it to one of the local
             // opens, whose close will release it. Prefer the local open `file_handle`. If that was
             // closed during the request, use another local open.
-            let owner = state
-                .registrations_by_file_handle
-                .contains_key(&file_handle)
-                .then_some(file_handle);
-            let owner =
-                owner.or_else(|| state.registrations_by_file_handle.keys().next_back().copied());
-            owner.and_then(|owner| {
-                state
-                    .registrations_by_file_handle
-                    .insert(owner, OpenFileStateAtLeader::Handle(remote))
-            })
+            let own = opens.contains_key(&file_handle).then_some(file_handle);
+            let owner = own.or_else(|| opens.keys().next_back().copied());
+            owner.and_then(|owner| opens.insert(owner, OpenFileStateAtLeader::Handle(remote)))
         };
         let Some(old) = old else {
             self.fs_state.release_handle_or_lease(self.id, OpenFileStateAtLeader::Handle(remote));

@@ -15,6 +15,7 @@ use crate::journal::saved::{ClientJournalRecord, OpenInodeRecord};
 use crate::metadata_cache::contents::CachedFileContent;
 use crate::open::buffer::WriteBuffer;
 use crate::open::cached_read::VersionCheck;
+use crate::open::file::FileHandle;
 use crate::open::gaps::FailedWrites;
 use crate::open::owners::VersionSinceLock;
 use crate::open::phase::OpenFileStateAtLeader;
@@ -224,6 +225,11 @@ impl OpenInode {
     pub(crate) fn state(&self) -> InodeStateGuard<'_> {
         let state = self.state.lock();
         InodeStateGuard { state, needs_journal_save: false }
+    }
+
+    /// How the metadata leader knows of the local open `file_handle`. `None` after its close.
+    pub(crate) fn registration(&self, file_handle: u64) -> Option<OpenFileStateAtLeader> {
+        self.state().registrations_by_file_handle.get(&file_handle).copied()
     }
 
     pub(crate) fn mark_stale(&self) {
@@ -441,8 +447,18 @@ impl InodeState {
     ) -> Option<OpenFileStateAtLeader> {
         let ended = self.registrations_by_file_handle.remove(&file_handle)?;
         let Some(own) = ended.server_side_handle() else { return Some(ended) };
-        let mut others = self.registrations_by_file_handle.values();
-        (!others.any(|other| other.server_side_handle() == Some(own))).then_some(ended)
+        (!self.server_side_handles().any(|other| other == own)).then_some(ended)
+    }
+
+    /// The handles that this inode's opens have at the leader, also those of earlier sessions.
+    pub(crate) fn server_side_handles(&self) -> impl Iterator<Item = ServerSideFileHandle> {
+        self.registrations_by_file_handle.values().filter_map(|open| open.server_side_handle())
+    }
+
+    /// The local opens of this inode that are for writing.
+    pub(crate) fn writers(&self) -> impl Iterator<Item = FileHandle> {
+        let all = self.registrations_by_file_handle.keys().copied().map(FileHandle);
+        all.filter(|file| file.is_for_writing())
     }
 
     /// Returns the error of the last failed background write, if more than `count` have failed.

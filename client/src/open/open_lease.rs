@@ -9,7 +9,7 @@
 //!   cache was reset, or the mount's server process has died.
 
 use crate::Result;
-use crate::metadata_cache::shared::{OpenFileLease, PLACEHOLDER_LEASE_AFTER_CRASH};
+use crate::metadata_cache::shared::PLACEHOLDER_LEASE_AFTER_CRASH;
 use crate::open::file::OpenFile;
 use crate::open::inode::OpenInode;
 use crate::open::phase::OpenFileStateAtLeader;
@@ -45,24 +45,6 @@ impl FileSystemState {
         }
     }
 
-    /// Returns the files that are open under a lease, filtered by `matches`, which gets each file's
-    /// inode and lease.
-    fn filter_files_open_under_lease(
-        &self,
-        matches: impl Fn(InodeId, &OpenFileLease) -> bool,
-    ) -> Vec<Arc<OpenFile>> {
-        let has = |file: &&Arc<OpenFile>| match file
-            .inode
-            .state()
-            .registrations_by_file_handle
-            .get(&file.id)
-        {
-            Some(OpenFileStateAtLeader::Leased(open_lease)) => matches(file.inode.id, open_lease),
-            _ => false,
-        };
-        self.open_files_by_handle.lock().values().filter(has).cloned().collect()
-    }
-
     /// Opens files at the metadata leader that so far are open only under a lease, so that the
     /// leases can be given back. This affects:
     ///
@@ -80,11 +62,16 @@ impl FileSystemState {
                 && shard_of_lease_or_cache_epoch(of) == shard_of_lease_or_cache_epoch(cache_epoch)
                 || of == PLACEHOLDER_LEASE_AFTER_CRASH.cache_epoch
         };
-        let matches = |inode: InodeId, open_lease: &OpenFileLease| {
-            is_old(open_lease.lease.cache_epoch) || recalled.contains(&inode)
+        let is_affected = |file: &&Arc<OpenFile>| match file.inode.registration(file.id) {
+            Some(OpenFileStateAtLeader::Leased(open)) => {
+                is_old(open.lease.cache_epoch) || recalled.contains(&file.inode.id)
+            }
+            _ => false,
         };
         let deadline = self.cluster.new_call_deadline();
-        for file in self.filter_files_open_under_lease(matches) {
+        let files =
+            Vec::from_iter(self.open_files_by_handle.lock().values().filter(is_affected).cloned());
+        for file in files {
             file.inode.ensure_open_has_server_handle(file.id, deadline).await?;
         }
         Ok(())
@@ -124,28 +111,10 @@ impl OpenInode {
         // If the leader doesn't know of this open yet, don't wait for `access_grant_renewal_lock`,
         // which a write may hold for a long time. The directory's delegation can't be given back
         // until the leader knows of the open, and other clients may be waiting for that.
-        let is_local = self
-            .state()
-            .registrations_by_file_handle
-            .get(&file_handle)
-            .is_some_and(OpenFileStateAtLeader::is_unknown_to_leader);
-        let _guard = if is_local {
-            None
-        } else {
-            Some(
-                self.fs_state
-                    .cluster
-                    .lock_in_call(&self.access_grant_renewal_lock, deadline)
-                    .await?,
-            )
-        };
-        let needs_handle = || {
-            self.state()
-                .registrations_by_file_handle
-                .get(&file_handle)
-                .is_some_and(OpenFileStateAtLeader::lacks_server_side_handle)
-        };
-        if !needs_handle() {
+        let is_local =
+            self.registration(file_handle).is_some_and(|open| open.is_unknown_to_leader());
+        let _guard = if is_local { None } else { Some(self.lock_grant_renewal(deadline).await?) };
+        if !self.registration(file_handle).is_some_and(|open| open.lacks_server_side_handle()) {
             return Ok(());
         }
         let opened = if self.state().is_stale {
@@ -154,16 +123,12 @@ impl OpenInode {
             self.open_new_server_side_handle(false, deadline).await?
         };
         let ended = {
-            let mut state = self.state();
-            match (state.registrations_by_file_handle.get(&file_handle), &opened) {
+            let opens = &mut self.state().registrations_by_file_handle;
+            match (opens.get(&file_handle), &opened) {
                 (Some(registration), Some(remote)) if registration.lacks_server_side_handle() => {
-                    state
-                        .registrations_by_file_handle
-                        .insert(file_handle, OpenFileStateAtLeader::Handle(*remote))
+                    opens.insert(file_handle, OpenFileStateAtLeader::Handle(*remote))
                 }
-                (Some(OpenFileStateAtLeader::Leased(_)), None) => {
-                    state.registrations_by_file_handle.remove(&file_handle)
-                }
+                (Some(OpenFileStateAtLeader::Leased(_)), None) => opens.remove(&file_handle),
                 // While the request to the leader was in flight, the file was closed or got another
                 // handle. So release the handle that the request has just opened.
                 (_, Some(remote)) => Some(OpenFileStateAtLeader::Handle(*remote)),

@@ -69,9 +69,6 @@ impl OpenFileStateAtLeader {
     /// Returns whether the metadata leader doesn't know that this file is open, so that only the
     /// client has a record of the open.
     pub(crate) fn is_unknown_to_leader(&self) -> bool {
-        match self {
-            Self::Queued | Self::Restored => true,
-            Self::Leased(_) | Self::Handle(_) => false,
-        }
+        matches!(self, Self::Queued | Self::Restored)
     }
 }

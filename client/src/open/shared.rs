@@ -156,17 +156,13 @@ impl FileSystemState {
     /// client's uncommitted changes applied. Returns `attr` unchanged if the file isn't open, or is
     /// open with another object lineage (its S3 object was replaced).
     pub(crate) fn merge_attr_with_open_inode(&self, attr: Attr) -> Attr {
-        match self.find_open_inode(attr.inode) {
-            None => attr,
-            Some(open) => {
-                let mut state = open.state();
-                if state.object_lineage != attr.object_lineage {
-                    return attr;
-                }
-                state.update_attr(&attr);
-                state.effective_attr()
-            }
+        let Some(open) = self.find_open_inode(attr.inode) else { return attr };
+        let mut state = open.state();
+        if state.object_lineage != attr.object_lineage {
+            return attr;
         }
+        state.update_attr(&attr);
+        state.effective_attr()
     }
 
     pub(crate) async fn query_attr(&self, query: Query) -> Result<Attr> {
@@ -183,9 +179,11 @@ impl FileSystemState {
         self.last_local_unlink_at.lock().is_none_or(|unlinked_at| unlinked_at < instant)
     }
 
-    /// Records that a name was removed or replaced, or may have been.
-    pub(crate) fn record_local_unlink(&self) {
+    /// Sends `op`, and records that it has removed or replaced a name, or may have.
+    pub(crate) async fn remove_or_replace_name(&self, op: Op) -> Result<()> {
+        let sent = self.cluster.mutate_metadata(op, None).await;
         *self.last_local_unlink_at.lock() = Some(Instant::now());
+        sent.map(drop)
     }
 
     /// Sends an operation whose reply has the attributes of an inode. If the reply says that the
@@ -197,10 +195,6 @@ impl FileSystemState {
             }
             reply => Ok(self.merge_attr_with_open_inode(reply.into_attr()?)),
         }
-    }
-
-    pub(crate) async fn mutate_discarding_reply(&self, op: Op) -> Result<()> {
-        self.cluster.mutate_metadata(op, None).await.map(|_| ())
     }
 
     /// Sends all buffered writes of all files, because a writer waits for buffer space.
@@ -277,16 +271,14 @@ async fn run_maintenance(shared: Weak<FileSystemState>) {
         }
         let config = &shared.cluster.config;
         for inode in open {
-            let (commit_due, ready) = match Instant::now().checked_sub(config.write_back_delay) {
-                None => (false, Vec::new()),
-                Some(limit) => {
-                    let mut state = inode.state();
-                    let due = state.buffer.force_send_all_if_overdue(limit);
-                    let ready =
-                        if due { state.buffer.take_sendable_segments() } else { Vec::new() };
-                    (state.uncommitted.oldest_change_at.is_some_and(|since| since <= limit), ready)
+            let (mut commit_due, mut ready) = (false, Vec::new());
+            if let Some(limit) = Instant::now().checked_sub(config.write_back_delay) {
+                let mut state = inode.state();
+                if state.buffer.force_send_all_if_overdue(limit) {
+                    ready = state.buffer.take_sendable_segments();
                 }
-            };
+                commit_due = state.uncommitted.oldest_change_at.is_some_and(|since| since <= limit);
+            }
             inode.send_segments(ready);
             shared.release_append_lock_if_due(&inode, MAINTENANCE_INTERVAL);
             if let Some(limit) = Instant::now().checked_sub(READAHEAD_DATA_AGE_MAX) {
