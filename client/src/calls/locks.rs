@@ -11,6 +11,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
+use crate::connection::change::MutationSendOptions;
 use crate::journal::call::Syscall;
 use crate::journal::saved::ClientJournalRecord;
 use crate::open::file::{FileHandle, OpenFile};
@@ -116,15 +117,9 @@ impl FileSystem {
         inode.acquire_leader_handles(deadline).await?;
         let remote = inode.get_or_open_server_side_handle(false, deadline).await?;
         let op = Op::Lock { inode: inode.id, file: file.id, lock, wait: permit.is_some() };
-        let cluster = &self.state.cluster;
-        let send = || {
-            cluster.mutate_metadata_with_retry_opt_out(
-                op,
-                Some(remote.session_epoch),
-                deadline,
-                Some(&RetryReason::Locked),
-            )
-        };
+        let mut how = MutationSendOptions::new(Some(remote.session_epoch), deadline);
+        how.no_retry_reason = Some(&RetryReason::Locked);
+        let send = || self.state.cluster.mutate_metadata_with(op, how);
         if lock.mode == LockMode::Unlock {
             let sent = locks.allocate_lock_request_number();
             match send().await {

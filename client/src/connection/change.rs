@@ -54,6 +54,14 @@ pub(crate) struct MutationSendOptions {
     pub(crate) no_retry_reason: Option<&'static RetryReason>,
 }
 
+impl MutationSendOptions {
+    /// The options of a mutation that is retried until `deadline`, and that no takeover looks for.
+    pub(crate) fn new(only_in_session_epoch: Option<u64>, deadline: Instant) -> Self {
+        let origin_for_crash_recovery = MutationOrigin::Repeatable;
+        Self { origin_for_crash_recovery, only_in_session_epoch, deadline, no_retry_reason: None }
+    }
+}
+
 /// Pause before a release of locks or handles is repeated.
 const RELEASE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -97,41 +105,20 @@ impl ClusterClientState {
         op: Op,
         only_in_session_epoch: Option<u64>,
     ) -> Result<(OpReply, u64)> {
-        self.mutate_metadata_with_deadline(op, only_in_session_epoch, self.new_call_deadline())
-            .await
+        let how = MutationSendOptions::new(only_in_session_epoch, self.new_call_deadline());
+        self.mutate_metadata_with(op, how).await
     }
 
-    /// Sends a metadata mutation to the leader, and retries until `deadline`. The leader applies
-    /// the mutation at most once. Use this instead of [`Self::mutate_metadata`] if several requests
-    /// share one deadline.
-    pub(crate) async fn mutate_metadata_with_deadline(
-        &self,
-        op: Op,
-        only_in_session_epoch: Option<u64>,
-        deadline: Instant,
-    ) -> Result<(OpReply, u64)> {
-        self.mutate_metadata_with_retry_opt_out(op, only_in_session_epoch, deadline, None).await
-    }
-
-    /// Sends a metadata mutation to the leader, and retries until `deadline`. The leader applies
-    /// the mutation at most once. If the leader replies `Again` (retry later) for
-    /// `no_retry_reason`, the call fails with that reply instead of retrying.
+    /// Like [`Self::mutate_metadata`], for several requests that share one deadline, or with other
+    /// options. The leader applies the mutation at most once.
     #[boxed]
-    pub(crate) async fn mutate_metadata_with_retry_opt_out(
+    pub(crate) async fn mutate_metadata_with(
         &self,
         op: Op,
-        only_in_session_epoch: Option<u64>,
-        deadline: Instant,
-        no_retry_reason: Option<&'static RetryReason>,
+        mut how: MutationSendOptions,
     ) -> Result<(OpReply, u64)> {
         let effect = classify_non_idempotent_op(&op);
         let locks = matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Unlock);
-        let mut how = MutationSendOptions {
-            origin_for_crash_recovery: MutationOrigin::Repeatable,
-            only_in_session_epoch,
-            deadline,
-            no_retry_reason,
-        };
         let Some(call) = Syscall::current().filter(|_| effect.is_some() || locks) else {
             return self.send_mutation(&mut None, &op, how).await;
         };
@@ -165,12 +152,13 @@ impl ClusterClientState {
         let result = match (sent, sequence) {
             (Some(result), _) => result,
             (None, None) => Err(ClientError::Interrupted),
-            (None, Some(sequence)) => match self.cancel_mutation(session, sequence, deadline).await
-            {
-                Ok(Some(_)) => self.send_mutation(&mut sequence_guard, &op, how).await,
-                Ok(None) => Err(ClientError::Interrupted),
-                Err(e) => Err(e),
-            },
+            (None, Some(sequence)) => {
+                match self.cancel_mutation(session, sequence, how.deadline).await {
+                    Ok(Some(_)) => self.send_mutation(&mut sequence_guard, &op, how).await,
+                    Ok(None) => Err(ClientError::Interrupted),
+                    Err(e) => Err(e),
+                }
+            }
         };
         if let Some(sequence_guard) = sequence_guard.filter(|_| effect.is_some()) {
             call.pin_request_sequence(sequence_guard);
@@ -216,13 +204,6 @@ impl ClusterClientState {
         .await
     }
 
-    /// Allocates the request sequence number for a new metadata mutation. If the client has a crash
-    /// recovery journal, also writes the number to the journal.
-    fn allocate_request_sequence(&self, purpose: MutationOrigin) -> UnansweredRequestGuard {
-        self.metadata_request_sequences
-            .allocate_and_record_in_journal(purpose, self.journal.as_ref())
-    }
-
     /// Cancels the metadata mutation with this sequence number (R131). Returns `None` if the
     /// mutation was not applied, and never will be. Otherwise returns the mutation's reply.
     ///
@@ -237,18 +218,15 @@ impl ClusterClientState {
     ) -> Result<Option<OpReply>> {
         let mut made = None;
         for shard in 0..self.meta_client.shard_count() {
-            let (lowest_unanswered_sequence, op) = (
-                self.metadata_request_sequences.lowest_unanswered_sequence(),
-                Op::Cancel { shard },
-            );
-            let (dropped, recall_exempt) = Default::default();
             let request = Request::Mutate {
                 session,
                 sequence,
-                lowest_unanswered_sequence,
-                op,
-                dropped_from_cache: dropped,
-                recall_exempt,
+                lowest_unanswered_sequence: self
+                    .metadata_request_sequences
+                    .lowest_unanswered_sequence(),
+                op: Op::Cancel { shard },
+                dropped_from_cache: Vec::new(),
+                recall_exempt: Vec::new(),
             };
             let leader = self.meta_client.client_for_shard(shard);
             let reply = loop {
@@ -327,38 +305,31 @@ impl ClusterClientState {
         // Wait for them only here, not before each retry. A change batch that was queued later may
         // be blocked until this mutation has its reply, so a retry that waited for the batch would
         // deadlock (R19).
-        match op.effects().is_repeatable_in_new_session || matches!(op, Op::Batch(_) | Op::Stage(_))
-        {
-            true => {
-                let read_inodes = match op {
-                    Op::Open { inode, open } if !open.write => Some(std::slice::from_ref(inode)),
-                    // No change of a file with a handle is queued. A release that waited for data
-                    // nodes would make its file look like an open log, which has no order (R282).
-                    Op::Regrant { .. } | Op::Release { .. } => Some(&[][..]),
-                    _ => None,
-                };
-                self.queue()
-                    .wait_for_queued_batches(
-                        Some(shard_of_op(op, self.meta_client.shard_count())),
-                        read_inodes,
-                        deadline,
-                    )
-                    .await?
-            }
-            false => self.queue().sync_before(op, deadline).await?,
+        if op.effects().is_repeatable_in_new_session || matches!(op, Op::Batch(_) | Op::Stage(_)) {
+            let read_inodes = match op {
+                Op::Open { inode, open } if !open.write => Some(std::slice::from_ref(inode)),
+                // No change of a file with a handle is queued. A release that waited for data
+                // nodes would make its file look like an open log, which has no order (R282).
+                Op::Regrant { .. } | Op::Release { .. } => Some(&[][..]),
+                _ => None,
+            };
+            let shard = shard_of_op(op, self.meta_client.shard_count());
+            self.queue().wait_for_queued_batches(Some(shard), read_inodes, deadline).await?;
+        } else {
+            self.queue().sync_before(op, deadline).await?;
         }
+        let sequences = &self.metadata_request_sequences;
         loop {
             let (session, epoch) = self.session.id_and_epoch();
             if only_in_session_epoch.is_some_and(|wanted| wanted != epoch) {
                 return Err(FsError::SessionExpired.into());
             }
-            let sequence = sequence_guard
-                .get_or_insert_with(|| self.allocate_request_sequence(purpose))
-                .request_sequence();
+            let allocate =
+                || sequences.allocate_and_record_in_journal(purpose, self.journal.as_ref());
+            let sequence = sequence_guard.get_or_insert_with(allocate).request_sequence();
             let MutationCacheInvalidations { dropped_cache_leases, recall_exemptions } =
                 &*cache_invalidations;
-            let lowest_unanswered_sequence =
-                self.metadata_request_sequences.lowest_unanswered_sequence();
+            let lowest_unanswered_sequence = sequences.lowest_unanswered_sequence();
             debug_assert!(
                 lowest_unanswered_sequence <= sequence,
                 "principle 3: a request lets the leader forget its own reply"

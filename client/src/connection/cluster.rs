@@ -35,6 +35,7 @@ use ebb_metaplane_protocol::shards::shard_of_request;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Query, QueryReply, Request};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, Credential, MetaClient, QueueProgress};
+use futures::future::BoxFuture;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -93,12 +94,6 @@ pub(crate) struct MountRecoveryContext {
 /// The connected clients of this process whose configuration sets `registers_for_shutdown_cleanup`,
 /// so that [`Cluster::close_all_sessions_in_process`] can close them.
 static CLIENTS_TO_CLOSE_AT_SHUTDOWN: Mutex<Vec<Weak<ClusterClientState>>> = Mutex::new(Vec::new());
-
-impl ClusterClientState {
-    fn stop_lease_renewal_task(&self) {
-        self.lease_renewal_task.get().inspect(|task| task.abort());
-    }
-}
 
 impl Drop for ClusterClientState {
     fn drop(&mut self) {
@@ -160,6 +155,7 @@ impl Cluster {
             .refresh(&meta, MapVersion(0), false, Instant::now() + config.call_timeout)
             .await?;
         let id_floor = earlier.map(|_| first_unused_id_since_boot());
+        let new_sequences = || RequestSequenceAllocator::starting_after(id_floor.unwrap_or(0));
         let until = setup.as_ref().map(|setup| setup.kernel_cache_expires_at);
         let metadata_cache = Arc::new(MetadataCache::new(id_floor.zip(until)));
         let journal = setup.map(|setup| setup.mount_journal);
@@ -190,10 +186,8 @@ impl Cluster {
             transfer_progress: QueueProgress::default(),
             metadata_progress: QueueProgress::default(),
             journal,
-            metadata_request_sequences: RequestSequenceAllocator::starting_after(
-                id_floor.unwrap_or(0),
-            ),
-            data_request_sequences: RequestSequenceAllocator::starting_after(id_floor.unwrap_or(0)),
+            metadata_request_sequences: new_sequences(),
+            data_request_sequences: new_sequences(),
             metadata_cache,
             request_counters: ClientStatsCounters::default(),
             slow_transfers: SlowTransfers::default(),
@@ -266,11 +260,7 @@ impl Cluster {
 
     /// Fetches the cluster map if there is a newer one.
     pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>> {
-        let have = self.map().version;
-        self.state
-            .cluster_map_cache
-            .refresh(&self.state.meta_client, have, false, self.state.new_call_deadline())
-            .await
+        self.state.fetch_map_newer_than(self.map().version).await
     }
 
     /// Sends an administrative request to the leader, after waiting until all queued changes are
@@ -316,9 +306,21 @@ impl ClusterClientState {
         ChangeQueue::of(self)
     }
 
+    fn stop_lease_renewal_task(&self) {
+        self.lease_renewal_task.get().inspect(|task| task.abort());
+    }
+
     /// The deadline of a call that begins now.
     pub(crate) fn new_call_deadline(&self) -> Instant {
         Instant::now() + self.config.call_timeout
+    }
+
+    /// Fetches the cluster map, unless the cached one is newer than `known` already.
+    pub(super) fn fetch_map_newer_than(
+        &self,
+        known: MapVersion,
+    ) -> BoxFuture<'_, Result<Arc<ClusterMap>>> {
+        self.cluster_map_cache.refresh(&self.meta_client, known, false, self.new_call_deadline())
     }
 
     /// Returns the time limit for the next step of the call whose first deadline was `deadline`. It
@@ -384,10 +386,8 @@ impl ClusterClientState {
         loop {
             let asked = self.metadata_cache.mark_request_start();
             let session = self.session.id_and_epoch().0;
-            if let Some(reply) =
-                run_cancel_safe_interruptible(self.send_query_once(session, &query, deadline))
-                    .await?
-            {
+            let sent = self.send_query_once(session, &query, deadline);
+            if let Some(reply) = run_cancel_safe_interruptible(sent).await? {
                 let reply = self.metadata_cache.store_query_reply(asked, &query, reply);
                 self.queue().record_lookup_result(&query, &reply, asked.request_sent_at());
                 return reply;
@@ -405,10 +405,8 @@ impl ClusterClientState {
     ) -> Result<QueryReply> {
         let deadline = self.new_call_deadline();
         loop {
-            if let Some(reply) =
-                run_cancel_safe_interruptible(self.send_query_once(session, &query, deadline))
-                    .await?
-            {
+            let sent = self.send_query_once(session, &query, deadline);
+            if let Some(reply) = run_cancel_safe_interruptible(sent).await? {
                 return Ok(reply);
             }
         }
@@ -438,13 +436,8 @@ impl ClusterClientState {
         // delegated directories, and the replies to these three queries contain no such entry.
         // These replies are not cached either.
         if !matches!(query, Query::Resolve { .. } | Query::Rights(_) | Query::StatFs) {
-            self.queue()
-                .wait_for_queued_batches(
-                    Some(shard_of_request(&request, self.meta_client.shard_count())),
-                    None,
-                    deadline,
-                )
-                .await?;
+            let shard = shard_of_request(&request, self.meta_client.shard_count());
+            self.queue().wait_for_queued_batches(Some(shard), None, deadline).await?;
         }
         self.send_query_request(session, &request, deadline).await
     }

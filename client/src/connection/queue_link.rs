@@ -6,7 +6,6 @@ use crate::connection::change::MutationSendOptions;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::grant::{CachedAccessGrant, TransferredFile};
 use crate::connection::transfer::write_chunk_range;
-use crate::journal::saved::MutationOrigin;
 use crate::queue::delegations::StagedBytes;
 use crate::queue::{ClusterLink, QueueRequest, SharedQueue, StagedWriteInFlight};
 use ebb_dataplane_protocol::{ClusterMap, InodeId, SessionId, SignedGrant};
@@ -53,21 +52,14 @@ impl ClusterLink for ClusterClientState {
     }
 
     fn refresh_cluster_map(&self) -> BoxFuture<'_, Result<Arc<ClusterMap>>> {
-        let known = self.cluster_map().version;
-        let deadline = self.new_call_deadline();
-        self.cluster_map_cache.refresh(&self.meta_client, known, false, deadline)
+        self.fetch_map_newer_than(self.cluster_map().version)
     }
 
     fn send_to_leader<'a>(
         &'a self,
         request: &'a mut QueueRequest<'_>,
     ) -> BoxFuture<'a, Result<(OpReply, u64)>> {
-        let how = MutationSendOptions {
-            origin_for_crash_recovery: MutationOrigin::Repeatable,
-            only_in_session_epoch: None,
-            deadline: self.new_call_deadline(),
-            no_retry_reason: None,
-        };
+        let how = MutationSendOptions::new(None, self.new_call_deadline());
         self.retry_mutation_until_final_reply(
             &mut request.sequence_guard,
             request.op,

@@ -40,12 +40,8 @@ pub fn first_unused_id_since_boot() -> u64 {
 impl RequestSequenceAllocator {
     /// Creates an allocator whose first sequence number is `last_allocated_sequence + 1`.
     pub(crate) fn starting_after(last_allocated_sequence: u64) -> Self {
-        Self {
-            state: Arc::new(Mutex::new(RequestSequenceState {
-                last_allocated_sequence,
-                unanswered_sequences: BTreeSet::new(),
-            })),
-        }
+        let state = RequestSequenceState { last_allocated_sequence, ..Default::default() };
+        Self { state: Arc::new(Mutex::new(state)) }
     }
 
     /// Allocates the next request sequence number. The number counts as unanswered until the

@@ -9,6 +9,7 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::connection::change::MutationSendOptions;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::place::BytesPlace;
 use crate::open::shared::FileSystemState;
@@ -236,12 +237,8 @@ impl OpenInode {
             lock: new_append_lock_request(LockMode::Unlock),
             wait: false,
         };
-        match self
-            .fs_state
-            .cluster
-            .mutate_metadata_with_deadline(op, Some(append_lock.session_epoch), deadline)
-            .await
-        {
+        let how = MutationSendOptions::new(Some(append_lock.session_epoch), deadline);
+        match self.fs_state.cluster.mutate_metadata_with(op, how).await {
             // These errors count as success: the append lock has already ended, with the session or
             // with the file's last handle.
             Ok(_) | Err(ClientError::Fs(FsError::SessionExpired | FsError::Stale)) => committed,

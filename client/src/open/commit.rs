@@ -5,7 +5,6 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::connection::change::MutationSendOptions;
 use crate::journal::saved::MutationOrigin;
-use crate::journal::sequence::UnansweredRequestGuard;
 use crate::open::inode::OpenInode;
 use crate::open::phase::OpenFileStateAtLeader;
 use crate::open::refresh::ExpectedEtagGuard;
@@ -18,34 +17,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 impl OpenInode {
-    /// Sends `op`, which reports the file's new size and attributes to the metadata plane.
-    /// `change_count` is the number of local changes that `op` covers. `epoch` identifies the
-    /// client's session; the call fails if that session has expired.
-    ///
-    /// The returned guard keeps the request's sequence number in the mount's crash recovery
-    /// journal. Hold the guard until the result is stored in the inode's state. After a crash
-    /// before that, the next server process uses the number to learn whether `op` was applied.
-    async fn send_size_and_attrs_commit(
-        &self,
-        op: &Op,
-        change_count: u64,
-        epoch: u64,
-        deadline: ebb_rpc::awake::Instant,
-    ) -> (Result<(OpReply, u64)>, Option<UnansweredRequestGuard>) {
-        let (cluster, origin_for_crash_recovery) = (
-            &self.fs_state.cluster,
-            MutationOrigin::Commit { inode: self.journal_key, change_count },
-        );
-        let mut sequence_guard = None;
-        let how = MutationSendOptions {
-            origin_for_crash_recovery,
-            only_in_session_epoch: Some(epoch),
-            deadline,
-            no_retry_reason: None,
-        };
-        (cluster.send_mutation(&mut sequence_guard, op, how).await, sequence_guard)
-    }
-
     /// Records that the metadata plane has applied `done`, which covered the file's first
     /// `change_count` writes and attribute changes.
     fn record_successful_commit(&self, done: &WriteCommitRequest, change_count: u64) {
@@ -119,9 +90,14 @@ impl OpenInode {
                 })?;
             let op = op_of(commit.clone(), remote.handle);
             let _own = self.expect_etag_from_write_commit(&commit);
-            let (reply, _sequence_guard) = self
-                .send_size_and_attrs_commit(&op, change_count, remote.session_epoch, deadline)
-                .await;
+            let mut how = MutationSendOptions::new(Some(remote.session_epoch), deadline);
+            how.origin_for_crash_recovery =
+                MutationOrigin::Commit { inode: self.journal_key, change_count };
+            // This guard keeps the request's sequence number in the mount's journal, until the
+            // result is stored in the inode's state. After a crash before that, the next server
+            // process uses the number to learn whether `op` was applied.
+            let mut sequence_guard = None;
+            let reply = self.fs_state.cluster.send_mutation(&mut sequence_guard, &op, how).await;
             match reply {
                 Ok((reply, _)) => {
                     let (attr, is_write_through) = match reply {
@@ -205,12 +181,8 @@ impl OpenInode {
     /// be overwritten by the older values.
     pub(crate) async fn wait_for_attr_commit_in_flight(&self) -> Result<()> {
         if self.state().uncommitted.needs_commit() {
-            drop(
-                self.fs_state
-                    .cluster
-                    .lock_in_call(&self.commit_lock, self.fs_state.cluster.new_call_deadline())
-                    .await?,
-            );
+            let cluster = &self.fs_state.cluster;
+            drop(cluster.lock_in_call(&self.commit_lock, cluster.new_call_deadline()).await?);
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
+use crate::connection::change::MutationSendOptions;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::grant::{CachedAccessGrant, TransferredFile};
 use crate::open::append::AppendLock;
@@ -122,13 +123,8 @@ impl OpenInode {
         // session. Three attempts are enough for that.
         for _ in 0..3 {
             let remote = self.get_or_open_server_side_handle(write, deadline).await?;
-            let op = op(remote.handle);
-            match self
-                .fs_state
-                .cluster
-                .mutate_metadata_with_deadline(op, Some(remote.session_epoch), deadline)
-                .await
-            {
+            let how = MutationSendOptions::new(Some(remote.session_epoch), deadline);
+            match self.fs_state.cluster.mutate_metadata_with(op(remote.handle), how).await {
                 Ok((reply, epoch)) => return Ok((reply.into_opened()?, epoch)),
                 Err(ClientError::Fs(FsError::SessionExpired)) => continue,
                 Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
@@ -245,15 +241,15 @@ impl OpenInode {
             true => Op::Append { inode: self.id, handle: None },
             false => Op::Open { inode: self.id, open },
         };
-        let (opened, epoch) =
-            match self.fs_state.cluster.mutate_metadata_with_deadline(op, None, deadline).await {
-                Ok((reply, epoch)) => (reply.into_opened()?, epoch),
-                Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
-                    self.mark_stale();
-                    return Ok(None);
-                }
-                Err(e) => return Err(e),
-            };
+        let how = MutationSendOptions::new(None, deadline);
+        let (opened, epoch) = match self.fs_state.cluster.mutate_metadata_with(op, how).await {
+            Ok((reply, epoch)) => (reply.into_opened()?, epoch),
+            Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
+                self.mark_stale();
+                return Ok(None);
+            }
+            Err(e) => return Err(e),
+        };
         let remote =
             ServerSideFileHandle { handle: opened.handle, session_epoch: epoch, is_open_for_write };
         match self.apply_open_reply(&opened, epoch) {
