@@ -73,33 +73,32 @@ pub(crate) fn build_data_request_context(
     }
 }
 
-/// Sends a read or write to a data node, and returns the status, the reply and its
-/// `retry_after_ms`. If the file's signed access grant has not been sent on this connection yet,
-/// pipelines the grant ahead of the request.
+/// Sends a read or write to a data node, and returns the reply. If the file's signed access grant
+/// has not been sent on this connection yet, pipelines the grant ahead of the request. If the
+/// request fails because the node has refused that grant, the reply has the status of that refusal.
 pub(crate) async fn send_request_with_access_grant(
     link: &DataNodeConnection,
     grant: &CachedAccessGrant,
     request: Frame,
-) -> Result<(ReplyStatus, Frame, u32), RpcError> {
+) -> Result<Frame, RpcError> {
     let inode = request.header.inode;
     let grant_version = grant.decoded_grant.version();
     if link.was_access_grant_sent(inode, grant_version) {
         let [frame] = link.rpc_connection.call_pipelined([request]).await?;
-        let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
-        return Ok((status, frame, retry));
+        return Ok(frame);
     }
     // Mark the signed access grant as sent before the reply arrives, so that concurrent requests on
     // this connection needn't send it again.
     link.record_access_grant_sent_to_node(inode, Some(grant_version));
-    let [presented, frame] = link.send_grant_and_request(&grant.signed_grant, request).await?;
-    let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
+    let [presented, mut frame] = link.send_grant_and_request(&grant.signed_grant, request).await?;
     if presented.header.status != ReplyStatus::Ok {
         link.record_access_grant_sent_to_node(inode, None);
-        if status == ReplyStatus::NeedGrant {
-            return Ok((presented.header.status, frame, presented.header.retry_after_ms));
+        if frame.header.status == ReplyStatus::NeedGrant {
+            frame.header.status = presented.header.status;
+            frame.header.retry_after_ms = presented.header.retry_after_ms;
         }
     }
-    Ok((status, frame, retry))
+    Ok(frame)
 }
 
 /// Chooses which of the client's several connections to the primary carries a request. `read_bytes`

@@ -38,6 +38,7 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{Frame, RpcError};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::Instrument;
@@ -83,8 +84,7 @@ pub(crate) async fn read_chunk_range(
     end: u64,
     hint_flags: u16,
 ) -> Result<ReadReply> {
-    let mut t = ChunkTransfer::new(file, start, end, None);
-    t.header_flags = hint_flags;
+    let mut t = ChunkTransfer::new(file, start..end, hint_flags);
     loop {
         let (request, inode) = (t.id(), file.inode_id().0);
         tracing::debug!(target: RequestId::LOG_TARGET, %request, inode, start, end, "reading");
@@ -114,16 +114,13 @@ pub(crate) async fn prefetch_chunk_range(
     start: u64,
     end: u64,
 ) -> Result<()> {
-    let mut t = ChunkTransfer::new(file, start, end, None);
-    t.header_flags = FLAG_PREFETCH;
-    t.send_with_retries().await.map(drop)
+    ChunkTransfer::new(file, start..end, FLAG_PREFETCH).send_with_retries().await.map(drop)
 }
 
 /// Tells the node that a sequential reader will soon reach `offset`. Doesn't wait for the fetch.
 pub(crate) async fn send_readahead_hint(file: &impl TransferredFile, offset: u64) -> Result<()> {
-    let mut t = ChunkTransfer::new(file, offset, offset + 1, None);
-    t.header_flags = FLAG_PREFETCH | FLAG_SEQUENTIAL_READ;
-    t.send_with_retries().await.map(drop)
+    let flags = FLAG_PREFETCH | FLAG_SEQUENTIAL_READ;
+    ChunkTransfer::new(file, offset..offset + 1, flags).send_with_retries().await.map(drop)
 }
 
 /// Writes `data` at the file offset `start`; the range must lie in one chunk. Returns the file's
@@ -139,15 +136,9 @@ pub(crate) async fn write_chunk_range(
     let end = start + data.len() as u64;
     let encoded_block_crcs =
         encode_checksums(&per_block_checksums(start % u64::from(CHUNK_BYTES), &data));
-    let mut t = ChunkTransfer::new(
-        file,
-        start,
-        end,
-        Some(WritePayload { data, encoded_block_crcs, request_sequence }),
-    );
-    if file.is_in_job_dir() {
-        t.header_flags = FLAG_JOB_TEMP_FILE_WRITE;
-    }
+    let flags = if file.is_in_job_dir() { FLAG_JOB_TEMP_FILE_WRITE } else { 0 };
+    let mut t = ChunkTransfer::new(file, start..end, flags);
+    t.write_payload = Some(WritePayload { data, encoded_block_crcs, request_sequence });
     (t.timeout, t.deadline) = (timeout, t.began_at + timeout);
     let written = write_until_acknowledged(&mut t).await;
     written.map_err(|error| FailedWrite::new(error, t.cause))
@@ -237,20 +228,15 @@ struct EnospcRetryState {
 }
 
 impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
-    fn new(
-        file: &'a F,
-        start_offset: u64,
-        end_offset: u64,
-        write_payload: Option<WritePayload>,
-    ) -> Self {
+    fn new(file: &'a F, range: Range<u64>, header_flags: u16) -> Self {
         let (cluster, began_at) = (file.cluster(), Instant::now());
         Self {
             file,
             cluster,
-            start_offset,
-            end_offset,
-            write_payload,
-            header_flags: 0,
+            start_offset: range.start,
+            end_offset: range.end,
+            write_payload: None,
+            header_flags,
             began_at,
             timeout: cluster.config.call_timeout,
             deadline: began_at + cluster.config.call_timeout,
@@ -471,21 +457,17 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
                 e = self.wait_for_timeout_or_new_primary(&link, &map, pg, primary, may_need_bucket)
                     => Err(e),
             };
-            self.record_attempt_stats(
-                sent,
-                answer.as_ref().ok().map(|(_, frame, _)| &frame.header),
-            );
+            self.record_attempt_stats(sent, answer.as_ref().ok().map(|frame| &frame.header));
             match answer {
-                Ok((status, frame, retry)) => {
+                Ok(frame) => {
+                    let Header { status, retry_after_ms, .. } = frame.header;
                     self.grant_of_unanswered_write = None;
                     self.cause = WriteFailureCause::of_reply(status, primary.node);
-                    self.record_progress(status, &frame.header);
-                    self.wait_record.set_from_reply(status, &frame.header, primary);
-                    match retry_action_for_status(status, retry) {
+                    self.record_progress(&frame.header);
+                    self.wait_record.set_from_reply(&frame.header, primary);
+                    match retry_action_for_status(status, retry_after_ms) {
                         None => return Ok((frame, grant)),
-                        Some(a) => {
-                            self.handle_error_reply(a, status, &frame, &link, grant, &map).await?
-                        }
+                        Some(a) => self.handle_error_reply(a, &frame, &link, grant, &map).await?,
                     }
                 }
                 Err(e) => {
@@ -502,9 +484,9 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
     }
 
     /// Records a reply, if it shows that this transfer has succeeded or makes progress.
-    fn record_progress(&mut self, status: ReplyStatus, reply: &Header) {
-        let is_queued = status == ReplyStatus::Busy && reply.has_flag(FLAG_CACHE_MISS);
-        if status == ReplyStatus::Ok || is_queued {
+    fn record_progress(&mut self, reply: &Header) {
+        let is_queued = reply.status == ReplyStatus::Busy && reply.has_flag(FLAG_CACHE_MISS);
+        if reply.status == ReplyStatus::Ok || is_queued {
             self.cluster.transfer_progress.record_success(self.began_at);
         }
         if is_queued {
@@ -586,12 +568,7 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
     async fn wait_for_new_primary(&self, map: &ClusterMap, pg: PgId, from: CoreRef) {
         let mut known = map.version;
         loop {
-            if let Ok(map) = self
-                .cluster
-                .cluster_map_cache
-                .refresh(&self.cluster.meta_client, known, false, self.cluster.new_call_deadline())
-                .await
-            {
+            if let Ok(map) = self.cluster.fetch_map_newer_than(known).await {
                 if map.pg(pg).and_then(PgEntry::primary) != Some(from) {
                     return;
                 }
@@ -601,8 +578,7 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
         }
     }
 
-    /// Sends the read or write request once, and returns the status, the reply and its
-    /// `retry_after_ms`.
+    /// Sends the read or write request once, and returns the reply.
     async fn send_once(
         &self,
         link: &DataNodeConnection,
@@ -610,7 +586,7 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
         map: &ClusterMap,
         pg: PgId,
         entry: &PgEntry,
-    ) -> std::result::Result<(ReplyStatus, Frame, u32), RpcError> {
+    ) -> std::result::Result<Frame, RpcError> {
         let chunk = ChunkIndex::of_offset(self.start_offset);
         let opcode = if self.write_payload.is_some() { Opcode::Write } else { Opcode::Read };
         let header = Header {
@@ -642,21 +618,20 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
         send_request_with_access_grant(link, grant, Frame::new(header, body, payload)).await
     }
 
-    /// Prepares the next attempt after a data node has answered with the error `status`. Carries
-    /// out `action`, for example by waiting or by fetching the cluster map. Returns an error if the
+    /// Prepares the next attempt after a data node has answered with an error. Carries out
+    /// `action`, for example by waiting or by fetching the cluster map. Returns an error if the
     /// request must not be retried.
     #[boxed]
     async fn handle_error_reply(
         &mut self,
         action: RetryAction,
-        status: ReplyStatus,
         frame: &Frame,
         link: &DataNodeConnection,
         grant: Arc<CachedAccessGrant>,
         map: &ClusterMap,
     ) -> Result<()> {
-        let message =
-            String::from_utf8_lossy(&frame.body[..frame.body.len().min(200)]).into_owned();
+        let status = frame.header.status;
+        let message = String::from_utf8_lossy(&frame.body[..frame.body.len().min(200)]);
         let why = format!("{status:?} {message}").trim_end().to_owned();
         tracing::debug!(target: RequestId::LOG_TARGET, request = %self.id(), start = self.start_offset, ?status, ?action, "refused");
         match action {
@@ -772,7 +747,6 @@ impl<'a, F: TransferredFile> ChunkTransfer<'a, F> {
                     .is_some_and(|before| before != flush_progress)
                 {
                     space_wait.deadline = Instant::now() + NO_SPACE_TIMEOUT;
-                    self.deadline = self.deadline.max(space_wait.deadline + RETRY_DELAY_MAX);
                 }
             }
         }

@@ -71,8 +71,8 @@ impl<'a> WaitRecord<'a> {
     }
 
     /// Records the cause that a reply of `core` names, or that there is none.
-    pub(crate) fn set_from_reply(&self, status: ReplyStatus, reply: &Header, core: CoreRef) {
-        match status {
+    pub(crate) fn set_from_reply(&self, reply: &Header, core: CoreRef) {
+        match reply.status {
             ReplyStatus::S3Unavailable => self.set(WaitCause::S3, Some(core)),
             ReplyStatus::Busy if reply.has_flag(FLAG_CACHE_MISS) => {
                 self.set(WaitCause::S3, Some(core));
