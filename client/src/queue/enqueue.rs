@@ -52,28 +52,6 @@ impl Enqueued {
     }
 }
 
-/// What the mount's dead server process has done for a system call that the kernel has resent.
-enum ResentSyscall {
-    /// It has queued a change of this inode's name. The takeover has sent that change.
-    Queued(InodeId),
-    /// It may have sent the change to the leader, so queueing it could apply it twice. The caller
-    /// must send it, too, and then gets the first reply.
-    MaybeSent,
-}
-
-impl ResentSyscall {
-    /// `None` unless the current task serves a resent system call.
-    fn recognise(target: ChangeTarget<'_>) -> Option<Self> {
-        let call = Syscall::current().filter(|call| call.is_resent_by_kernel)?;
-        let queued = call.with_resent_syscall_progress(|earlier| earlier.inode_of_queued_change);
-        Some(match (target, queued) {
-            // The journal has the system calls only of changes of names.
-            (ChangeTarget::Inode(_), _) | (_, None) => Self::MaybeSent,
-            (_, Some(inode)) => Self::Queued(inode),
-        })
-    }
-}
-
 impl ChangeQueue<'_> {
     /// Tries to make a change of `target` locally, and to queue it for the leader.
     ///
@@ -86,8 +64,14 @@ impl ChangeQueue<'_> {
         may_queue: bool,
         mut decide: impl FnMut(&mut ClientDelegationTable, MonotonicAndWallTime) -> QueueChangeOutcome,
     ) -> Result<Enqueued> {
-        let resent = ResentSyscall::recognise(target);
-        if let Some(ResentSyscall::Queued(inode)) = resent {
+        // The mount's dead server process may have queued the change of a resent call. The takeover
+        // has sent that change. The journal has the system calls only of changes of names.
+        let resent = Syscall::current().filter(|call| call.is_resent_by_kernel);
+        if let Some(call) = &resent
+            && !matches!(target, ChangeTarget::Inode(_))
+            && let Some(inode) =
+                call.with_resent_syscall_progress(|earlier| earlier.inode_of_queued_change)
+        {
             return Ok(Enqueued::BeforeCrash(inode));
         }
         if !may_queue {
@@ -98,6 +82,8 @@ impl ChangeQueue<'_> {
         }
         self.prepare_dir_of(target).await?;
         if resent.is_some() {
+            // The dead process may have sent the change to the leader, so queueing it could apply
+            // it twice. The caller must send it, too, and then gets the first reply.
             return Ok(Enqueued::No);
         }
         loop {
@@ -157,9 +143,8 @@ impl ChangeQueue<'_> {
             return QueueChangeOutcome::SendToLeader;
         }
         if state.is_in_flight_batch_older_than(BATCH_REPLY_BACKPRESSURE_THRESHOLD) {
-            return QueueChangeOutcome::RetryAfterBatch(
-                state.delegations.batch_queue.last_answered_or_failed_batch() + 1,
-            );
+            let batch = state.delegations.batch_queue.next_batch_to_end();
+            return QueueChangeOutcome::RetryAfterBatch(batch);
         }
         let now = MonotonicAndWallTime { monotonic, wall_clock: crate::base::now() };
         let decided = match target {
@@ -200,12 +185,8 @@ impl ChangeQueue<'_> {
             batch
         };
         let Some(batch) = batch else { return Ok(()) };
-        Box::pin(run_interruptible(self.wait_for_batch_reply(
-            batch,
-            |_| true,
-            self.connection.new_call_deadline(),
-        )))
-        .await
+        let deadline = self.connection.new_call_deadline();
+        Box::pin(run_interruptible(self.wait_for_batch_reply(batch, |_| true, deadline))).await
     }
 
     /// From now on, no change is queued.

@@ -80,8 +80,8 @@ pub(crate) struct QueuedSyscall {
 
 impl JournaledBatch {
     pub(crate) fn new(journal: &Arc<Journal>, batch: &ChangeBatch) -> Self {
-        let (payload_slot, &ChangeBatch { session, shard, batch_number, .. }) =
-            (journal.allocate_payload_slot(true), batch);
+        let payload_slot = journal.allocate_payload_slot(true);
+        let ChangeBatch { session, shard, batch_number, .. } = *batch;
         let saved = ChangeBatchRecord {
             session,
             shard,
@@ -89,11 +89,8 @@ impl JournaledBatch {
             payload_slot_index: payload_slot.slot_index,
             payload_bytes: 0,
         };
-        Self::from_parts(
-            saved,
-            journal.add_record(&ClientJournalRecord::Batch(saved)),
-            payload_slot,
-        )
+        let record_guard = journal.add_record(&ClientJournalRecord::Batch(saved));
+        Self::from_parts(saved, record_guard, payload_slot)
     }
 
     pub(crate) fn from_parts(

@@ -62,7 +62,7 @@ impl QueueState {
     /// Returns when the next change batch should be sent to the metadata leader. `None` means now.
     fn next_batch_send_at(&self) -> Option<Instant> {
         let queue = &self.delegations.batch_queue;
-        let batch = self.pending_batches().get(&(queue.last_answered_or_failed_batch() + 1))?;
+        let batch = self.pending_batches().get(&queue.next_batch_to_end())?;
         // A batch with staged files costs two log entries and a sync on each node. So it waits for
         // more changes, even if the program computes between its files, as a compiler does.
         let pause_max = if batch.staged_files.is_empty() {

@@ -187,9 +187,7 @@ impl<'a> ChangeQueue<'a> {
     /// directory delegations back. Each is started only if it has work and isn't running yet.
     pub(super) fn start_tasks(self, state: &mut QueueState) {
         let batches = &state.delegations.batch_queue;
-        if batches.last_created_batch_number() > batches.last_answered_or_failed_batch()
-            && !state.is_sender_task_running
-        {
+        if !batches.is_empty() && !state.is_sender_task_running {
             let Some(connection) = self.shared.owner.upgrade() else { return };
             state.is_sender_task_running = true;
             self.shared.runtime.spawn(run_batch_sender(connection));

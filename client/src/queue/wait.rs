@@ -51,8 +51,7 @@ impl ChangeQueue<'_> {
     ) -> Result<()> {
         let last = {
             let queue = &self.lock().delegations.batch_queue;
-            Some(queue.last_created_batch_number())
-                .filter(|last| *last > queue.last_answered_or_failed_batch())
+            (!queue.is_empty()).then(|| queue.last_created_batch_number())
         };
         let Some(last) = last.filter(|_| !is_sender_task()) else {
             return Ok(());

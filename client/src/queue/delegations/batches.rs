@@ -62,9 +62,8 @@ impl ChangeBatchQueue {
     /// Creates an empty queue. Its batches are numbered from `last + 1`, and each has at most
     /// `batch_bytes_max` bytes.
     pub fn new(last: u64, batch_bytes_max: usize) -> Self {
-        let unsent_batches = VecDeque::new();
         Self {
-            unsent_batches,
+            unsent_batches: VecDeque::new(),
             last_batch_load: BatchLoad::default(),
             batch_bytes_max,
             last_created_batch_number: last,
@@ -175,6 +174,16 @@ impl ChangeBatchQueue {
     /// the client has given up sending.
     pub fn last_answered_or_failed_batch(&self) -> u64 {
         self.last_answered_or_failed_batch
+    }
+
+    /// Returns the number of the batch that the metadata leader will answer next.
+    pub(crate) fn next_batch_to_end(&self) -> u64 {
+        self.last_answered_or_failed_batch + 1
+    }
+
+    /// Whether each batch was answered or given up.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.last_created_batch_number == self.last_answered_or_failed_batch
     }
 
     /// Whether the oldest unsent change batch is complete, so that there is no reason to delay it.

@@ -216,11 +216,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             // may bring a new listing of this directory, which replaces the local entries. A change
             // made now would be missing from that listing, so the change must wait.
             (_, Some(batch)) => Some(QueueChangeOutcome::RetryAfterBatch(batch)),
-            _ => self.batch_queue.is_full().then(|| {
-                QueueChangeOutcome::RetryAfterBatch(
-                    self.batch_queue.last_answered_or_failed_batch() + 1,
-                )
-            }),
+            _ if self.batch_queue.is_full() => {
+                Some(QueueChangeOutcome::RetryAfterBatch(self.batch_queue.next_batch_to_end()))
+            }
+            _ => None,
         }
     }
 
@@ -284,11 +283,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         };
         let shard_state = &mut self.shard_state;
         let Some(number) = shard_state.reserved_inodes.first() else {
-            let next = self.batch_queue.last_answered_or_failed_batch() + 1;
-            return if next <= self.batch_queue.last_created_batch_number() {
-                QueueChangeOutcome::RetryAfterBatch(next)
-            } else {
-                QueueChangeOutcome::SendToLeader
+            return match self.batch_queue.is_empty() {
+                true => QueueChangeOutcome::SendToLeader,
+                false => QueueChangeOutcome::RetryAfterBatch(self.batch_queue.next_batch_to_end()),
             };
         };
         shard_state.next_inode_number = number + 1;
@@ -300,10 +297,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             dir.pg_pool_and_shard_bits()
         };
         let inode = InodeId(number).with_pg_pool_and_shard_bits(origin);
-        let (attr, at) = (
-            new.initial_attr(inode, &held.attr, time),
-            held.update_times_and_nlink(time, is_dir.into()),
-        );
+        let attr = new.initial_attr(inode, &held.attr, time);
+        let at = held.update_times_and_nlink(time, is_dir.into());
         let awaits_content = kind == FileKind::File && new.content.is_none();
         held.entries.insert(name.to_vec(), Some(inode));
         // The client may answer "no such name" by itself only shortly after the directory was
@@ -317,12 +312,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
         held.local_only_open_files.extend(awaits_content.then(|| (inode, name.to_vec())));
         if is_dir {
-            let below = DelegatedDir::new(
-                attr.clone(),
-                held.bucket,
-                held.remaining_s3_key_bytes - name.len() - 1,
-                now.monotonic,
-            );
+            let key_bytes = held.remaining_s3_key_bytes - name.len() - 1;
+            let below = DelegatedDir::new(attr.clone(), held.bucket, key_bytes, now.monotonic);
             self.delegated_dirs.insert(inode, below);
         }
         self.total_dir_entry_count += 1;
@@ -526,21 +517,17 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let is_removable = |attr: &&Attr| match attr.kind {
             _ if self.is_s3_delete_denied && !attr.is_in_job_dir => false,
             FileKind::Directory => {
-                is_dir
-                    && self
-                        .delegated_dirs
-                        .get(&attr.inode)
-                        .is_some_and(|held| held.entries.is_empty())
+                let held = self.delegated_dirs.get(&attr.inode);
+                is_dir && held.is_some_and(|held| held.entries.is_empty())
             }
             _ => !is_dir && !is_open(attr.inode),
         };
         let cached_inode = self
             .lookup_if_known(dir, name, now.monotonic)
             .and_then(|inode| self.cached_inodes.get(&inode?));
-        let (attr, time) = (
-            cached_inode.map(|cached_inode| &cached_inode.attr).filter(is_removable).cloned(),
-            self.timestamp_for_change(now),
-        );
+        let attr =
+            cached_inode.map(|cached_inode| &cached_inode.attr).filter(is_removable).cloned();
+        let time = self.timestamp_for_change(now);
         let (Some(attr), Some(held)) = (attr, self.delegated_dirs.get_mut(&dir)) else {
             return QueueChangeOutcome::SendToLeader;
         };

@@ -359,11 +359,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         BatchId { session: self.session, number: self.batch_queue.last_created_batch_number() }
     }
 
-    fn enqueue_in_active_shard(&mut self, change: DelegatedChange) {
-        self.enqueue_in_shard(self.shard_state.shard, change);
-    }
-
-    fn enqueue_in_shard(&mut self, shard: u8, change: DelegatedChange) {
+    /// Queues the return of the delegation of `dir` to the leader of `shard`.
+    fn enqueue_return(&mut self, shard: u8, dir: InodeId) {
+        let change = DelegatedChange::new_delegation_return(dir);
         self.batch_queue.push_change(self.session, shard, change, |batch, new| {
             self.change_observer.on_change_queued(batch, new, None)
         });

@@ -24,8 +24,8 @@ use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{
     ALL_DELEGATED_DIRS_WILDCARD, BatchReply, ChangeBatch, DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX,
-    DELEGATED_ENTRIES_PER_BATCH_MAX, DELEGATION_REQUEST_DIRS_MAX, DelegatedChange,
-    DelegatedDirListing, DelegationRequest,
+    DELEGATED_ENTRIES_PER_BATCH_MAX, DELEGATION_REQUEST_DIRS_MAX, DelegatedDirListing,
+    DelegationRequest,
 };
 use ebb_metaplane_protocol::shards::shard_of_inode;
 use std::collections::BTreeMap;
@@ -162,16 +162,12 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         dir: InodeId,
         now: Instant,
     ) {
-        let change_count = if self.delegated_dir_count() > 0 {
-            DELEGATE_AFTER_CHANGE_COUNT
-        } else {
-            self.recent_dir_change_count(parent)
+        let count_max = DELEGATE_AFTER_CHANGE_COUNT - 1;
+        let change_count = match self.delegated_dir_count() {
+            0 => self.recent_dir_change_count(parent).min(count_max),
+            _ => count_max,
         };
-        self.set_recent_dir_change_count(
-            dir,
-            change_count.min(DELEGATE_AFTER_CHANGE_COUNT - 1),
-            now,
-        );
+        self.set_recent_dir_change_count(dir, change_count, now);
     }
 
     /// Speeds up `rm -r`. If a program is removing a tree, asks in advance for the delegations of
@@ -237,9 +233,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// one shard is allowed at a time, because the client has a single ordered queue of changes.
     /// Returns `false` if the client still has delegations or unconfirmed changes in another shard.
     fn try_select_shard_for_delegations(&mut self, shard: u8) -> bool {
-        let is_free = !self.shard_state.needs_final_delegation_return
-            && self.batch_queue.last_answered_or_failed_batch()
-                == self.batch_queue.last_created_batch_number();
+        let is_free =
+            !self.shard_state.needs_final_delegation_return && self.batch_queue.is_empty();
         if is_free && shard != self.shard_state.shard {
             self.shard_state = ShardDelegationState { shard, ..ShardDelegationState::default() };
         }
@@ -283,16 +278,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             _ if batch.session != self.session => {}
             None => self.abandon_all_delegations(),
             Some(_) if batch.shard != self.shard_state.shard => {}
-            Some(BatchReply {
-                outcome: applied,
-                listings,
-                leader_time,
-                is_s3_delete_denied,
-                is_memory_node_space_low,
-                ..
-            }) => {
-                self.is_memory_node_space_low = is_memory_node_space_low;
-                self.is_s3_delete_denied = is_s3_delete_denied;
+            Some(reply) => {
+                let BatchReply { outcome: applied, listings, leader_time, .. } = reply;
+                self.is_memory_node_space_low = reply.is_memory_node_space_low;
+                self.is_s3_delete_denied = reply.is_s3_delete_denied;
                 self.leader_clock_sample =
                     Some(LeaderClockSample { leader_time, sent_at: sent, received_at: now });
                 let shard_state = &mut self.shard_state;
@@ -302,13 +291,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 let is_recalled = shard_state.needs_final_delegation_return
                     && applied.are_delegations_recalled
                     || shard_state.are_all_delegations_recalled;
-                listings.into_iter().for_each(|new| {
-                    self.add_delegated_dir_from_listing(
-                        new,
-                        batch.delegation_request.includes_subdirs,
-                        now,
-                    )
-                });
+                let expects_removals = batch.delegation_request.includes_subdirs;
+                for listing in listings {
+                    self.add_delegated_dir_from_listing(listing, expects_removals, now);
+                }
                 if is_recalled {
                     self.handle_recall(batch.shard, ALL_DELEGATED_DIRS_WILDCARD);
                 }
@@ -331,27 +317,15 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         expects_removals: bool,
         now: Instant,
     ) {
-        let (dir, mut held) = (
-            dir_attr.inode,
-            DelegatedDir::new(dir_attr, bucket, DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX, now),
-        );
+        let dir = dir_attr.inode;
+        let mut held = DelegatedDir::new(dir_attr, bucket, DELEGATED_DIR_KEY_SUFFIX_BYTES_MAX, now);
         held.rm_r_delegation_prefetch_count =
             if expects_removals { DELEGATION_REQUEST_DIRS_MAX } else { 0 };
-        if let Some(DelegatedDir {
-            local_only_open_files,
-            kernel_copies_expire_at,
-            is_returning_delegation,
-            rm_r_delegation_prefetch_count,
-            ..
-        }) = self.remove_delegated_dir(dir)
-        {
-            held = DelegatedDir {
-                local_only_open_files,
-                kernel_copies_expire_at,
-                is_returning_delegation,
-                rm_r_delegation_prefetch_count,
-                ..held
-            };
+        if let Some(old) = self.remove_delegated_dir(dir) {
+            held.local_only_open_files = old.local_only_open_files;
+            held.kernel_copies_expire_at = old.kernel_copies_expire_at;
+            held.is_returning_delegation = old.is_returning_delegation;
+            held.rm_r_delegation_prefetch_count = old.rm_r_delegation_prefetch_count;
         }
         for entry in entries {
             let (attr, valid_attr_fields) = (entry.attr, entry.attr_completeness);
@@ -395,15 +369,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             // This process has no delegations in that metadata shard. But it may have taken over
             // the session of a crashed mount server process that had some. So tell the shard's
             // leader that the session gives back all its delegations.
-            self.enqueue_in_shard(
-                shard,
-                DelegatedChange::new_delegation_return(ALL_DELEGATED_DIRS_WILDCARD),
-            );
+            self.enqueue_return(shard, ALL_DELEGATED_DIRS_WILDCARD);
         } else if dir == ALL_DELEGATED_DIRS_WILDCARD {
-            (
-                self.shard_state.needs_final_delegation_return,
-                self.shard_state.are_all_delegations_recalled,
-            ) = (true, true);
+            self.shard_state.needs_final_delegation_return = true;
+            self.shard_state.are_all_delegations_recalled = true;
             self.delegated_dirs.values_mut().for_each(|held| held.is_returning_delegation = true);
         } else if let Some(held) = self.delegated_dirs.get_mut(&dir) {
             held.is_returning_delegation = true;
@@ -415,7 +384,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             // While a request for delegations is unanswered, the client ignores such a recall
             // instead: the recall may have overtaken the reply that grants the delegation. The
             // leader then sends the recall again.
-            self.enqueue_in_active_shard(DelegatedChange::new_delegation_return(dir));
+            self.enqueue_return(self.shard_state.shard, dir);
         }
     }
 
@@ -457,7 +426,7 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             && self.delegated_dirs.get(&dir).is_some_and(is_empty)
         {
             self.remove_delegated_dir(dir);
-            self.enqueue_in_active_shard(DelegatedChange::new_delegation_return(dir));
+            self.enqueue_return(self.shard_state.shard, dir);
         }
     }
 
@@ -576,18 +545,14 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         due.iter().for_each(|dir| _ = self.remove_delegated_dir(*dir));
         if !self.delegated_dirs.is_empty() {
             for dir in due {
-                self.enqueue_in_active_shard(DelegatedChange::new_delegation_return(dir));
+                self.enqueue_return(self.shard_state.shard, dir);
             }
         } else if self.shard_state.needs_final_delegation_return {
             // No delegation remains, so one message gives back all of them.
-            (
-                self.shard_state.needs_final_delegation_return,
-                self.shard_state.are_all_delegations_recalled,
-            ) = (false, false);
+            self.shard_state.needs_final_delegation_return = false;
+            self.shard_state.are_all_delegations_recalled = false;
             self.shard_state.is_contended = false;
-            self.enqueue_in_active_shard(DelegatedChange::new_delegation_return(
-                ALL_DELEGATED_DIRS_WILDCARD,
-            ));
+            self.enqueue_return(self.shard_state.shard, ALL_DELEGATED_DIRS_WILDCARD);
         }
         open
     }
