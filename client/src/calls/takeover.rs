@@ -15,7 +15,7 @@ use crate::base::config::ClientConfig;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::connection::cluster::{Cluster, MountRecoveryContext};
-use crate::journal::call::{EarlierMutation, EarlierOpen, Syscall};
+use crate::journal::call::{EarlierMutation, Syscall};
 use crate::journal::file::{DATA_LOSS_NOTE, InheritedJournal, JournalRecordGuard};
 use crate::journal::saved::{
     ClientJournalRecord, MutationOrigin, OpenFileRecord, OpenInodeRecord, SessionRecord,
@@ -101,6 +101,7 @@ struct JournalRecordsByKind {
 
 /// The metadata leader's view of the session that this mount takes over from its dead server
 /// process, and of that session's open files.
+#[derive(Default)]
 struct SessionStateAtLeader {
     /// The outcome of each request that the journal lists as unanswered, by request sequence
     /// number: the metadata leader's reply if the request was applied, and `None` if it never will
@@ -114,6 +115,7 @@ struct SessionStateAtLeader {
 impl JournalRecordsByKind {
     fn from_journal(inherited: InheritedJournal) -> Self {
         let mut all = Self::default();
+        let restore_slot = |index| inherited.journal.restore_payload_slot(index);
         for (record, entry) in inherited.records_with_guards {
             match record {
                 ClientJournalRecord::Session(saved, addresses) => {
@@ -134,23 +136,18 @@ impl JournalRecordsByKind {
                     records.inode_record = Some((*saved, entry));
                 }
                 ClientJournalRecord::Segment(record) => {
-                    let payload_slot =
-                        inherited.journal.restore_payload_slot(record.payload_slot_index);
+                    let payload_slot = restore_slot(record.payload_slot_index);
                     all.records_of_open_inode(record.inode_journal_key)
                         .buffered_write_segments
                         .push(JournaledSegment { record, record_guard: entry, payload_slot });
                 }
                 ClientJournalRecord::Batch(saved) => {
-                    let payload_slot =
-                        inherited.journal.restore_payload_slot(saved.payload_slot_index);
-                    all.batches_by_number.insert(
-                        saved.batch_number,
-                        JournaledBatch::from_parts(saved, entry, payload_slot),
-                    );
+                    let payload_slot = restore_slot(saved.payload_slot_index);
+                    let copy = JournaledBatch::from_parts(saved, entry, payload_slot);
+                    all.batches_by_number.insert(saved.batch_number, copy);
                 }
                 ClientJournalRecord::StagedFile(record) => {
-                    let payload_slot =
-                        inherited.journal.restore_payload_slot(record.payload_slot_index);
+                    let payload_slot = restore_slot(record.payload_slot_index);
                     let copy = JournaledStagedFile { record, _record_guard: entry, payload_slot };
                     all.staged_files.push(copy);
                 }
@@ -170,10 +167,10 @@ impl JournalRecordsByKind {
         all
     }
 
-    /// The opens that keep queued appends.
-    fn kept_opens(&self) -> Vec<OpenFileRecord> {
+    /// The records of all open files.
+    fn opens(&self) -> impl Iterator<Item = OpenFileRecord> {
         let opens = self.records_by_open_inode.values().flat_map(|all| &all.open_file_records);
-        opens.map(|(saved, _)| *saved).filter(OpenFileRecord::is_kept_open).collect()
+        opens.map(|(saved, _)| *saved)
     }
 
     fn records_of_open_inode(&mut self, inode_journal_key: u64) -> &mut InodeJournalRecords {
@@ -202,8 +199,8 @@ impl FileSystem {
     ) -> Result<Self> {
         let SessionTakeoverInput {
             inherited_journal,
-            resent_syscalls: repeated,
-            kernel_cache_expires_at: cached_until,
+            resent_syscalls,
+            kernel_cache_expires_at,
             is_token_refused,
         } = takeover;
         let journal = Arc::clone(&inherited_journal.journal);
@@ -216,7 +213,7 @@ impl FileSystem {
         let setup = MountRecoveryContext {
             mount_journal: Arc::clone(&journal),
             previous_session: session,
-            kernel_cache_expires_at: cached_until,
+            kernel_cache_expires_at,
         };
         let may_be_renewed =
             session.is_some() && matches!(credential, Credential::Token { file: Some(_), .. });
@@ -260,8 +257,8 @@ impl FileSystem {
         if journal_records.data_loss_note.is_some() {
             cluster.state.queue().lock().losses.record_data_loss();
         }
-        let kept_opens = journal_records.kept_opens();
-        fs.restore_state_from_journal(journal_records, leader, &repeated);
+        let kept_opens = journal_records.opens().filter(OpenFileRecord::is_kept_open).collect();
+        fs.restore_state_from_journal(journal_records, leader, &resent_syscalls);
         // No delegation is returned, and no change is made, before the queued appends (R272).
         let appends_sent = fs.resume_queued_appends(kept_opens).await;
         if appends_sent.is_none() {
@@ -273,7 +270,7 @@ impl FileSystem {
                     let _ = task.await;
                     cluster.state.metadata_cache.mark_open_files_restored_after_crash();
                 }
-                tokio::time::sleep_until(cached_until.into()).await;
+                tokio::time::sleep_until(kernel_cache_expires_at.into()).await;
                 let shared = &cluster.state;
                 (0..shared.meta_client.shard_count()).for_each(|shard| {
                     shared.queue().handle_recalls(shard, &[ALL_DELEGATED_DIRS_WILDCARD])
@@ -293,16 +290,10 @@ impl FileSystem {
         let (_, session_epoch) = cluster.session.id_and_epoch();
         let resent_syscalls_by_id: HashMap<u64, &Arc<Syscall>> =
             resent_syscalls.iter().map(|c| (c.id(), c)).collect();
-        for (saved, _) in journal_records
-            .records_by_open_inode
-            .values()
-            .flat_map(|records| &records.open_file_records)
-        {
+        for saved in journal_records.opens() {
             if let Some(call) = saved.open_syscall_id.and_then(|id| resent_syscalls_by_id.get(&id))
             {
-                let OpenFileRecord { file_handle, is_created_by_open, .. } = *saved;
-                let open = EarlierOpen { file_handle, is_created_by_open };
-                call.with_resent_syscall_progress(|earlier| earlier.open = Some(open));
+                call.with_resent_syscall_progress(|earlier| earlier.open = Some(saved));
             }
         }
         for copy in journal_records.batches_by_number.values() {
@@ -413,6 +404,7 @@ impl FileSystem {
         } = records;
         let cluster = &self.state.cluster;
         let (_, session_epoch) = cluster.session.id_and_epoch();
+        let is_same_session = leader.replies_to_pre_crash_requests.is_some();
         let OpenFileRecord { inode: id, object_lineage, .. } = files.first()?.0;
         let mut saved = record.as_ref().map(|(saved, _)| saved.clone()).unwrap_or_default();
         let found = leader.attrs.get(&id).filter(|attr| attr.object_lineage == object_lineage);
@@ -424,9 +416,8 @@ impl FileSystem {
         // Data nodes recognise a repeated write by its session and sequence number. If the session
         // has expired, a write that was already sent can't be repeated safely, because it might be
         // applied twice. Such a write counts as lost (R20).
-        let is_unknown = |copy: &JournaledSegment| {
-            leader.replies_to_pre_crash_requests.is_none() && copy.record.request_sequence.is_some()
-        };
+        let is_unknown =
+            |copy: &JournaledSegment| !is_same_session && copy.record.request_sequence.is_some();
         let has_changes = !segments.is_empty() || !saved.uncommitted_end_offsets.is_empty();
         let is_lost = segments.iter().any(is_unknown) || saved.is_stale && has_changes;
         if saved.is_stale {
@@ -445,7 +436,7 @@ impl FileSystem {
             state.restore_from_journal(&saved, calls);
             state.open_file_count = files.len();
             // In a new session the file has no handle yet, so its first one must be checked (R271).
-            if saved.needs_append_lock && leader.replies_to_pre_crash_requests.is_none() {
+            if saved.needs_append_lock && !is_same_session {
                 state.place = BytesPlace::Unsent { has_moved_end: true, lock: None };
             }
             if is_lost {
@@ -488,31 +479,28 @@ impl FileSystem {
         files.sort_by_key(|(saved, _)| !FileHandle(saved.file_handle).is_for_writing());
         for (saved, entry) in files {
             let file = FileHandle(saved.file_handle);
+            let is_open_for_write = file.is_for_writing();
             let fitting =
                 handles.range(of_inode.clone()).filter(|(_, h)| h.object_lineage == object_lineage);
             let best = fitting
-                .min_by_key(|(_, h)| h.has_had_write_grant != file.is_for_writing())
+                .min_by_key(|(_, h)| h.has_had_write_grant != is_open_for_write)
                 .map(|(key, _)| *key);
             let mut handle = best.and_then(|key| handles.remove(&key));
-            if file.is_for_writing() {
+            if is_open_for_write {
                 // Writers may have shared a handle (R272).
                 handle = handle.or(writers_handle);
                 writers_handle = writers_handle.or(handle);
             }
-            let may_be_leased = handle.is_none()
-                && leader.replies_to_pre_crash_requests.is_some()
-                && !file.is_for_writing();
-            let open_lease =
-                may_be_leased.then(|| cluster.metadata_cache.new_placeholder_lease_after_crash(id));
-            let remote = handle.map(|h| ServerSideFileHandle {
-                handle: h.handle,
-                session_epoch,
-                is_open_for_write: file.is_for_writing(),
-            });
-            let registration = remote
-                .map(OpenFileStateAtLeader::Handle)
-                .or(open_lease.map(OpenFileStateAtLeader::Leased))
-                .unwrap_or(OpenFileStateAtLeader::Restored);
+            let registration = match handle {
+                Some(OpenHandleInfo { handle, .. }) => {
+                    let remote = ServerSideFileHandle { handle, session_epoch, is_open_for_write };
+                    OpenFileStateAtLeader::Handle(remote)
+                }
+                None if is_same_session && !is_open_for_write => OpenFileStateAtLeader::Leased(
+                    cluster.metadata_cache.new_placeholder_lease_after_crash(id),
+                ),
+                None => OpenFileStateAtLeader::Restored,
+            };
             self.add_to_open_file_table(file, Arc::clone(&inode), registration);
             let file = self.file(file).ok()?;
             file.reported_write_failure_count
@@ -520,11 +508,8 @@ impl FileSystem {
             file.journal_record.get_or_init(|| entry);
             for (owner, entry) in lock_owners_by_file.remove(&saved.file_handle).unwrap_or_default()
             {
-                self.state.locks.record_possible_lock_holder(
-                    id,
-                    LockHolder { owner, file_handle: file.id },
-                    || Some(entry),
-                );
+                let holder = LockHolder { owner, file_handle: file.id };
+                self.state.locks.record_possible_lock_holder(id, holder, || Some(entry));
             }
         }
         if !saved.is_stale {
@@ -673,16 +658,9 @@ async fn fetch_session_state_from_leader(
 ) -> Result<SessionStateAtLeader> {
     let shared = &cluster.state;
     let (session, epoch) = shared.session.id_and_epoch();
-    let mut leader = SessionStateAtLeader {
-        replies_to_pre_crash_requests: None,
-        handles: BTreeMap::new(),
-        attrs: HashMap::new(),
-    };
-    if journal_records
-        .session_record
-        .as_ref()
-        .is_some_and(|(saved, _)| saved.session_epoch == epoch)
-    {
+    let mut leader = SessionStateAtLeader::default();
+    let earlier_session = journal_records.session_record.as_ref();
+    if earlier_session.is_some_and(|(saved, _)| saved.session_epoch == epoch) {
         // Mark the sequence numbers of the dead process's requests as unanswered until the end of
         // this block. Otherwise the requests below would tell the metadata plane that it may forget
         // their replies.

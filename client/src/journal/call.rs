@@ -12,7 +12,7 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::base::mutex::Mutex;
 use crate::journal::file::RecordWithPayload;
-use crate::journal::saved::ModifiedMetadataKind;
+use crate::journal::saved::{ModifiedMetadataKind, OpenFileRecord};
 use crate::journal::sequence::UnansweredRequestGuard;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::Op;
@@ -55,7 +55,8 @@ struct SyscallState {
 #[derive(Debug, Default)]
 pub(crate) struct ResentSyscallProgress {
     pub(crate) mutations: Vec<EarlierMutation>,
-    pub(crate) open: Option<EarlierOpen>,
+    /// For a resent open: the file that the mount's crashed server process had already opened.
+    pub(crate) open: Option<OpenFileRecord>,
     /// For a resent write: the file offset at which the mount's crashed server process had already
     /// written the data.
     pub(crate) write_offset: Option<u64>,
@@ -71,13 +72,6 @@ pub(crate) struct EarlierMutation {
     /// Resending the mutation with this sequence number returns the original reply. `None` if the
     /// session has expired, which leaves the mutation's outcome unknown.
     pub(crate) sequence_guard: Option<UnansweredRequestGuard>,
-}
-
-/// A file that a crashed server process had already opened for a system call.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct EarlierOpen {
-    pub(crate) file_handle: u64,
-    pub(crate) is_created_by_open: bool,
 }
 
 impl Syscall {

@@ -283,10 +283,8 @@ impl Journal {
 
     fn free_payload_slot_pages(&self, payload_slots: std::ops::Range<u32>) {
         let how = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        let (at, bytes) = (
-            payload_slot_file_offset(payload_slots.start),
-            payload_slots.len() * PAYLOAD_SLOT_BYTES,
-        );
+        let at = payload_slot_file_offset(payload_slots.start);
+        let bytes = payload_slots.len() * PAYLOAD_SLOT_BYTES;
         if self.count_write_if_not_read_only() {
             // An error from punching the hole is harmless: the memory pages stay allocated, and are
             // reused the next time that this area of the journal is written.
@@ -368,13 +366,8 @@ impl Journal {
         }
         let payload_slot = self.allocate_payload_slot(false);
         payload_slot.write_at(0, bytes);
-        (
-            ClientJournalRecord::LongTakeoverNote {
-                payload_slot_index: payload_slot.slot_index,
-                len: bytes.len() as u32,
-            },
-            Some(payload_slot),
-        )
+        let (payload_slot_index, len) = (payload_slot.slot_index, bytes.len() as u32);
+        (ClientJournalRecord::LongTakeoverNote { payload_slot_index, len }, Some(payload_slot))
     }
 }
 
@@ -441,18 +434,16 @@ impl InheritedJournal {
             ClientJournalRecord::TakeoverNote(bytes) => bytes.as_slice() != DATA_LOSS_NOTE,
             _ => matches!(r, ClientJournalRecord::LongTakeoverNote { .. }),
         };
-        let read = |(record, record_guard)| match record {
-            ClientJournalRecord::LongTakeoverNote { payload_slot_index: payload_slot, len } => {
-                let payload_slot = self.journal.restore_payload_slot(payload_slot);
-                Ok((
-                    payload_slot.read(len as usize)?,
-                    TakeoverNote { record_guard, overflow_payload_slot: Some(payload_slot) },
-                ))
-            }
-            ClientJournalRecord::TakeoverNote(bytes) => {
-                Ok((bytes, TakeoverNote { record_guard, overflow_payload_slot: None }))
-            }
-            _ => Err(io::Error::other("not a note")),
+        let read = |(record, record_guard)| {
+            let (bytes, overflow_payload_slot) = match record {
+                ClientJournalRecord::LongTakeoverNote { payload_slot_index, len } => {
+                    let payload_slot = self.journal.restore_payload_slot(payload_slot_index);
+                    (payload_slot.read(len as usize)?, Some(payload_slot))
+                }
+                ClientJournalRecord::TakeoverNote(bytes) => (bytes, None),
+                _ => return Err(io::Error::other("not a note")),
+            };
+            Ok((bytes, TakeoverNote { record_guard, overflow_payload_slot }))
         };
         self.records_with_guards.extract_if(.., is_note).map(read).collect()
     }
