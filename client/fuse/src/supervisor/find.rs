@@ -3,6 +3,7 @@
 use crate::kernel::processes::has_process_died;
 use crate::kernel::socket::SeqpacketSocket;
 use crate::supervisor::mountinfo;
+use crate::supervisor::programs::status_field;
 use nix::unistd::{Pid, geteuid};
 use rustix::net::SocketAddrUnix;
 use std::hash::{BuildHasher, RandomState};
@@ -12,14 +13,11 @@ use std::path::Path;
 /// Whether /proc shows a mount's server process that is dead and has no supervisor, but can't
 /// finish exiting because one of its threads is blocked in the kernel.
 pub(crate) fn has_dead_unsupervised_server() -> bool {
-    let field = |pid: &str, name: &str| {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
-    };
     let is_dead_orphan = |pid: &str| {
-        let is_server = field(pid, "Name:")? == "ebb" && field(pid, "Threads:")? != "1";
+        let field = |name| status_field(pid, name);
+        let is_server = field("Name:")? == "ebb" && field("Threads:")? != "1";
         let is_supervised =
-            field(&field(pid, "PPid:")?, "Name:").is_some_and(|n| n == "ebb-supervisor");
+            status_field(field("PPid:")?, "Name:").is_some_and(|n| n == "ebb-supervisor");
         Some(is_server && !is_supervised && has_process_died(Pid::from_raw(pid.parse().ok()?)))
     };
     let mut all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -34,11 +32,8 @@ fn supervisor_socket_name_prefix(device: &str) -> String {
 
 /// Opens the socket by which [`find_supervisor`] finds this process.
 pub(crate) fn bind_supervisor_socket(device: &str) -> io::Result<SeqpacketSocket> {
-    let name = format!(
-        "{}{:x}",
-        supervisor_socket_name_prefix(device),
-        RandomState::new().hash_one(device)
-    );
+    let prefix = supervisor_socket_name_prefix(device);
+    let name = format!("{prefix}{:x}", RandomState::new().hash_one(device));
     SeqpacketSocket::listen(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)
 }
 

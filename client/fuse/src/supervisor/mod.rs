@@ -265,13 +265,16 @@ pub fn run_mount_supervisor() -> io::Result<u8> {
     if std::process::id() == 1 && fd_origin == MountFdOrigin::Server {
         supervisor.let_dead_servers_exit();
     }
-    // Tell systemd to close the descriptors in its file descriptor store. While systemd holds
-    // /dev/fuse open, the kernel keeps waiting for replies, so system calls on the mount would
-    // hang.
-    SYSTEMD_FD_NAMES
-        .iter()
-        .for_each(|name| notify_systemd(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
+    clear_systemd_fd_store();
     ended
+}
+
+/// Tells systemd to close the descriptors in its file descriptor store. While systemd holds
+/// /dev/fuse open, the kernel keeps waiting for replies, so system calls on the mount would hang.
+fn clear_systemd_fd_store() {
+    for name in SYSTEMD_FD_NAMES {
+        notify_systemd(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]);
+    }
 }
 
 /// Takes ownership of the inherited descriptors of /dev/fuse and of the mount's crash recovery
@@ -315,9 +318,7 @@ fn take_inherited_mount_fds(passed_fds: &[RawFd]) -> io::Result<(MountFdOrigin, 
         SYSTEMD_FD_NAMES.iter().map_while(number).map(|(_, number)| take_inherited_fd(number));
     let mut fds: Vec<_> = stored.collect::<io::Result<_>>()?;
     if !fds.first().is_some_and(is_fuse_device_mounted) {
-        SYSTEMD_FD_NAMES
-            .iter()
-            .for_each(|name| notify_systemd(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
+        clear_systemd_fd_store();
         fds.clear();
     }
     Ok((MountFdOrigin::Systemd, fds))
@@ -428,11 +429,9 @@ impl Supervisor {
                 self.mount_identity = Some(place);
             }
             SupervisorMessage::Serving => {
-                (
-                    self.server.is_serving,
-                    self.has_any_server_become_ready,
-                    self.failed_start_count_and_first_at,
-                ) = (true, true, None);
+                self.server.is_serving = true;
+                self.has_any_server_become_ready = true;
+                self.failed_start_count_and_first_at = None;
                 notify_systemd("READY=1", &[]);
                 if let Some((caller, _)) = self.upgrade_caller_and_old_executable.take() {
                     let _ = caller.send(&SupervisorMessage::Serving, &[]);

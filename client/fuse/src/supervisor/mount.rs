@@ -13,7 +13,6 @@ use ebb_client::FileSystem;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags};
 use std::ffi::OsStr;
-use std::future::Future;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;

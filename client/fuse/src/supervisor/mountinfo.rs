@@ -96,22 +96,18 @@ fn parse_mounts(text: &[u8]) -> Vec<(Vec<u8>, MountTableEntry)> {
 /// written as octal escapes.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
-    let mut i = 0;
-    while i < field.len() {
-        let digits = field.get(i + 1..i + 4);
-        match (field[i], digits) {
-            (b'\\', Some(d)) if d.iter().all(|c| (b'0'..=b'7').contains(c)) => {
-                let value = d.iter().fold(0u32, |v, c| v * 8 + u32::from(c - b'0'));
-                out.push(value as u8);
-                i += 4;
+    let mut rest = field;
+    loop {
+        let (byte, after) = match rest {
+            [b'\\', a @ b'0'..=b'7', b @ b'0'..=b'7', c @ b'0'..=b'7', after @ ..] => {
+                ((a - b'0') << 6 | (b - b'0') << 3 | (c - b'0'), after)
             }
-            (byte, _) => {
-                out.push(byte);
-                i += 1;
-            }
-        }
+            [byte, after @ ..] => (*byte, after),
+            [] => return out,
+        };
+        out.push(byte);
+        rest = after;
     }
-    out
 }
 
 #[cfg(test)]

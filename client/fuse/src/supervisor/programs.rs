@@ -89,7 +89,8 @@ impl Stat {
     }
 }
 
-fn status_field(pid: u32, name: &str) -> Option<String> {
+/// The value of a line of proc_pid_status(5). `name` ends with its colon.
+pub(super) fn status_field(pid: impl std::fmt::Display, name: &str) -> Option<String> {
     let status = read_text(&format!("/proc/{pid}/status"))?;
     status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
 }

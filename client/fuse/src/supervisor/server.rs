@@ -98,24 +98,17 @@ impl SupervisorLink {
     }
 
     fn receive_handover(&self) -> io::Result<MountHandover> {
-        let Some((
-            SupervisorMessage::Taken {
-                origin: fd_origin,
-                memo: saved_mount_settings,
-                place: mount_identity,
-            },
-            descriptors,
-        )) = self.current_socket().receive()
-        else {
+        let received = self.current_socket().receive();
+        let Some((SupervisorMessage::Taken { origin, memo, place }, descriptors)) = received else {
             return Err(io::Error::other("the mount's supervisor has died"));
         };
         let mut descriptors = descriptors.into_iter();
         Ok(MountHandover {
-            fd_origin,
+            fd_origin: origin,
             device: descriptors.next(),
             journal: descriptors.next(),
-            mount_identity,
-            saved_mount_settings,
+            mount_identity: place,
+            saved_mount_settings: memo,
         })
     }
 
@@ -300,13 +293,8 @@ impl SupervisorLink {
                     let _ = fs.close().await;
                 }
                 let root = root?;
-                (
-                    begin(mount_dev_fuse(&config, &prepare_mount_point(&path)?)?)
-                        .map_err(failed)?,
-                    fs,
-                    root,
-                    Vec::new(),
-                )
+                let device = mount_dev_fuse(&config, &prepare_mount_point(&path)?)?;
+                (begin(device).map_err(failed)?, fs, root, Vec::new())
             }
             Some(device) => {
                 let (mut session, place) = begin(device).map_err(fail_keeping_journal)?;
