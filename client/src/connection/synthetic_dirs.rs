@@ -73,15 +73,13 @@ fn is_synthetic_dir_path(rights: &TokenRights, path: &str) -> bool {
 
 impl SyntheticDirTable {
     pub(crate) fn new(rights: TokenRights) -> Self {
-        let (rights, token_rights_fetched_at) = (Arc::new(rights), Instant::now());
-        let (dir_paths_by_inode, volume_roots_by_path, parent_dir_by_volume_root) =
-            Default::default();
+        let rights = Arc::new(rights);
         let state = SyntheticDirTableState {
             token_rights: Arc::clone(&rights),
-            token_rights_fetched_at,
-            dir_paths_by_inode,
-            volume_roots_by_path,
-            parent_dir_by_volume_root,
+            token_rights_fetched_at: Instant::now(),
+            dir_paths_by_inode: HashMap::new(),
+            volume_roots_by_path: HashMap::new(),
+            parent_dir_by_volume_root: HashMap::new(),
         };
         let synthetic = Self { state: Mutex::new(state) };
         // Assign inode numbers to all synthetic (client-local) directories now, not at their first
@@ -151,7 +149,7 @@ impl SyntheticDirTable {
             Op::CreateTmpfile { dir, .. } => self.path_of_inode(*dir),
             _ => dirs.into_iter().find_map(|dir| self.path_of_inode(dir)),
         }?;
-        let rights = Arc::clone(&self.state.lock().token_rights);
+        let rights = self.cached_token_rights();
         // As in Linux, EEXIST takes precedence over EACCES. `mkdir -p` relies on that.
         Some(match op {
             Op::Mkdir { name, .. }
@@ -180,7 +178,7 @@ impl ClusterClientState {
             (state.token_rights, state.token_rights_fetched_at) =
                 (Arc::new(rights), Instant::now());
         }
-        Ok(Arc::clone(&synthetic.state.lock().token_rights))
+        Ok(synthetic.cached_token_rights())
     }
 
     /// Builds the attributes of the synthetic directory at `path`. The directory exists only in

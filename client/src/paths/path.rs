@@ -74,17 +74,13 @@ impl FileSystem {
     /// Otherwise returns `result` unchanged.
     pub async fn enoent_if_dir_removed<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
-            for dir in
-                dirs.iter().filter(|dir| self.state.cluster.synthetic_dir_path(**dir).is_none())
-            {
+            let cluster = &self.state.cluster;
+            for dir in dirs.iter().filter(|dir| cluster.synthetic_dir_path(**dir).is_none()) {
                 // Check at the leader whether `dir` still exists. The cache may still have `dir`
                 // after another client has removed it, because the recall of this client's lease
                 // may not have arrived yet.
-                let cluster = &self.state.cluster;
-                let found = cluster
-                    .query_leader_uncached(cluster.session.id_and_epoch().0, Query::GetAttr(*dir))
-                    .await;
-                match found {
+                let (session, _) = cluster.session.id_and_epoch();
+                match cluster.query_leader_uncached(session, Query::GetAttr(*dir)).await {
                     Err(ClientError::Fs(FsError::Stale))
                         if self.is_estale_from_inode_removal(*dir, VolumeId::NONE).await? =>
                     {
@@ -129,21 +125,25 @@ impl FileSystem {
 
     /// The inode at a path; symbolic links are not followed.
     pub async fn resolve(&self, path: &[u8]) -> Result<Attr> {
-        self.resolve_components(components(path)?).await
+        self.resolve_components(&components(path)?).await
     }
 
-    async fn resolve_components(&self, path: Vec<Vec<u8>>) -> Result<Attr> {
-        if path.is_empty() {
+    async fn resolve_components(&self, path: &[Vec<u8>]) -> Result<Attr> {
+        let Some((last, dirs)) = path.split_last() else {
             return self.getattr(InodeId::ROOT).await;
-        }
+        };
         // Each component is looked up separately, so that each directory entry is cached for later
         // paths.
-        let mut attr: Option<Attr> = None;
-        for name in &path {
-            let at = attr.map_or(InodeId::ROOT, |dir| dir.inode);
-            attr = Some(self.enoent_if_dir_removed(&[at], self.lookup(at, name).await).await?);
+        let mut dir = InodeId::ROOT;
+        for name in dirs {
+            dir = self.lookup_component(dir, name).await?.inode;
         }
-        attr.ok_or_else(|| FsError::NotFound.into())
+        self.lookup_component(dir, last).await
+    }
+
+    /// Like [`Self::lookup`], but fails with ENOENT if `dir` was removed.
+    async fn lookup_component(&self, dir: InodeId, name: &[u8]) -> Result<Attr> {
+        self.enoent_if_dir_removed(&[dir], self.lookup(dir, name).await).await
     }
 
     /// The inode at a path. Follows symbolic links.
@@ -152,7 +152,7 @@ impl FileSystem {
         let mut links = 0;
         // Fast path: most paths have no symbolic links, so the path is first resolved without
         // following any.
-        match self.resolve_components(todo.clone()).await {
+        match self.resolve_components(&todo).await {
             Ok(attr) if attr.kind != FileKind::Symlink => return Ok(attr),
             Err(ClientError::Fs(FsError::NotDirectory)) | Ok(_) => {}
             Err(e) => return Err(e),
@@ -160,24 +160,15 @@ impl FileSystem {
         'again: loop {
             let mut at = self.getattr(InodeId::ROOT).await?;
             for i in 0..todo.len() {
-                at = self
-                    .enoent_if_dir_removed(&[at.inode], self.lookup(at.inode, &todo[i]).await)
-                    .await?;
+                at = self.lookup_component(at.inode, &todo[i]).await?;
                 if at.kind == FileKind::Symlink {
                     links += 1;
                     if links > SYMLINKS_PER_PATH_MAX {
                         return Err(ClientError::Loop);
                     }
                     let target = self.readlink(at.inode).await?;
-                    let mut text = Vec::new();
-                    if !target.starts_with(b"/") {
-                        for c in &todo[..i] {
-                            text.extend_from_slice(c);
-                            text.push(b'/');
-                        }
-                    }
-                    text.extend_from_slice(&target);
-                    let mut next = components(&text)?;
+                    let dirs = if target.starts_with(b"/") { &[] } else { &todo[..i] };
+                    let mut next = components(&[dirs.join(&b'/'), target].join(&b'/'))?;
                     next.extend_from_slice(&todo[i + 1..]);
                     todo = next;
                     continue 'again;
@@ -382,7 +373,7 @@ impl FileSystem {
     /// Removes an entry of a directory, with everything below it. Other clients may remove the
     /// same tree at the same time.
     pub async fn remove_tree(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        let attr = self.enoent_if_dir_removed(&[parent], self.lookup(parent, name).await).await?;
+        let attr = self.lookup_component(parent, name).await?;
         if attr.kind != FileKind::Directory {
             return self.enoent_if_dir_removed(&[parent], self.unlink(parent, name).await).await;
         }

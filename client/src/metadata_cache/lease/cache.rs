@@ -71,6 +71,11 @@ pub(super) struct CachedAttr {
 }
 
 impl CachedAttr {
+    fn new(attr: &Attr, lease: CacheLease, request_start: CacheStateAtRequestStart) -> Self {
+        let (lease_number, requested_at) = (lease.lease_number, request_start.request_sent_at);
+        Self { attr: attr.clone(), lease_number, requested_at, parent_and_name: None }
+    }
+
     fn too_old_at(&self) -> Instant {
         let Attr { is_dirty, is_in_job_dir, kind, .. } = self.attr;
         let awaits_object = is_dirty && !is_in_job_dir && kind != FileKind::Directory;
@@ -169,12 +174,10 @@ impl LeasedMetadataCache {
         let of = self.leases_by_shard.entry(shard).or_default();
         of.last_watch_call_number =
             of.last_watch_call_number.max(self.initial_watch_call_number) + 1;
-        let (cache_epoch, watch_call_number, completed_recall_number) =
-            (of.cache_epoch, of.last_watch_call_number, of.last_completed_recall_number);
         let mut watch = RecallWatchRequest {
-            cache_epoch,
-            watch_call_number,
-            completed_recall_number,
+            cache_epoch: of.cache_epoch,
+            watch_call_number: of.last_watch_call_number,
+            completed_recall_number: of.last_completed_recall_number,
             ..RecallWatchRequest::default()
         };
         self.open_leases.move_lease_returns_into_request(shard, &mut watch);
@@ -239,15 +242,13 @@ impl LeasedMetadataCache {
             return;
         }
         if answer.cache_epoch != of.cache_epoch {
-            let (cache_epoch, last_watch_call_number, lowest_valid_watch_call_number) =
-                (answer.cache_epoch, of.last_watch_call_number, of.lowest_valid_watch_call_number);
             let had_epoch = of.cache_epoch != 0;
             self.cache_invalidation_count += 1;
             *of = ShardLeaseState {
-                cache_epoch,
+                cache_epoch: answer.cache_epoch,
                 invalidation_count_at_epoch_start: self.cache_invalidation_count,
-                last_watch_call_number,
-                lowest_valid_watch_call_number,
+                last_watch_call_number: of.last_watch_call_number,
+                lowest_valid_watch_call_number: of.lowest_valid_watch_call_number,
                 ..ShardLeaseState::default()
             };
             // A changed `cache_epoch` means that the metadata shard has voided all of this client's
@@ -493,18 +494,10 @@ impl LeasedMetadataCache {
                 || known < lease.lease_number
         };
         if self.attrs.get(&attr.inode).is_none_or(|a| is_newer(a.lease_number)) {
-            let (attr, lease_number) = (attr.clone(), lease.lease_number);
-            let parent_and_name =
+            let mut new = CachedAttr::new(attr, lease, request_start);
+            new.parent_and_name =
                 self.attrs.get_mut(&attr.inode).and_then(|known| known.parent_and_name.take());
-            self.attrs.insert(
-                attr.inode,
-                CachedAttr {
-                    attr,
-                    lease_number,
-                    requested_at: request_start.request_sent_at,
-                    parent_and_name,
-                },
-            );
+            self.attrs.insert(attr.inode, new);
         }
     }
 
@@ -523,14 +516,7 @@ impl LeasedMetadataCache {
         if (0..).zip(leases).all(keeps)
             && let (Some(first), Ok(shards)) = (leases.first(), u8::try_from(leases.len()))
         {
-            let (lease_number, requested_at) = (first.lease_number, request_start.request_sent_at);
-            let known = CachedAttr {
-                attr: attr.clone(),
-                lease_number,
-                requested_at,
-                parent_and_name: None,
-            };
-            self.attrs.insert(attr.inode, known);
+            self.attrs.insert(attr.inode, CachedAttr::new(attr, *first, request_start));
             self.metadata_shard_count = shards;
         }
     }
@@ -728,24 +714,18 @@ impl LeasedMetadataCache {
         self.record_invalidation(dir);
         self.evict_cached_open_lease(dir);
         let number = self.invalidate_attr(dir);
-        let Some(CachedDir {
-            entry_and_shard_by_name,
-            latest_lease_serial_number: latest,
-            fully_listed_at,
-            ..
-        }) = self.dirs.get_mut(&dir)
-        else {
+        let Some(cached) = self.dirs.get_mut(&dir) else {
             return number.map(InvalidatedLease::unused);
         };
-        *fully_listed_at = None;
-        self.dir_entry_count -= usize::from(entry_and_shard_by_name.remove(name).is_some());
-        *latest = number.unwrap_or(0).max(*latest);
-        let is_still_used = !entry_and_shard_by_name.is_empty();
-        let lease = InvalidatedLease { lease_number: *latest, is_still_used };
+        cached.fully_listed_at = None;
+        self.dir_entry_count -= usize::from(cached.entry_and_shard_by_name.remove(name).is_some());
+        let lease_number = number.unwrap_or(0).max(cached.latest_lease_serial_number);
+        cached.latest_lease_serial_number = lease_number;
+        let is_still_used = !cached.entry_and_shard_by_name.is_empty();
         if !is_still_used {
             self.drop_dir_entries_returning_lease(dir);
         }
-        Some(lease)
+        Some(InvalidatedLease { lease_number, is_still_used })
     }
 
     /// Stops caching an inode until [`Self::end_local_mutation`], because this client is about to
