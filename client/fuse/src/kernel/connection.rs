@@ -13,12 +13,13 @@ use crate::kernel::convert::{fopen_reply_flags, log_and_get_errno};
 use crate::kernel::meter::RequestKind;
 use crate::kernel::meter::kind_and_name;
 use crate::kernel::processes::read_thread_file;
+use crate::kernel::threads::lock;
 use crate::kernel::usage::{FileLoad, FileUsage, UsedNode};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use ebb_client::{ClientError, Syscall};
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// After the kernel has interrupted a request, the calling thread's pending signals are read from
@@ -120,10 +121,6 @@ impl Connection {
         })
     }
 
-    fn lock_pending_requests(&self) -> MutexGuard<'_, HashMap<u64, PendingRequest>> {
-        self.pending_requests_by_id.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a kernel request as unanswered, so that it can be interrupted. Returns the [`Reply`]
     /// with which to answer it.
     pub(crate) fn register_request(self: &Arc<Self>, request: &Request<'_>) -> Reply {
@@ -158,7 +155,7 @@ impl Connection {
                 _ => 0,
             },
         };
-        self.lock_pending_requests().insert(unique, pending);
+        lock(&self.pending_requests_by_id).insert(unique, pending);
         Reply {
             connection: Arc::clone(self),
             unique,
@@ -171,26 +168,26 @@ impl Connection {
 
     /// Whether the request with the id `unique` has no reply yet.
     pub(crate) fn is_pending(&self, unique: u64) -> bool {
-        self.lock_pending_requests().contains_key(&unique)
+        lock(&self.pending_requests_by_id).contains_key(&unique)
     }
 
     /// Whether each request without a reply, if there is any, has waited this long for a file lock.
     pub(crate) fn has_only_lock_waits_older_than(&self, age: Duration) -> bool {
-        self.lock_pending_requests()
+        lock(&self.pending_requests_by_id)
             .values()
             .all(|p| p.waits_for_lock() && p.began_at.elapsed() >= age)
     }
 
     /// The requests that have had no reply for this long, with their unique ids.
     pub(crate) fn requests_older_than(&self, age: Duration) -> Vec<(u64, PendingRequest)> {
-        let (all, now) = (self.lock_pending_requests(), Instant::now());
+        let (all, now) = (lock(&self.pending_requests_by_id), Instant::now());
         let old = all.iter().filter(|(_, p)| p.began_at + age <= now);
         old.map(|(unique, p)| (*unique, p.clone())).collect()
     }
 
     /// The unique id and the system call of each kernel request that has no reply yet.
     pub(crate) fn pending_syscalls_by_request_id(&self) -> Vec<(u64, Arc<Syscall>)> {
-        self.lock_pending_requests()
+        lock(&self.pending_requests_by_id)
             .iter()
             .map(|(unique, p)| (*unique, Arc::clone(&p.syscall)))
             .collect()
@@ -206,8 +203,7 @@ impl Connection {
                 p.syscall_kind == SyscallKind::DirectIo
                     && p.began_at.elapsed() >= DIRECT_IO_SIGNAL_POLL_INTERVAL
             };
-            let waiting: Vec<_> = own
-                .lock_pending_requests()
+            let waiting: Vec<_> = lock(&own.pending_requests_by_id)
                 .iter()
                 .filter(|(_, p)| waits(p))
                 .map(|(n, p)| (*n, p.caller_thread_id))
@@ -215,7 +211,7 @@ impl Connection {
             for (unique, thread) in waiting {
                 let signals = pending_signals(thread);
                 if signals.is_some() && delay_before_eintr(signals, SyscallKind::Other).is_some() {
-                    own.lock_pending_requests()
+                    lock(&own.pending_requests_by_id)
                         .entry(unique)
                         .and_modify(|p| p.syscall_kind = SyscallKind::Other);
                     own.handle_interrupt(unique).map(tokio::spawn);
@@ -236,7 +232,7 @@ impl Connection {
     ) -> Option<impl Future<Output = ()> + use<>> {
         let PendingRequest {
             syscall: call, caller_thread_id: thread, began_at, syscall_kind, ..
-        } = self.lock_pending_requests().get(&unique)?.clone();
+        } = lock(&self.pending_requests_by_id).get(&unique)?.clone();
         let (connection, call) = (Arc::clone(self), Arc::downgrade(&call));
         Some(async move {
             let is_pending = || connection.is_pending(unique);
@@ -377,7 +373,7 @@ impl Drop for Reply {
         if !self.is_sent {
             self.try_send(Err(libc::EIO));
         }
-        let request = self.connection.lock_pending_requests().remove(&self.unique);
+        let request = lock(&self.connection.pending_requests_by_id).remove(&self.unique);
         let Some(request) = request.filter(|request| request.kind.is_some()) else { return };
         let (read, written) = match (request.kind, self.sent_bytes) {
             (Some(RequestKind::Read), Some(bytes)) => (bytes as u64, 0),

@@ -9,11 +9,12 @@
 
 use crate::kernel::Device;
 use crate::kernel::drain::ReadGate;
+use crate::kernel::threads::lock;
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLockReadGuard};
+use std::sync::{Mutex, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 /// How long a thread polls the device before it sleeps.
@@ -58,12 +59,12 @@ impl DeviceReaders {
         let began = Instant::now();
         let mut polls = may_poll
             && self.is_polling_useful.load(Relaxed)
-            && *self.polling_paused_until() <= began;
+            && *lock(&self.polling_paused_until) <= began;
         loop {
             let reading = self.gate.enter();
             let (result, waited) = (device.read_request(buffer), began.elapsed());
             if polls && waited >= PREEMPTED_POLL_TIME_MIN {
-                *self.polling_paused_until() = Instant::now() + POLL_PAUSE_AFTER_PREEMPTION;
+                *lock(&self.polling_paused_until) = Instant::now() + POLL_PAUSE_AFTER_PREEMPTION;
             }
             if !result.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
                 if may_poll {
@@ -84,10 +85,6 @@ impl DeviceReaders {
             self.available_threads.fetch_add(1, SeqCst);
             woken.or_else(|e| if e == Errno::EINTR { Ok(0) } else { Err(e) })?;
         }
-    }
-
-    fn polling_paused_until(&self) -> MutexGuard<'_, Instant> {
-        self.polling_paused_until.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs `work`, while another thread takes the requests that come meanwhile.

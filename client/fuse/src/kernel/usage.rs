@@ -6,7 +6,8 @@
 //! A name is recorded for the user whose request has got it from the mount. So a path that is
 //! built from one user's entries shows nothing that this user hasn't seen.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use crate::kernel::threads::lock;
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 const ENTRIES_PER_SET: usize = 8;
@@ -35,8 +36,7 @@ impl<T> Sets<T> {
     /// Locks the set of `key`. Also returns the position of its entry.
     fn find(&self, key: UsedNode) -> (MutexGuard<'_, Vec<(UsedNode, T)>>, Option<usize>) {
         let hash = (key.node ^ u64::from(key.uid)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let set = &self.0[(((hash >> 32) * self.0.len() as u64) >> 32) as usize];
-        let set = set.lock().unwrap_or_else(PoisonError::into_inner);
+        let set = lock(&self.0[(((hash >> 32) * self.0.len() as u64) >> 32) as usize]);
         let at = set.iter().position(|(other, _)| *other == key);
         (set, at)
     }
@@ -139,8 +139,7 @@ impl FileUsage {
     }
 
     pub(crate) fn loads(&self) -> Vec<(UsedNode, FileLoad)> {
-        let sets = self.loads.0.iter();
-        sets.flat_map(|set| set.lock().unwrap_or_else(PoisonError::into_inner).clone()).collect()
+        self.loads.0.iter().flat_map(|set| lock(set).clone()).collect()
     }
 }
 

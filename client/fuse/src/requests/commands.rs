@@ -14,7 +14,7 @@ use crate::config::MountOrigin;
 use crate::kernel::connection::Reply;
 use crate::kernel::credentials::Credentials;
 use crate::kernel::meter::RequestKind;
-use crate::kernel::threads::POLLING_THREADS;
+use crate::kernel::threads::{POLLING_THREADS, lock};
 use crate::requests::state::MountState;
 use crate::requests::stats::XATTR_BYTES_MAX;
 use crate::requests::xattr::reply_with_value_or_size;
@@ -31,7 +31,7 @@ use std::collections::HashMap;
 use std::io;
 use std::mem::{Discriminant, discriminant};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -151,7 +151,7 @@ impl Commands {
     }
 
     fn permits_of(&self, uid: u32, call: &SubtreeCall) -> Arc<Semaphore> {
-        let mut all = self.permits_by_uid.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.permits_by_uid);
         all.retain(|_, permits| Arc::strong_count(permits) > 1);
         let permits = all.entry((uid, discriminant(call)));
         Arc::clone(permits.or_insert_with(|| Arc::new(Semaphore::new(CALLS_PER_USER_MAX))))

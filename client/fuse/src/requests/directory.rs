@@ -6,6 +6,7 @@
 
 use crate::kernel::connection::Reply;
 use crate::kernel::meter::RequestKind;
+use crate::kernel::threads::lock;
 use crate::kernel::{FuseEntryOut, ReaddirReply};
 use crate::requests::state::MountState;
 use crate::view::nodes::ROOT_NODE_ID;
@@ -144,7 +145,7 @@ impl MountState {
         is_plus: bool,
         reply: Reply,
     ) {
-        let stream = Arc::clone(self.lock_dir_streams().entry(id).or_default());
+        let stream = Arc::clone(lock(&self.dir_streams).entry(id).or_default());
         let call = if is_plus { RequestKind::Readdirplus } else { RequestKind::Readdir };
         self.start_request(call, reply, async move |s, reply| {
             let mut stream = stream.lock().await;

@@ -3,6 +3,7 @@
 use crate::kernel::connection::Reply;
 use crate::kernel::convert::{is_append_mode, parse_open_flags, special_file_kind};
 use crate::kernel::meter::RequestKind;
+use crate::kernel::threads::lock;
 use crate::kernel::{Operation, ReplyBody, Request};
 use crate::requests::activity::ACTIVITY_XATTR;
 use crate::requests::answer::{OpenCall, estale_if_unlinked};
@@ -190,7 +191,7 @@ impl MountState {
             }
             Operation::Releasedir(stream) => {
                 let call = self.request_meter.begin_request(RequestKind::Releasedir);
-                self.lock_dir_streams().remove(&stream);
+                lock(&self.dir_streams).remove(&stream);
                 reply.try_send_ok(&[]);
                 self.request_meter.end_request(call);
             }

@@ -11,7 +11,7 @@
 
 use crate::kernel::connection::Connection;
 use crate::kernel::processes::read_thread_file;
-use crate::kernel::threads::PRELOAD_THREAD_PERMITS;
+use crate::kernel::threads::{PRELOAD_THREAD_PERMITS, lock};
 use crate::requests::state::MountState;
 use crate::view::table::KernelFiles;
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use futures::future::{BoxFuture, FutureExt, Shared as SharedFuture, try_join_all
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Minimum size in bytes of a file that the mount may preload whole into the kernel's page cache.
 /// The preload is meant for large machine-learning model files.
@@ -99,10 +99,6 @@ struct FilePageCachePreload {
     progress: Mutex<PageCachePreloadProgress>,
     is_stopped: AtomicBool,
     files: Arc<KernelFiles>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl PageCachePreloader {

@@ -9,6 +9,7 @@
 use crate::config::{MountConfig, REQUEST_THREADS_MAX};
 use crate::kernel::connection::{Connection, Reply};
 use crate::kernel::readers::DeviceReaders;
+use crate::kernel::threads::lock;
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use crate::requests::state::MountState;
 use crate::requests::stats::STATS_XATTR;
@@ -19,7 +20,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{SetOnce, mpsc, watch};
@@ -335,10 +336,7 @@ impl RequestDispatcher {
         if recent_request_id
             >= self.last_journaled_request_id.load(Relaxed) + REQUEST_IDS_PER_JOURNAL_WRITE
         {
-            let mut note = self
-                .unanswered_requests_takeover_note
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut note = lock(&self.unanswered_requests_takeover_note);
             let recent_request_id = self
                 .last_journaled_request_id
                 .fetch_max(recent_request_id, Relaxed)

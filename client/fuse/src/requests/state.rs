@@ -5,6 +5,7 @@ use crate::config::MountConfig;
 use crate::kernel::connection::{Connection, Reply};
 use crate::kernel::meter::{FuseRequestMeter, FuseRequestTimer, RequestKind};
 use crate::kernel::registrar::Registrar;
+use crate::kernel::threads::lock;
 use crate::requests::commands::Commands;
 use crate::requests::directory::DirStream;
 use crate::requests::preloads::PageCachePreloader;
@@ -18,7 +19,7 @@ use ebb_client::{Attr, FileHandle, FileSystem, InodeId, TakeoverNote};
 use futures::FutureExt;
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::runtime::Handle;
 
@@ -41,7 +42,7 @@ pub(crate) struct MountState {
     pub(crate) backing_ids: BackingIds,
     /// Whether the option `passthrough` is in effect.
     pub(crate) may_freeze: bool,
-    dir_streams: Mutex<DirStreamsByHandle>,
+    pub(crate) dir_streams: Mutex<DirStreamsByHandle>,
     pub(crate) next_dir_handle: AtomicU64,
     pub(crate) kernel_cache: KernelCache,
     pub(crate) request_meter: Arc<FuseRequestMeter>,
@@ -129,7 +130,7 @@ impl MountState {
                 }
                 MountJournalRecord::DirStreamPage { stream, first, names } => {
                     let inherited = DirStream::resume_from_previous_server(first, &names, note);
-                    self.lock_dir_streams().insert(stream, Arc::new(inherited.into()));
+                    lock(&self.dir_streams).insert(stream, Arc::new(inherited.into()));
                 }
                 MountJournalRecord::BackingId(id) => {
                     self.backing_ids.restore(id, note, used_backing_ids.contains(&id))
@@ -154,10 +155,6 @@ impl MountState {
         self.files.with_file(attr.inode, |file, now| {
             file.inherit(node, handle, attr, may_have_grown, now)
         });
-    }
-
-    pub(crate) fn lock_dir_streams(&self) -> std::sync::MutexGuard<'_, DirStreamsByHandle> {
-        self.dir_streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Handles a FORGET: the kernel has dropped look-ups of FUSE nodes. `nodes` has each node id

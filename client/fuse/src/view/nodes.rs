@@ -9,12 +9,13 @@
 //!    has one page cache for each node id. `file_nodes.rs` chooses among a file's nodes, and
 //!    begins with the one of [`home_node_id`].
 
+use crate::kernel::threads::lock;
 use crate::view::notes::{FuseDirNode, MountJournalRecord, MountJournalWriter};
 use ebb_client::{Attr, DelegatedInodeAttrs, FileKind, InodeId, TakeoverNote};
 use ebb_dataplane_protocol::Lineage;
 use std::collections::HashMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The kernel's node id for the directory at the mount point (`FUSE_ROOT_ID`).
 pub(crate) const ROOT_NODE_ID: u64 = 1;
@@ -118,7 +119,7 @@ impl FuseNodeTable {
 
     /// Makes `new` the mount's root. Returns `false` if `old` isn't the root any more.
     pub(crate) fn try_replace_root(&self, old: InodeId, new: &Attr) -> bool {
-        let mut all = self.lock_hash_buckets();
+        let mut all = lock(&self.hash_buckets_by_index);
         if self.root_inode.compare_exchange(old.0, new.inode.0, Relaxed, Relaxed).is_err() {
             return false;
         }
@@ -140,10 +141,6 @@ impl FuseNodeTable {
         true
     }
 
-    fn lock_hash_buckets(&self) -> MutexGuard<'_, HashMap<u64, DirNodeHashBucket>> {
-        self.hash_buckets_by_index.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Restores a part of this table after the mount's server process was replaced. `nodes` has the
     /// directories of one hash bucket, which the previous process saved in the mount's
     /// crash-recovery journal.
@@ -154,7 +151,7 @@ impl FuseNodeTable {
             self.root_inode.store(root.inode.0, Relaxed);
         }
         if let Some(bucket_index) = nodes.first().map(|node| hash_bucket_index(node.inode)) {
-            self.lock_hash_buckets().insert(
+            lock(&self.hash_buckets_by_index).insert(
                 bucket_index,
                 DirNodeHashBucket { fuse_nodes: nodes, takeover_note: Some(note) },
             );
@@ -167,7 +164,7 @@ impl FuseNodeTable {
     /// If the kernel knows the directory only under another parent, returns a new node id, because
     /// the kernel allows each node id only one parent.
     pub(crate) fn node_id_for_lookup(&self, inode: InodeId, parent_node_id: u64) -> u64 {
-        let mut all = self.lock_hash_buckets();
+        let mut all = lock(&self.hash_buckets_by_index);
         let bucket = all.entry(hash_bucket_index(inode)).or_default();
         if let Some(node) = bucket
             .fuse_nodes
@@ -204,7 +201,7 @@ impl FuseNodeTable {
     /// Records that a rename has moved the directory `inode` from the parent with the FUSE node id
     /// `from` to the parent `to`.
     pub(crate) fn record_parent_change(&self, inode: InodeId, from: u64, to: u64) {
-        let mut all = self.lock_hash_buckets();
+        let mut all = lock(&self.hash_buckets_by_index);
         let Some(bucket) = all.get_mut(&hash_bucket_index(inode)) else { return };
         for node in bucket.fuse_nodes.iter_mut().filter(|node| node.inode == inode) {
             node.parent_node_id = match node.parent_node_id {
@@ -220,7 +217,7 @@ impl FuseNodeTable {
     /// Returns whether this table now has no node of that inode left. That is always so for a file,
     /// because only directories are tracked.
     pub(crate) fn forget(&self, node_id: u64, lookups: u64) -> bool {
-        let (mut all, inode) = (self.lock_hash_buckets(), InodeId::from_st_ino(node_id));
+        let (mut all, inode) = (lock(&self.hash_buckets_by_index), InodeId::from_st_ino(node_id));
         let Some(bucket) = all.get_mut(&hash_bucket_index(inode)) else { return true };
         if let Some(node) = bucket.fuse_nodes.iter_mut().find(|node| node.node_id == node_id) {
             node.lookup_count = node.lookup_count.saturating_sub(lookups);
@@ -232,7 +229,7 @@ impl FuseNodeTable {
 
     /// The FUSE node ids under which the kernel may know an inode, the newest last.
     pub(crate) fn node_ids_of(&self, inode: InodeId) -> Vec<u64> {
-        let all = self.lock_hash_buckets();
+        let all = lock(&self.hash_buckets_by_index);
         let nodes = all
             .get(&hash_bucket_index(inode))
             .into_iter()
@@ -243,7 +240,7 @@ impl FuseNodeTable {
 
     /// The parent of a directory, if the kernel knows the directory under exactly one parent.
     pub(crate) fn sole_parent_dir(&self, inode: InodeId) -> Option<InodeId> {
-        let all = self.lock_hash_buckets();
+        let all = lock(&self.hash_buckets_by_index);
         let mut parents = all
             .get(&hash_bucket_index(inode))?
             .nodes_of_inode(inode)
@@ -255,7 +252,7 @@ impl FuseNodeTable {
     /// Records the attributes of a directory that are being sent to the kernel, so that an `fstat`
     /// can still be answered after the directory is removed.
     pub(crate) fn record_dir_attr(&self, a: &Attr) {
-        let (mut all, mut is_due) = (self.lock_hash_buckets(), a.nlink == 0);
+        let (mut all, mut is_due) = (lock(&self.hash_buckets_by_index), a.nlink == 0);
         let Some(bucket) = all.get_mut(&hash_bucket_index(a.inode)) else { return };
         // Mark the directory as recently used, by moving it to the end of the list `fuse_nodes`.
         // When that list is full, entries are evicted from its front.
@@ -276,8 +273,7 @@ impl FuseNodeTable {
     /// The last known attributes of a directory, for answering the kernel after the directory was
     /// removed. `None` if the mount no longer tracks the directory.
     pub(crate) fn removed_dir_attr(&self, inode: InodeId) -> Option<Attr> {
-        let FuseDirNode { last_known_attrs, volume, .. } = *self
-            .lock_hash_buckets()
+        let FuseDirNode { last_known_attrs, volume, .. } = *lock(&self.hash_buckets_by_index)
             .get(&hash_bucket_index(inode))?
             .nodes_of_inode(inode)
             .next()?;
@@ -297,7 +293,7 @@ impl FuseNodeTable {
     /// Whether the kernel knows a directory under several FUSE node ids. Then a change through one
     /// node id doesn't update the kernel's cache for the others.
     pub(crate) fn has_several_node_ids(&self, inode: InodeId) -> bool {
-        self.lock_hash_buckets()
+        lock(&self.hash_buckets_by_index)
             .get(&hash_bucket_index(inode))
             .is_some_and(|bucket| bucket.nodes_of_inode(inode).count() > 1)
     }

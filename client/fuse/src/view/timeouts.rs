@@ -15,6 +15,7 @@
 //! In a directory that other clients change, names are not cached at all, so each use is a look-up.
 
 use crate::kernel::connection::Connection;
+use crate::kernel::threads::lock;
 use crate::view::nodes::FuseNodeTable;
 use crate::view::pages::Pages;
 use crate::view::table::KernelFiles;
@@ -166,10 +167,6 @@ impl RecentAttrReplies {
             self.of_this_period.get(&inode).or_else(|| self.of_last_period.get(&inode))?;
         Some(*sent_at + KERNEL_CACHE_AGE_MAX).filter(|end| now < *end)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Decides how long the kernel may cache the names and attributes in replies, and invalidates them
