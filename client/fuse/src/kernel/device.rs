@@ -100,16 +100,15 @@ impl Device {
         self.write_message(0, NOTIFY_STORE, &body, data).is_ok()
     }
 
-    /// Makes the kernel drop the cached attributes of a node id. With `drops_pages`, the kernel
-    /// also drops the cached pages, and this call then waits for the file's running reads and
-    /// writes. Returns whether the kernel has this node.
-    pub(crate) fn invalidate_inode_cache(&self, node: u64, drops_pages: bool) -> bool {
-        let from: i64 = if drops_pages { 0 } else { -1 };
-        self.invalidate_page_range(node, from as u64, 0)
+    /// Makes the kernel drop the cached attributes of a node id. Returns whether the kernel has
+    /// this node.
+    pub(crate) fn invalidate_attrs(&self, node: u64) -> bool {
+        // With a negative offset, the kernel keeps all pages.
+        self.invalidate_page_range(node, -1_i64 as u64, 0)
     }
 
-    /// Like [`Self::invalidate_inode_cache`], for the pages of a byte range. A `length` of 0 means
-    /// up to the end of the file.
+    /// Like [`Self::invalidate_attrs`], but also drops the pages of a byte range, and waits for
+    /// their running reads and writes. A `length` of 0 means up to the end of the file.
     pub(crate) fn invalidate_page_range(&self, node: u64, offset: u64, length: u64) -> bool {
         let body = ReplyBody::default().put_u64(node).put_u64(offset).put_u64(length);
         self.write_message(0, NOTIFY_INVAL_INODE, &body, &[])

@@ -109,24 +109,17 @@ impl MountState {
         result: Result<Attr>,
         reply: Reply,
     ) {
-        match result {
-            Ok(a) => {
-                let fuse_node_id = self.record_lookup(&a, parent, name);
-                reply.record_name(fuse_node_id, name);
-                let sending =
-                    self.kernel_cache.block_invalidations_and_get_attr_ttl(fuse_node_id, &a);
-                let dentry_ttl =
-                    sending.dentry_ttl(self.fuse_nodes.inode_of(parent), name, a.inode);
-                reply.try_send_ok(&ReplyBody::default().put_entry_out(&FuseEntryOut {
-                    fuse_node_id,
-                    attr: &a,
-                    dentry_ttl,
-                    attr_ttl: sending.attr_ttl,
-                }));
-                self.kernel_cache.unblock_invalidations_after_reply(sending, a.inode);
-            }
-            Err(e) => reply.log_and_send_error(request_name, &e),
-        }
+        let a = match result {
+            Ok(a) => a,
+            Err(e) => return reply.log_and_send_error(request_name, &e),
+        };
+        let fuse_node_id = self.record_lookup(&a, parent, name);
+        reply.record_name(fuse_node_id, name);
+        self.kernel_cache.send_attrs(fuse_node_id, &a, |guard, attr_ttl| {
+            let dentry_ttl = guard.dentry_ttl(self.fuse_nodes.inode_of(parent), name, a.inode);
+            let entry = FuseEntryOut { fuse_node_id, attr: &a, dentry_ttl, attr_ttl };
+            reply.try_send_ok(&ReplyBody::default().put_entry_out(&entry));
+        });
     }
 
     pub(crate) fn reply_with_attrs(
@@ -139,9 +132,9 @@ impl MountState {
         match result.and_then(|a| self.check_frozen_node(node, a)) {
             Ok(a) => {
                 self.record_attrs_sent_to_kernel(&a);
-                let sending = self.kernel_cache.block_invalidations_and_get_attr_ttl(node, &a);
-                reply.try_send_ok(&ReplyBody::from_attr(&a, sending.attr_ttl));
-                self.kernel_cache.unblock_invalidations_after_reply(sending, a.inode);
+                self.kernel_cache.send_attrs(node, &a, |_, attr_ttl| {
+                    reply.try_send_ok(&ReplyBody::from_attr(&a, attr_ttl));
+                });
             }
             Err(e) => reply.log_and_send_error(request_name, &e),
         }
@@ -168,20 +161,16 @@ impl MountState {
             self.wait_to_send_size(&call, &mut attr, SizeReply::Change, found_at).await;
         }
         self.record_attrs_sent_to_kernel(&attr);
-        let is_reply_accepted = {
-            let sending = self.kernel_cache.block_invalidations_and_get_attr_ttl(node, &attr);
+        let is_reply_accepted = self.kernel_cache.send_attrs(node, &attr, |guard, attr_ttl| {
             let mut ttl = Duration::ZERO;
-            if let Some((dir, name)) = name.filter(|_| !sending.attr_ttl.is_zero()) {
-                ttl = sending.attr_ttl.min(sending.dentry_ttl(dir, name, attr.inode));
+            if let Some((dir, name)) = name.filter(|_| !attr_ttl.is_zero()) {
+                ttl = attr_ttl.min(guard.dentry_ttl(dir, name, attr.inode));
             }
             let entry =
                 FuseEntryOut { fuse_node_id: node, attr: &attr, dentry_ttl: ttl, attr_ttl: ttl };
-            let is_reply_accepted = reply.try_send_ok(
-                &ReplyBody::default().put_entry_out(&entry).put_open_out(handle.0, fopen_flags),
-            );
-            self.kernel_cache.unblock_invalidations_after_reply(sending, attr.inode);
-            is_reply_accepted
-        };
+            let body = ReplyBody::default().put_entry_out(&entry);
+            reply.try_send_ok(&body.put_open_out(handle.0, fopen_flags))
+        });
         drop(call);
         self.close_file_if_reply_rejected(is_reply_accepted, node, handle).await;
     }

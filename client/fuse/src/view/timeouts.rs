@@ -169,6 +169,16 @@ impl RecentAttrReplies {
     }
 }
 
+/// What the mount's replies share with the callback that invalidates the kernel's cache.
+#[derive(Default)]
+struct SentReplies {
+    /// Held for reading while a reply is sent, and taken for writing before an invalidation. So no
+    /// reply with outdated data reaches the kernel after the invalidation.
+    invalidation_barrier: RwLock<()>,
+    dentries: DentryCacheStateByDir,
+    attrs: Mutex<RecentAttrReplies>,
+}
+
 /// Decides how long the kernel may cache the names and attributes in replies, and invalidates them
 /// when leases are recalled.
 pub(crate) struct KernelCache {
@@ -176,11 +186,7 @@ pub(crate) struct KernelCache {
     pub(crate) connection: Arc<Connection>,
     fuse_node_table: Arc<FuseNodeTable>,
     files: Arc<KernelFiles>,
-    /// Held for reading while a reply is sent, and taken for writing before an invalidation. So no
-    /// reply with outdated data reaches the kernel after the invalidation.
-    invalidation_barrier: Arc<RwLock<()>>,
-    dentry_state_by_dir: Arc<DentryCacheStateByDir>,
-    recent_attr_replies: Arc<Mutex<RecentAttrReplies>>,
+    sent: Arc<SentReplies>,
 }
 
 /// Held while a reply with names or attributes is built and sent. Invalidations of the kernel's
@@ -190,16 +196,6 @@ pub(crate) struct InvalidationsBlockedGuard<'a> {
     _barrier_guard: RwLockReadGuard<'a, ()>,
 }
 
-/// A guard that blocks invalidations of the kernel's cache while a FUSE reply with an inode's
-/// attributes is built and sent. It also carries the cache timeout to put into that reply.
-pub(crate) struct AttrTtlWithInvalidationsBlocked<'a> {
-    /// How long the kernel may cache the inode's attributes that this FUSE reply carries. Zero: not
-    /// at all.
-    pub(crate) attr_ttl: Duration,
-    expires_at: Option<Instant>,
-    blocked_invalidations_guard: InvalidationsBlockedGuard<'a>,
-}
-
 impl KernelCache {
     pub(crate) fn new(
         fs: &FileSystem,
@@ -207,15 +203,14 @@ impl KernelCache {
         nodes: &Arc<FuseNodeTable>,
         files: &Arc<KernelFiles>,
     ) -> Self {
-        let invalidation_barrier = Arc::<RwLock<()>>::default();
-        let dentry_state_by_dir = Arc::<DentryCacheStateByDir>::default();
-        let recent_attr_replies = Arc::<Mutex<RecentAttrReplies>>::default();
-        let (replies, names, attrs, node_table) = (
-            Arc::clone(&invalidation_barrier),
-            Arc::clone(&dentry_state_by_dir),
-            Arc::clone(&recent_attr_replies),
-            Arc::clone(nodes),
-        );
+        let cache = Self {
+            fs: fs.clone(),
+            connection: Arc::clone(connection),
+            fuse_node_table: Arc::clone(nodes),
+            files: Arc::clone(files),
+            sent: Arc::default(),
+        };
+        let (sent, node_table) = (Arc::clone(&cache.sent), Arc::clone(nodes));
         // The client (`fs`) keeps the callback, and may still exist after the unmount. A strong
         // reference would then keep /dev/fuse open.
         let known_files = Arc::downgrade(files);
@@ -228,86 +223,62 @@ impl KernelCache {
             // Take and release the write lock, to wait until all FUSE replies that are being sent
             // have reached the kernel. Such a reply may carry old attributes, so it must not arrive
             // after the invalidation.
-            drop(replies.write().unwrap_or_else(PoisonError::into_inner));
+            drop(sent.invalidation_barrier.write().unwrap_or_else(PoisonError::into_inner));
             let files = known_files.upgrade()?;
             // After an invalidation, the kernel takes no size from a short read that was under way,
             // so that read must fail (R256). It rarely has cached attributes of an open file.
             let must_invalidate = |inode: &&InodeId| {
                 !files.is(inode.to_st_ino(), Pages::has_readers)
-                    || lock(&attrs).expires_at(**inode, Instant::now()).is_some()
+                    || lock(&sent.attrs).expires_at(**inode, Instant::now()).is_some()
             };
             // The kernel creates an inode only when the thread that looked it up runs again.
             let attrs_expire_at = inodes
                 .iter()
                 .filter(must_invalidate)
                 .filter(|inode| !try_invalidate_attrs(&node_table, &files, **inode))
-                .filter_map(|inode| lock(&attrs).expires_at(*inode, Instant::now()))
+                .filter_map(|inode| lock(&sent.attrs).expires_at(*inode, Instant::now()))
                 .max();
             let is_remote_change = why == CacheInvalidationCause::Others;
-            names.record_invalidation(inodes, is_remote_change, Instant::now()).max(attrs_expire_at)
+            let names_expire_at =
+                sent.dentries.record_invalidation(inodes, is_remote_change, Instant::now());
+            names_expire_at.max(attrs_expire_at)
         }));
-        let (connection, nodes) = (Arc::clone(connection), Arc::clone(nodes));
-        Self {
-            fs: fs.clone(),
-            connection,
-            fuse_node_table: nodes,
-            files: Arc::clone(files),
-            invalidation_barrier,
-            dentry_state_by_dir,
-            recent_attr_replies,
-        }
+        cache
     }
 
     /// Begins a reply with names or attributes. Invalidations of the kernel's cache wait until the
     /// returned guard is dropped.
     pub(crate) fn block_invalidations(&self) -> InvalidationsBlockedGuard<'_> {
-        InvalidationsBlockedGuard {
-            kernel_cache: self,
-            _barrier_guard: self
-                .invalidation_barrier
-                .read()
-                .unwrap_or_else(PoisonError::into_inner),
-        }
+        let barrier = self.sent.invalidation_barrier.read().unwrap_or_else(PoisonError::into_inner);
+        InvalidationsBlockedGuard { kernel_cache: self, _barrier_guard: barrier }
     }
 
-    /// Prepares a FUSE reply that gives `node` the attributes `a`: computes how long the kernel may
-    /// cache them, and blocks invalidations of the kernel's cache. After sending the reply, pass
-    /// the returned guard to [`Self::unblock_invalidations_after_reply`].
-    pub(crate) fn block_invalidations_and_get_attr_ttl(
+    /// Runs `send`, which sends a FUSE reply that gives `node` the attributes `a`. It gets the time
+    /// for which the kernel may cache them. Invalidations of the kernel's cache wait meanwhile.
+    ///
+    /// Sending may take longer than the cache timeout in the reply, for example because this
+    /// process is stopped. The client's lease on the attributes may then have ended, so in that
+    /// case the kernel is told to drop the attributes.
+    pub(crate) fn send_attrs<T>(
         &self,
         node: u64,
         a: &Attr,
-    ) -> AttrTtlWithInvalidationsBlocked<'_> {
-        let blocked_invalidations_guard = self.block_invalidations();
-        let (now, attr_ttl) = (Instant::now(), blocked_invalidations_guard.attr_ttl(node, a));
-        AttrTtlWithInvalidationsBlocked {
-            attr_ttl,
-            expires_at: (!attr_ttl.is_zero()).then(|| now + attr_ttl + TTL_ROUNDING_MARGIN),
-            blocked_invalidations_guard,
-        }
-    }
-
-    /// Releases the guard from [`Self::block_invalidations_and_get_attr_ttl`] after the FUSE reply
-    /// was sent.
-    ///
-    /// Sending may have taken longer than the cache timeout in the reply, for example because this
-    /// process was stopped. The client's lease on the attributes may then have ended, so in that
-    /// case the kernel is told to drop the attributes.
-    pub(crate) fn unblock_invalidations_after_reply(
-        &self,
-        reply: AttrTtlWithInvalidationsBlocked<'_>,
-        inode: InodeId,
-    ) {
-        let is_late = reply.expires_at.is_some_and(|expires_at| expires_at <= Instant::now());
-        drop(reply);
+        send: impl FnOnce(&InvalidationsBlockedGuard<'_>, Duration) -> T,
+    ) -> T {
+        let guard = self.block_invalidations();
+        let (began, attr_ttl) = (Instant::now(), guard.attr_ttl(node, a));
+        let result = send(&guard, attr_ttl);
+        let is_late = !attr_ttl.is_zero() && began.elapsed() >= attr_ttl + TTL_ROUNDING_MARGIN;
+        drop(guard);
         if is_late {
-            self.invalidate_attrs(inode);
+            self.invalidate_attrs(a.inode);
         }
+        result
     }
 
     /// Returns until when the kernel may use names of `dir`, if that is in the future.
     pub(crate) fn dentries_expire_at(&self, dir: InodeId) -> Option<Instant> {
-        let expires_at = self.dentry_state_by_dir.lock().get(&dir)?.expires_at();
+        let expires_at = self.sent.dentries.lock().get(&dir)?.expires_at();
         expires_at.filter(|at| Instant::now() < *at)
     }
 
@@ -327,7 +298,7 @@ impl KernelCache {
         let is_tracked = inode.is_some_and(|inode| {
             let guard = self.block_invalidations();
             guard.is_dentry_leased(to, name, inode)
-                && self.dentry_state_by_dir.try_record_moved_dentry(from, to)
+                && self.sent.dentries.try_record_moved_dentry(from, to)
         });
         if !is_tracked {
             tokio::time::sleep_until(expires_at.into()).await;
@@ -344,21 +315,19 @@ impl InvalidationsBlockedGuard<'_> {
     /// Returns the cache timeout for the attributes `a` in the FUSE reply that is being built. The
     /// timeout ends before the client's lease on the attributes does, and is at most `ATTR_TTL`.
     pub(crate) fn attr_ttl(&self, node: u64, a: &Attr) -> Duration {
+        let KernelCache { fs, fuse_node_table, files, sent, .. } = self.kernel_cache;
         // The kernel may know one inode under several FUSE node ids: a directory that was moved, or
         // a file that was replaced or frozen. Don't let the kernel cache the attributes of such an
         // inode, because an invalidation or a change may reach only one of the node ids.
         let has_one_node = match a.kind {
-            FileKind::Directory => !self.kernel_cache.fuse_node_table.has_several_node_ids(a.inode),
-            _ => node == a.inode.to_st_ino() && node == self.kernel_cache.files.current_node(a),
+            FileKind::Directory => !fuse_node_table.has_several_node_ids(a.inode),
+            _ => node == a.inode.to_st_ino() && node == files.current_node(a),
         };
-        let left = self.kernel_cache.fs.attr_cache_ttl(a).filter(|_| has_one_node);
+        let left = fs.attr_cache_ttl(a).filter(|_| has_one_node);
         let ttl = left.unwrap_or_default().saturating_sub(TTL_ROUNDING_MARGIN).min(ATTR_TTL);
         if !ttl.is_zero()
             && a.kind == FileKind::File
-            && !self
-                .kernel_cache
-                .files
-                .with_file(a.inode, |file, now| file.try_cache_attrs(node, now))
+            && !files.with_file(a.inode, |file, now| file.try_cache_attrs(node, now))
         {
             return Duration::ZERO;
         }
@@ -367,7 +336,7 @@ impl InvalidationsBlockedGuard<'_> {
                 Some(ttl + TTL_ROUNDING_MARGIN) <= left,
                 "R85: the kernel's attributes outlast their lease"
             );
-            lock(&self.kernel_cache.recent_attr_replies).record(a.inode, Instant::now());
+            lock(&sent.attrs).record(a.inode, Instant::now());
         }
         ttl
     }
@@ -376,10 +345,7 @@ impl InvalidationsBlockedGuard<'_> {
     /// being built: `DENTRY_TTL`, or zero if the kernel must not cache the entry.
     pub(crate) fn dentry_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
         let may_use = self.is_dentry_leased(dir, name, inode)
-            && self
-                .kernel_cache
-                .dentry_state_by_dir
-                .try_record_dentry_as_cached(dir, Instant::now());
+            && self.kernel_cache.sent.dentries.try_record_dentry_as_cached(dir, Instant::now());
         if may_use { DENTRY_TTL } else { Duration::ZERO }
     }
 
@@ -388,14 +354,6 @@ impl InvalidationsBlockedGuard<'_> {
         let left = self.kernel_cache.fs.entry_cache_ttl(dir, name, inode);
         left.is_some_and(|left| left > DENTRY_TTL + REPLY_DELIVERY_DELAY_MAX)
             && !self.kernel_cache.fuse_node_table.has_several_node_ids(dir)
-    }
-}
-
-impl AttrTtlWithInvalidationsBlocked<'_> {
-    /// Returns how long the kernel may cache the dentry `name` of `dir`. For FUSE replies that
-    /// carry a name as well as attributes, such as the reply to LOOKUP.
-    pub(crate) fn dentry_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
-        self.blocked_invalidations_guard.dentry_ttl(dir, name, inode)
     }
 }
 

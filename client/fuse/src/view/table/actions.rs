@@ -135,7 +135,7 @@ impl KernelFiles {
                 Outcome::JobWaits
             }
             Action::DropAttrs => {
-                self.connection.device.invalidate_inode_cache(node, false);
+                self.connection.device.invalidate_attrs(node);
                 Outcome::AttrsDropped
             }
             Action::WatchThread { id, thread, earlier_read_count } => Outcome::ThreadHasRun(

@@ -126,7 +126,7 @@ impl KernelFiles {
             is_held = file.pages(node).is_some_and(|pages| pages.is_short_read_under_way());
             !is_held
         });
-        !is_held && self.connection.device.invalidate_inode_cache(node, false)
+        !is_held && self.connection.device.invalidate_attrs(node)
     }
 
     /// Makes the kernel drop the pages of `node`, and those of the same file's other nodes that a
