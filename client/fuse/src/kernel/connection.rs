@@ -10,8 +10,7 @@
 //! the request has its reply.
 
 use crate::kernel::convert::{fopen_reply_flags, log_and_get_errno};
-use crate::kernel::meter::RequestKind;
-use crate::kernel::meter::kind_and_name;
+use crate::kernel::meter::{RequestKind, kind_and_name};
 use crate::kernel::processes::read_thread_file;
 use crate::kernel::threads::lock;
 use crate::kernel::usage::{FileLoad, FileUsage, UsedNode};
@@ -74,7 +73,7 @@ pub(crate) struct PendingRequest {
     pub(crate) began_at: Instant,
     syscall_kind: SyscallKind,
     pub(crate) used_node: UsedNode,
-    /// This and `name` are from [`kind_and_name`].
+    /// This and `name` are from [`kind_and_name`]. `None`: `ebb stats` doesn't show the wait.
     pub(crate) kind: Option<RequestKind>,
     pub(crate) name: Box<[u8]>,
     write_bytes: u32,
@@ -104,6 +103,8 @@ pub(crate) struct Reply {
     connection: Arc<Connection>,
     unique: u64,
     pub(crate) syscall: Arc<Syscall>,
+    /// From [`kind_and_name`].
+    pub(crate) kind: Option<RequestKind>,
     /// The request's node, and its caller.
     pub(crate) used_node: UsedNode,
     is_sent: bool,
@@ -141,6 +142,12 @@ impl Connection {
         };
         let used_node = UsedNode { node: request.fuse_node_id, uid: request.caller_uid_gid.uid };
         let (kind, name) = kind_and_name(&request.operation).unzip();
+        // No program waits for a release, and the mount's own attributes show its stats.
+        let is_shown = match request.operation {
+            Operation::Release(_) => false,
+            Operation::Getxattr { name, .. } => !name.starts_with(b"system.ebb."),
+            _ => true,
+        };
         self.usage.keep_name(used_node);
         let pending = PendingRequest {
             syscall: Arc::clone(&call),
@@ -148,7 +155,7 @@ impl Connection {
             began_at: Instant::now(),
             syscall_kind,
             used_node,
-            kind,
+            kind: kind.filter(|_| is_shown),
             name: name.unwrap_or_default().into(),
             write_bytes: match request.operation {
                 Operation::Write(io, _) => io.size_bytes,
@@ -160,6 +167,7 @@ impl Connection {
             connection: Arc::clone(self),
             unique,
             syscall: call,
+            kind,
             used_node,
             is_sent: false,
             sent_bytes: None,

@@ -38,8 +38,8 @@ impl RequestKind {
     }
 }
 
-/// The kind of a request, and the name in its directory that it is about. `None`: no program waits
-/// for the request, or it is answered at once.
+/// The kind of a request, and the name in its directory that it is about. `None`: the request is
+/// answered at once, or needs no answer.
 pub(crate) fn kind_and_name<'a>(operation: &Operation<'a>) -> Option<(RequestKind, &'a [u8])> {
     use Operation as Op;
     use RequestKind::*;
@@ -61,6 +61,7 @@ pub(crate) fn kind_and_name<'a>(operation: &Operation<'a>) -> Option<(RequestKin
         Op::Read(_) => (Read, b""),
         Op::Write(..) => (Write, b""),
         Op::Flush(..) => (Flush, b""),
+        Op::Release(_) => (Release, b""),
         Op::Fsync(_) => (Fsync, b""),
         Op::Fallocate { .. } => (Fallocate, b""),
         Op::Getlk(..) => (Getlk, b""),
@@ -70,15 +71,13 @@ pub(crate) fn kind_and_name<'a>(operation: &Operation<'a>) -> Option<(RequestKin
         Op::Syncfs => (Syncfs, b""),
         Op::Statfs => (Statfs, b""),
         Op::Setxattr { .. } => (Setxattr, b""),
-        // These are the mount's own attributes, such as its stats.
-        Op::Getxattr { name, .. } if name.starts_with(b"system.ebb.") => return None,
         Op::Getxattr { .. } => (Getxattr, b""),
         Op::Listxattr { .. } => (Listxattr, b""),
         Op::Removexattr(_) => (Removexattr, b""),
         Op::Init(_) | Op::Destroy | Op::Interrupt(_) | Op::Forget(_) | Op::Refused(_) => {
             return None;
         }
-        Op::Opendir | Op::Release(_) | Op::Releasedir(_) => return None,
+        Op::Opendir | Op::Releasedir(_) => return None,
     })
 }
 

@@ -13,7 +13,6 @@
 use crate::config::MountOrigin;
 use crate::kernel::connection::Reply;
 use crate::kernel::credentials::Credentials;
-use crate::kernel::meter::RequestKind;
 use crate::kernel::threads::{POLLING_THREADS, lock};
 use crate::requests::state::MountState;
 use crate::requests::stats::XATTR_BYTES_MAX;
@@ -181,7 +180,7 @@ impl MountState {
         size: u32,
         reply: Reply,
     ) {
-        self.start_request(RequestKind::Getxattr, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             let work = Box::pin(s.run_subtree_call(inode, call, caller));
             let value = match ebb_client::run_interruptible(work).await {
                 Ok(done) => Ok(encode_to_fit(done)),

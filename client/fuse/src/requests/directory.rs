@@ -5,7 +5,6 @@
 //! the listing (`rm -r`). A seek backwards reads from the start of a page again.
 
 use crate::kernel::connection::Reply;
-use crate::kernel::meter::RequestKind;
 use crate::kernel::threads::lock;
 use crate::kernel::{FuseEntryOut, ReaddirReply};
 use crate::requests::state::MountState;
@@ -146,8 +145,7 @@ impl MountState {
         reply: Reply,
     ) {
         let stream = Arc::clone(lock(&self.dir_streams).entry(id).or_default());
-        let call = if is_plus { RequestKind::Readdirplus } else { RequestKind::Readdir };
-        self.start_request(call, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             let mut stream = stream.lock().await;
             if offset == 0 {
                 // rewinddir(3) begins a new listing.
@@ -159,20 +157,14 @@ impl MountState {
             }
             let dir = s.fuse_nodes.inode_of(node);
             let part = async {
-                Ok((
-                    s.dot_entries(dir, offset).await?,
-                    stream.entries_from(&s, dir, id, offset).await?,
-                ))
+                let dot_entries = s.dot_entries(dir, offset).await?;
+                Ok((dot_entries, stream.entries_from(&s, dir, id, offset).await?))
             };
             match part.await {
-                Ok((dot_entries, entries)) => s.reply_with_listing(
-                    node,
-                    &dot_entries,
-                    entries,
-                    offset,
-                    ReaddirReply::new(size, is_plus),
-                    reply,
-                ),
+                Ok((dot_entries, entries)) => {
+                    let listing = ReaddirReply::new(size, is_plus);
+                    s.reply_with_listing(node, &dot_entries, entries, offset, listing, reply);
+                }
                 Err(e) if s.removed_dir_attr(dir, &e).await.is_some() => {
                     reply.try_send_ok(&[]);
                 }

@@ -32,42 +32,31 @@ impl MountState {
             Operation::Setattr { set, is_by_path, clears_setid_bits } => {
                 self.setattr(node, set, caller_thread_id, is_by_path, clears_setid_bits, reply);
             }
-            Operation::Readlink => {
-                self.start_request(RequestKind::Readlink, reply, async move |s, reply| {
-                    reply.send_result("readlink", s.fs.readlink(inode).await);
-                })
-            }
+            Operation::Readlink => self.start_request(reply, async move |s, reply| {
+                reply.send_result("readlink", s.fs.readlink(inode).await);
+            }),
             Operation::Mknod { mode, device, name } => {
                 self.mknod(node, name.to_vec(), mode, device, owner, reply);
             }
             Operation::Mkdir { mode, name } => {
                 let name = name.to_vec();
-                self.start_request(RequestKind::Mkdir, reply, async move |s, reply| {
-                    let made =
-                        s.fs.enoent_if_dir_removed(
-                            &[inode],
-                            s.fs.mkdir(inode, &name, mode, owner).await,
-                        )
-                        .await;
+                self.start_request(reply, async move |s, reply| {
+                    let made = s.fs.mkdir(inode, &name, mode, owner).await;
+                    let made = s.fs.enoent_if_dir_removed(&[inode], made).await;
                     s.reply_with_entry("mkdir", node, &name, made, reply);
                 });
             }
             Operation::Symlink { name, target } => {
                 let (name, target) = (name.to_vec(), target.to_vec());
-                self.start_request(RequestKind::Symlink, reply, async move |s, reply| {
+                self.start_request(reply, async move |s, reply| {
                     let made = s.fs.symlink(inode, &name, &target, owner).await;
-                    s.reply_with_entry(
-                        "symlink",
-                        node,
-                        &name,
-                        s.fs.enoent_if_dir_removed(&[inode], made).await,
-                        reply,
-                    );
+                    let made = s.fs.enoent_if_dir_removed(&[inode], made).await;
+                    s.reply_with_entry("symlink", node, &name, made, reply);
                 });
             }
             Operation::Link { file, name } => {
                 let (file, name) = (InodeId::from_st_ino(file), name.to_vec());
-                self.start_request(RequestKind::Link, reply, async move |s, reply| {
+                self.start_request(reply, async move |s, reply| {
                     let link = async {
                         s.fs.enoent_if_dir_removed(&[inode], s.fs.link(file, inode, &name).await)
                             .await
@@ -80,7 +69,7 @@ impl MountState {
             }
             Operation::Unlink(name) => {
                 let name = name.to_vec();
-                self.start_request(RequestKind::Unlink, reply, async move |s, reply| {
+                self.start_request(reply, async move |s, reply| {
                     let uid = s.uid_bound_by_sticky_bit(&[inode], owner, caller_thread_id).await;
                     let result = s.fs.unlink_as(uid, inode, &name).await;
                     let result = s.fs.enoent_if_dir_removed(&[inode], result).await;
@@ -89,7 +78,7 @@ impl MountState {
             }
             Operation::Rmdir(name) => {
                 let name = name.to_vec();
-                self.start_request(RequestKind::Rmdir, reply, async move |s, reply| {
+                self.start_request(reply, async move |s, reply| {
                     let uid = s.uid_bound_by_sticky_bit(&[inode], owner, caller_thread_id).await;
                     let result = s.fs.rmdir_as(uid, inode, &name).await;
                     let result = s.fs.enoent_if_dir_removed(&[inode], result).await;
@@ -114,12 +103,12 @@ impl MountState {
                     thread: caller_thread_id,
                     clears_setid_bits,
                 };
-                self.start_request(RequestKind::Create, reply, async move |s, reply| {
+                self.start_request(reply, async move |s, reply| {
                     s.create(call, reply).await;
                 });
             }
             Operation::Create { flags, mode, name: None, .. } => {
-                self.start_request(RequestKind::Tmpfile, reply, async move |s, reply| {
+                self.start_request(reply, async move |s, reply| {
                     let made = s.fs.create_tmpfile(inode, mode, owner).await;
                     let made = s.fs.enoent_if_dir_removed(&[inode], made).await;
                     let open = OpenCall { flags, thread: caller_thread_id, truncate: None };
@@ -128,21 +117,15 @@ impl MountState {
             }
             Operation::Read(io) => self.read(node, io, caller_thread_id, reply),
             Operation::Write(io, data) => self.write(node, io, data, caller_thread_id, reply),
-            Operation::Flush(file, owner) => {
-                self.start_request(RequestKind::Flush, reply, async move |s, reply| {
-                    reply.send_empty_result("flush", s.flush_and_unlock(file, owner).await);
-                })
-            }
-            Operation::Fsync(file) => {
-                self.start_request(RequestKind::Fsync, reply, async move |s, reply| {
-                    reply.send_empty_result("fsync", s.fs.fsync(file).await);
-                })
-            }
-            Operation::Release(file) => {
-                self.start_request(RequestKind::Release, reply, async move |s, reply| {
-                    reply.send_empty_result("release", s.close_file(node, file).await);
-                })
-            }
+            Operation::Flush(file, owner) => self.start_request(reply, async move |s, reply| {
+                reply.send_empty_result("flush", s.flush_and_unlock(file, owner).await);
+            }),
+            Operation::Fsync(file) => self.start_request(reply, async move |s, reply| {
+                reply.send_empty_result("fsync", s.fs.fsync(file).await);
+            }),
+            Operation::Release(file) => self.start_request(reply, async move |s, reply| {
+                reply.send_empty_result("release", s.close_file(node, file).await);
+            }),
             Operation::Fallocate { file, offset, length, mode } => {
                 // Only plain preallocation (mode 0) is supported. Other modes, such as punching
                 // holes, fail instead of being ignored.
@@ -154,7 +137,7 @@ impl MountState {
                 // Clear the set-user-ID and set-group-ID bits unless the caller is root, which is
                 // assumed to have CAP_FSETID. The mount must decide this itself, because FALLOCATE,
                 // unlike WRITE, has no flag with which the kernel asks for it.
-                self.start_request(RequestKind::Fallocate, reply, async move |s, reply| {
+                self.start_request(reply, async move |s, reply| {
                     let result = s.fallocate(inode, file, end, owner.uid != 0).await;
                     if result.is_ok() {
                         call.ask(Ask::Write { kernel_end: end, landed: end..end }).await;
@@ -162,28 +145,20 @@ impl MountState {
                     reply.send_empty_result("fallocate", result);
                 });
             }
-            Operation::Getlk(file, lock) => {
-                self.start_request(RequestKind::Getlk, reply, async move |s, reply| {
-                    reply.send_result(
-                        "getlk",
-                        s.fs.find_conflicting_lock(file, lock)
-                            .await
-                            .map(ReplyBody::from_conflicting_lock),
-                    );
-                })
-            }
+            Operation::Getlk(file, lock) => self.start_request(reply, async move |s, reply| {
+                let found = s.fs.find_conflicting_lock(file, lock).await;
+                reply.send_result("getlk", found.map(ReplyBody::from_conflicting_lock));
+            }),
             Operation::Setlk { file, lock, waits } => {
-                self.start_request(RequestKind::Setlk, reply, async move |s, reply| {
-                    reply
-                        .send_empty_result("setlk", s.set_file_lock(node, file, lock, waits).await);
+                self.start_request(reply, async move |s, reply| {
+                    let result = s.set_file_lock(node, file, lock, waits).await;
+                    reply.send_empty_result("setlk", result);
                 })
             }
             Operation::Opendir => {
                 let call = self.request_meter.begin_request(RequestKind::Opendir);
-                reply.try_send_ok(
-                    &ReplyBody::default()
-                        .put_open_out(self.next_dir_handle.fetch_add(1, Ordering::Relaxed), 0),
-                );
+                let handle = self.next_dir_handle.fetch_add(1, Ordering::Relaxed);
+                reply.try_send_ok(&ReplyBody::default().put_open_out(handle, 0));
                 self.request_meter.end_request(call);
             }
             Operation::Readdir { stream, offset, size, is_plus } => {
@@ -195,39 +170,31 @@ impl MountState {
                 reply.try_send_ok(&[]);
                 self.request_meter.end_request(call);
             }
-            Operation::Fsyncdir => {
-                self.start_request(RequestKind::Fsyncdir, reply, async move |s, reply| {
-                    reply.send_empty_result("fsyncdir", s.sync_dir(node).await);
-                })
-            }
-            Operation::Syncfs => {
-                self.start_request(RequestKind::Syncfs, reply, async move |s, reply| {
-                    reply.send_empty_result("syncfs", s.fs.sync_all().await);
-                })
-            }
+            Operation::Fsyncdir => self.start_request(reply, async move |s, reply| {
+                reply.send_empty_result("fsyncdir", s.sync_dir(node).await);
+            }),
+            Operation::Syncfs => self.start_request(reply, async move |s, reply| {
+                reply.send_empty_result("syncfs", s.fs.sync_all().await);
+            }),
             // As for root, all is allowed, except to execute a file that has no such bit.
-            Operation::Access { mask } => {
-                self.start_request(RequestKind::Getattr, reply, async move |s, reply| {
-                    let is_no_program =
-                        |a: ebb_client::Attr| a.kind == FileKind::File && a.mode & 0o111 == 0;
-                    match mask & libc::X_OK as u32 != 0
-                        && s.fs.getattr(inode).await.is_ok_and(is_no_program)
-                    {
-                        true => reply.send_errno(libc::EACCES),
-                        false => reply.send_empty_result("access", Ok(())),
-                    }
-                })
-            }
-            Operation::Statfs => {
-                self.start_request(RequestKind::Statfs, reply, async move |s, reply| {
-                    let body = async {
-                        let counts = s.fs.statfs().await?;
-                        let volume = s.fs.cluster().volume_for_statfs(inode).await;
-                        Ok::<_, ClientError>(ReplyBody::from_statfs(&counts, volume.as_ref()))
-                    };
-                    reply.send_result("statfs", body.await);
-                })
-            }
+            Operation::Access { mask } => self.start_request(reply, async move |s, reply| {
+                let is_no_program =
+                    |a: ebb_client::Attr| a.kind == FileKind::File && a.mode & 0o111 == 0;
+                match mask & libc::X_OK as u32 != 0
+                    && s.fs.getattr(inode).await.is_ok_and(is_no_program)
+                {
+                    true => reply.send_errno(libc::EACCES),
+                    false => reply.send_empty_result("access", Ok(())),
+                }
+            }),
+            Operation::Statfs => self.start_request(reply, async move |s, reply| {
+                let body = async {
+                    let counts = s.fs.statfs().await?;
+                    let volume = s.fs.cluster().volume_for_statfs(inode).await;
+                    Ok::<_, ClientError>(ReplyBody::from_statfs(&counts, volume.as_ref()))
+                };
+                reply.send_result("statfs", body.await);
+            }),
             Operation::Setxattr { flags, name, value } => {
                 self.set_xattr(inode, name, value, flags, reply)
             }
@@ -250,7 +217,7 @@ impl MountState {
 
     fn lookup(self: &Arc<Self>, node: u64, name: Vec<u8>, thread: u32, reply: Reply) {
         let parent = self.fuse_nodes.inode_of(node);
-        self.start_request(RequestKind::Lookup, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             let fetch = async {
                 let found = match &name[..] {
                     // The kernel looks up `.` when it has only a file handle of the inode
@@ -278,7 +245,7 @@ impl MountState {
     /// `file` is the open through which a read or a seek needs the size.
     fn getattr(self: &Arc<Self>, node: u64, file: Option<FileHandle>, thread: u32, reply: Reply) {
         let (inode, caller) = (self.fuse_nodes.inode_of(node), caller_of(thread, file));
-        self.start_request(RequestKind::Getattr, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             let fetch = async {
                 let found = s.retry_if_root_is_replaced(node, |inode| s.fs.getattr(inode)).await;
                 let attr =
@@ -305,7 +272,7 @@ impl MountState {
         thread: u32,
         reply: Reply,
     ) {
-        self.start_request(RequestKind::Open, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             let truncate = (flags & libc::O_TRUNC != 0)
                 .then(|| s.files.begin(node, CallKind::Truncate, caller_of(thread, None)));
             // The kernel protects a running program from an open for writing beforehand. But it
@@ -355,7 +322,7 @@ impl MountState {
         // Only a truncate clears the set-user-ID and set-group-ID bits here. For a chown, the
         // metadata plane clears them.
         let clears_setid_bits = set.size.is_some() && clears_setid_bits;
-        self.start_request(RequestKind::Setattr, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             let mut _reservation = None;
             let result = async {
                 match is_by_path && set.size.is_some() {
@@ -376,12 +343,8 @@ impl MountState {
                     (result, Some(call))
                 }
             };
-            s.reply_with_attrs(
-                "setattr",
-                node,
-                s.fall_back_to_removed_dir_attr(inode, result, &set).await,
-                reply,
-            );
+            let result = s.fall_back_to_removed_dir_attr(inode, result, &set).await;
+            s.reply_with_attrs("setattr", node, result, reply);
         });
     }
 
@@ -398,7 +361,7 @@ impl MountState {
         if kind.is_none() && mode & libc::S_IFMT != libc::S_IFREG {
             return reply.send_errno(libc::EINVAL);
         }
-        self.start_request(RequestKind::Mknod, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             let made = async {
                 if let Some(kind) = kind {
                     return s.fs.mknod(parent, &name, kind, device, mode, owner).await;
@@ -408,13 +371,8 @@ impl MountState {
                 s.fs.release(file.handle).await?;
                 Ok(file.attr)
             };
-            s.reply_with_entry(
-                "mknod",
-                node,
-                &name,
-                s.fs.enoent_if_dir_removed(&[parent], made.await).await,
-                reply,
-            );
+            let made = s.fs.enoent_if_dir_removed(&[parent], made.await).await;
+            s.reply_with_entry("mknod", node, &name, made, reply);
         });
     }
 
@@ -430,7 +388,7 @@ impl MountState {
         if flags & !(libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE) != 0 {
             return reply.send_errno(libc::EINVAL);
         }
-        self.start_request(RequestKind::Rename, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             let [from, to] = [node, new_node].map(|node| s.fuse_nodes.inode_of(node));
             let is_exchange = flags & libc::RENAME_EXCHANGE != 0;
             let moved = s.inode_of_cached_dentry(from, &name).await;

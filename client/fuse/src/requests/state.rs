@@ -3,7 +3,7 @@
 
 use crate::config::MountConfig;
 use crate::kernel::connection::{Connection, Reply};
-use crate::kernel::meter::{FuseRequestMeter, FuseRequestTimer, RequestKind};
+use crate::kernel::meter::{FuseRequestMeter, FuseRequestTimer};
 use crate::kernel::registrar::Registrar;
 use crate::kernel::threads::lock;
 use crate::requests::commands::Commands;
@@ -167,14 +167,13 @@ impl MountState {
         }
     }
 
-    /// Counts a kernel request of the kind `kind` in the stats, and runs `f`, which answers the
-    /// request.
+    /// Counts a kernel request in the stats, and runs `f`, which answers the request.
     pub(crate) fn start_request<F: RequestFuture>(
         self: &Arc<Self>,
-        kind: RequestKind,
         reply: Reply,
         f: impl FnOnce(Arc<Self>, Reply) -> F,
     ) {
+        let kind = reply.kind.expect("only a request that is answered at once has no kind");
         self.continue_request_async(self.request_meter.begin_request(kind), reply, f);
     }
 

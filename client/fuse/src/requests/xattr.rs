@@ -4,7 +4,6 @@
 
 use crate::kernel::ReplyBody;
 use crate::kernel::connection::Reply;
-use crate::kernel::meter::RequestKind;
 use crate::requests::commands::{LOCATION_XATTR, call_of_xattr};
 use crate::requests::state::MountState;
 use crate::requests::stats::{self};
@@ -74,7 +73,7 @@ impl MountState {
     ) {
         let Some(how) = xattr_mode_of_flags(flags) else { return reply.send_errno(libc::EINVAL) };
         let (name, value) = (name.to_vec(), value.to_vec());
-        self.start_request(RequestKind::Setxattr, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             let changed = s.fs.set_xattr(inode, &name, &value, how).await;
             match changed {
                 Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
@@ -87,7 +86,7 @@ impl MountState {
 
     pub(crate) fn remove_xattr(self: &Arc<Self>, inode: InodeId, name: &[u8], reply: Reply) {
         let name = name.to_vec();
-        self.start_request(RequestKind::Removexattr, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             let changed = s.fs.remove_xattr(inode, &name).await;
             match changed {
                 Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
@@ -131,7 +130,7 @@ impl MountState {
         } else if let Some(call) = call_of_xattr(name) {
             return self.answer_subtree_call(inode, call, caller, size, reply);
         } else if name == WARM_XATTR.as_bytes() {
-            return self.start_request(RequestKind::Getxattr, reply, async move |s, reply| {
+            return self.start_request(reply, async move |s, reply| {
                 let why = match s.fs.warm_file(inode).await {
                     Ok(()) => Ok(Vec::new()),
                     // After ESTALE, the kernel looks the path up again.
@@ -142,7 +141,7 @@ impl MountState {
             });
         }
         let name = name.to_vec();
-        self.start_request(RequestKind::Getxattr, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             match s.fs.xattr(inode, &name).await {
                 Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
                     reply.send_errno(libc::ENODATA)
@@ -164,7 +163,7 @@ impl MountState {
         size: u32,
         reply: Reply,
     ) {
-        self.start_request(RequestKind::Listxattr, reply, async move |s, reply| {
+        self.start_request(reply, async move |s, reply| {
             let names = s.fs.xattrs(inode).await.map(|xattrs| {
                 // The attribute with an S3 object's HTTP headers is not listed, so that `cp -a`
                 // doesn't copy it.
