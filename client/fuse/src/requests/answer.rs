@@ -290,7 +290,7 @@ impl MountState {
             reply_flags |= open::KEEP_CACHE;
         }
         // A reader's close only has to end its locks (R74).
-        if !write && self.has_local_locks {
+        if !write && self.config.local_locks {
             reply_flags |= open::NOFLUSH;
         }
         let (call, ask) = match truncate {

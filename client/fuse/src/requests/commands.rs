@@ -138,19 +138,13 @@ pub(crate) fn call_of_xattr(name: &[u8]) -> Option<SubtreeCall> {
 
 type UidAndKindOfCall = (u32, Discriminant<SubtreeCall>);
 
-/// The state of the mount's end.
-pub(crate) struct Commands {
-    origin: MountOrigin,
-    permits_by_uid: Mutex<HashMap<UidAndKindOfCall, Arc<Semaphore>>>,
-}
+/// Limits each user's calls of each kind ([`CALLS_PER_USER_MAX`]).
+#[derive(Default)]
+pub(crate) struct SubtreeCallPermits(Mutex<HashMap<UidAndKindOfCall, Arc<Semaphore>>>);
 
-impl Commands {
-    pub(crate) fn new(origin: MountOrigin) -> Self {
-        Self { origin, permits_by_uid: Mutex::default() }
-    }
-
-    fn permits_of(&self, uid: u32, call: &SubtreeCall) -> Arc<Semaphore> {
-        let mut all = lock(&self.permits_by_uid);
+impl SubtreeCallPermits {
+    fn of_user(&self, uid: u32, call: &SubtreeCall) -> Arc<Semaphore> {
+        let mut all = lock(&self.0);
         all.retain(|_, permits| Arc::strong_count(permits) > 1);
         let permits = all.entry((uid, discriminant(call)));
         Arc::clone(permits.or_insert_with(|| Arc::new(Semaphore::new(CALLS_PER_USER_MAX))))
@@ -164,8 +158,8 @@ impl MountState {
         let location = Location {
             cluster_id: cluster.map().cluster.to_string(),
             addresses: cluster.meta_addresses(),
-            origin: self.commands.origin.clone(),
-            root_path: self.subdirectory.clone().unwrap_or_default(),
+            origin: self.config.origin.clone(),
+            root_path: self.config.subdirectory.clone().unwrap_or_default(),
             inode: inode.0,
         };
         serde_json::to_vec(&location).unwrap_or_default()
@@ -205,13 +199,13 @@ impl MountState {
         }
         let credentials = POLLING_THREADS.run(move || Credentials::of_thread(thread, ids)).await;
         let mut user = credentials.flatten().unwrap_or(Credentials::of_request(ids)).to_user();
-        user.ignores_modes |= self.ignores_modes || ids.uid == 0;
+        user.ignores_modes |= self.config.noperm || ids.uid == 0;
         user.mount_root = self.fuse_nodes.inode_of(ROOT_NODE_ID);
         let subtree = self.fs.subtree(String::new(), inode, Some(user.clone()));
         if call == SubtreeCall::WarmProgress {
             return subtree.send(call).await;
         }
-        let permit = self.commands.permits_of(ids.uid, &call).acquire_owned().await;
+        let permit = self.subtree_call_permits.of_user(ids.uid, &call).acquire_owned().await;
         // The work goes on at the leader if its caller is gone, so a task holds the permit.
         if call == SubtreeCall::Warm {
             let warming = Warming::begin(&[subtree]).await?;
@@ -241,7 +235,7 @@ impl MountState {
             failed_paths_and_reasons: whole.failed_paths_and_reasons,
             ..FlushReport::default()
         };
-        if user.ignores_modes && self.subdirectory.is_none() {
+        if user.ignores_modes && self.config.subdirectory.is_none() {
             return report;
         }
         for (path, why) in &mut report.failed_paths_and_reasons {
@@ -261,7 +255,7 @@ impl MountState {
 
     /// Whether `path` is in the mount, and the user may list each directory on the way to it.
     async fn may_see(&self, path: &str, user: &MountUser) -> Option<bool> {
-        let root = components(self.subdirectory.as_deref().unwrap_or("").as_bytes()).ok()?;
+        let root = components(self.config.subdirectory.as_deref().unwrap_or("").as_bytes()).ok()?;
         let names = components(path.as_bytes()).ok()?;
         let (_, dirs) = names.strip_prefix(&root[..])?.split_last()?;
         let mut dir = self.fs.getattr(user.mount_root).await.ok()?;

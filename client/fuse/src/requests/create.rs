@@ -88,7 +88,7 @@ impl MountState {
 
     /// Whether owners and modes certainly let `call` open the existing `file`.
     async fn is_open_permitted(&self, call: &CreateCall, file: &Attr) -> bool {
-        if self.ignores_modes {
+        if self.config.noperm {
             return true;
         }
         let CreateCall { dir, flags, caller, thread, .. } = *call;

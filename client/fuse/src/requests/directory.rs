@@ -151,7 +151,7 @@ impl MountState {
                 // rewinddir(3) begins a new listing.
                 *stream = DirStream::default();
             }
-            if offset == 0 && node == ROOT_NODE_ID && s.subdirectory.is_some() {
+            if offset == 0 && node == ROOT_NODE_ID && s.config.subdirectory.is_some() {
                 // The listing itself reports an error.
                 let _ = Box::pin(s.retry_if_root_is_replaced(node, |dir| s.fs.getattr(dir))).await;
             }

@@ -38,7 +38,7 @@ impl MountState {
     /// server processes have left.
     pub(crate) async fn probe_passthrough(&self) {
         let mut id = None;
-        if self.may_freeze {
+        if self.config.passthrough {
             let probe = async {
                 let file = memfd_create("ebb-probe", MFdFlags::MFD_CLOEXEC)?;
                 self.backing_ids.register(file.as_fd()).await
@@ -121,7 +121,7 @@ impl MountState {
     pub(crate) async fn admit_open(&self, open: NewOpen, a: &Attr) -> Result<Option<u32>> {
         let may_freeze = |nodes: &mut FileNodes, now| nodes.may_freeze(open.node, now);
         let mut offer = None;
-        if self.may_freeze
+        if self.config.passthrough
             && open.only_reads
             && a.size >= ebb_client::WHOLE_FILE_BYTES_MIN
             && self.files.with_nodes(a.inode, Some(a), may_freeze) == Some(true)

@@ -60,7 +60,7 @@ impl MountState {
     /// Makes the directory at the mounted path the root, if the inode `old` is gone. Returns
     /// whether there is such a directory.
     async fn find_root_again(&self, old: InodeId) -> Result<bool> {
-        let Some(path) = &self.subdirectory else { return Ok(false) };
+        let Some(path) = &self.config.subdirectory else { return Ok(false) };
         // ESTALE may also have been about an entry of the directory.
         if !self.fs.getattr(old).await.is_err_and(|e| e.errno() == libc::ESTALE) {
             return Ok(false);

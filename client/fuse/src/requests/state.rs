@@ -6,7 +6,7 @@ use crate::kernel::connection::{Connection, Reply};
 use crate::kernel::meter::{FuseRequestMeter, FuseRequestTimer};
 use crate::kernel::registrar::Registrar;
 use crate::kernel::threads::lock;
-use crate::requests::commands::Commands;
+use crate::requests::commands::SubtreeCallPermits;
 use crate::requests::directory::DirStream;
 use crate::requests::preloads::PageCachePreloader;
 use crate::view::backing::BackingIds;
@@ -36,12 +36,12 @@ type DirStreamsByHandle = HashMap<u64, Arc<tokio::sync::Mutex<DirStream>>>;
 
 pub(crate) struct MountState {
     pub(crate) fs: FileSystem,
+    /// The options that are in effect.
+    pub(crate) config: MountConfig,
     pub(crate) files: Arc<KernelFiles>,
     pub(crate) preloader: PageCachePreloader,
     pub(crate) fuse_nodes: Arc<FuseNodeTable>,
     pub(crate) backing_ids: BackingIds,
-    /// Whether the option `passthrough` is in effect.
-    pub(crate) may_freeze: bool,
     pub(crate) dir_streams: Mutex<DirStreamsByHandle>,
     pub(crate) next_dir_handle: AtomicU64,
     pub(crate) kernel_cache: KernelCache,
@@ -51,13 +51,7 @@ pub(crate) struct MountState {
     /// one such reopen runs at a time.
     pub(crate) file_reopen_lock: tokio::sync::Mutex<()>,
     pub(crate) runtime: Handle,
-    /// Whether the kernel keeps all file locks by itself.
-    pub(crate) has_local_locks: bool,
-    /// Whether the option `noperm` is in effect.
-    pub(crate) ignores_modes: bool,
-    /// See [`MountConfig::subdirectory`].
-    pub(crate) subdirectory: Option<String>,
-    pub(crate) commands: Commands,
+    pub(crate) subtree_call_permits: SubtreeCallPermits,
 }
 
 impl MountState {
@@ -89,6 +83,7 @@ impl MountState {
         let registrar = Registrar::new(connection);
         let mut state = Self {
             fs: fs.clone(),
+            config: config.clone(),
             preloader: PageCachePreloader::new(fs, &files),
             dir_streams: Mutex::default(),
             next_dir_handle: AtomicU64::new(ebb_client::first_unused_id_since_boot()),
@@ -96,15 +91,11 @@ impl MountState {
             fuse_nodes,
             files,
             backing_ids: BackingIds::new(registrar, mount_journal, &config.request_meter),
-            may_freeze: config.passthrough,
             request_meter: Arc::clone(&config.request_meter),
             mount_journal: mount_journal.clone(),
             file_reopen_lock: tokio::sync::Mutex::default(),
             runtime: runtime.clone(),
-            has_local_locks: config.local_locks,
-            ignores_modes: config.noperm,
-            subdirectory: config.subdirectory.clone(),
-            commands: Commands::new(config.origin.clone()),
+            subtree_call_permits: SubtreeCallPermits::default(),
         };
         state.restore_from_journal(other_records);
         state

@@ -17,7 +17,7 @@ impl MountState {
         caller: FileOwner,
         thread: u32,
     ) -> Option<u32> {
-        if caller.uid == 0 || self.ignores_modes {
+        if caller.uid == 0 || self.config.noperm {
             return None;
         }
         for dir in dirs {
