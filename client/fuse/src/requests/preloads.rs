@@ -47,6 +47,7 @@ const LARGE_RANDOM_READ_BYTES_MIN: u32 = 64 << 10;
 
 /// A large file that is open for reading, and that the mount may preload whole into the kernel's
 /// page cache. The file's reads are tracked here to decide that.
+#[derive(Default)]
 struct PageCachePreloadCandidate {
     size: u64,
     handles: Vec<FileHandle>,
@@ -124,16 +125,8 @@ impl PageCachePreloader {
             self.stop_preload(a.inode).await;
         }
         if !writes && a.size >= PRELOADED_FILE_BYTES_MIN {
-            let new = || PageCachePreloadCandidate {
-                size: 0,
-                handles: Vec::new(),
-                last_read_end_offset: 0,
-                random_read_count: 0,
-                was_page_cache_preload_tried: false,
-                started_preload: None,
-            };
             let mut files = lock(&self.candidates);
-            let large_file = files.entry(a.inode).or_insert_with(new);
+            let large_file = files.entry(a.inode).or_default();
             large_file.handles.push(file);
             large_file.size = a.size;
             large_file.was_page_cache_preload_tried &= keeps_page_cache;
@@ -327,17 +320,14 @@ impl FilePageCachePreload {
                     .get(&number)
                     .map(|block| block.kernel_read_byte_ranges.clone());
                 let store = |bytes: Bytes| {
-                    subtract_ranges(range.clone(), kernel_read_ranges.unwrap_or_default())
-                        .into_iter()
-                        .all(|part| {
-                            let bytes = &bytes[(part.start - range.start) as usize
-                                ..(part.end - range.start) as usize];
-                            preload.fuse_connection.device.try_store_in_page_cache(
-                                preload.fuse_node_id,
-                                part.start,
-                                bytes,
-                            )
-                        })
+                    let device = &preload.fuse_connection.device;
+                    let parts =
+                        subtract_ranges(range.clone(), kernel_read_ranges.unwrap_or_default());
+                    let at = |offset: u64| (offset - range.start) as usize;
+                    parts.into_iter().all(|part| {
+                        let bytes = &bytes[at(part.start)..at(part.end)];
+                        device.try_store_in_page_cache(preload.fuse_node_id, part.start, bytes)
+                    })
                 };
                 if preload.is_stopped.load(SeqCst) || !bytes.is_some_and(store) {
                     preload.is_stopped.store(true, SeqCst);

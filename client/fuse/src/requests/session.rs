@@ -315,18 +315,15 @@ impl RequestDispatcher {
             }
             operation => {
                 let reply = self.connection.register_request(&request);
+                let is_ready = |s: &MountState| {
+                    !operation.file_handle().is_some_and(|file| s.fs.is_unjournaled_handle(file))
+                };
                 match self.mount_state.get() {
-                    Some(s)
-                        if !operation
-                            .file_handle()
-                            .is_some_and(|file| s.fs.is_unjournaled_handle(file)) =>
-                    {
-                        s.dispatch_request(request, reply);
+                    Some(s) if is_ready(s) => s.dispatch_request(request, reply),
+                    _ => {
+                        let later = Arc::clone(self).dispatch_after_recovery(bytes.to_vec(), reply);
+                        self.runtime.spawn(later);
                     }
-                    _ => drop(
-                        self.runtime
-                            .spawn(Arc::clone(self).dispatch_after_recovery(bytes.to_vec(), reply)),
-                    ),
                 }
             }
         }

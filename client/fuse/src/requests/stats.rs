@@ -10,6 +10,7 @@ use crate::requests::activity::{ACTIVITY_XATTR, MountActivity};
 use ebb_client::{ClientStats, FileSystem, InodeId, LocalCacheStats};
 use ebb_metaplane_protocol::AdminCall;
 use ebb_metaplane_protocol::prefetch::PrefetchTotals;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -58,29 +59,30 @@ pub struct MountStats {
     pub resident_bytes_max: u64,
 }
 
+/// Reads the extended attribute `name` of a mount point, whose value is JSON.
+fn read_json_xattr<T: DeserializeOwned>(mount_point: &Path, name: &str) -> io::Result<T> {
+    let mut text = vec![0; XATTR_BYTES_MAX];
+    let bytes = rustix::fs::getxattr(mount_point, name, &mut text[..])?;
+    Ok(serde_json::from_slice(&text[..bytes])?)
+}
+
 impl MountStats {
     /// Reads the stats of the mount at a mount point.
     pub fn read(mount_point: &Path) -> io::Result<Self> {
-        let mut text = vec![0; XATTR_BYTES_MAX];
-        let bytes = rustix::fs::getxattr(mount_point, STATS_XATTR, &mut text[..])?;
-        Ok(serde_json::from_slice(&text[..bytes])?)
+        read_json_xattr(mount_point, STATS_XATTR)
     }
 
     /// Adds the cluster's totals, if the mount has the key and the leader answers within 250 ms.
     #[must_use]
     pub fn with_prefetch(self, mount_point: &Path) -> Self {
-        let mut text = vec![0; XATTR_BYTES_MAX];
-        let bytes = rustix::fs::getxattr(mount_point, PREFETCH_XATTR, &mut text[..]).unwrap_or(0);
-        Self { prefetch: serde_json::from_slice(&text[..bytes]).ok(), ..self }
+        Self { prefetch: read_json_xattr(mount_point, PREFETCH_XATTR).ok(), ..self }
     }
 
     /// Adds what the caller may see of the mount's activity. If calls wait, this may take half a
     /// second. A mount of an earlier release shows none.
     #[must_use]
     pub fn with_activity(self, mount_point: &Path) -> Self {
-        let mut text = vec![0; XATTR_BYTES_MAX];
-        let bytes = rustix::fs::getxattr(mount_point, ACTIVITY_XATTR, &mut text[..]).unwrap_or(0);
-        Self { activity: serde_json::from_slice(&text[..bytes]).unwrap_or_default(), ..self }
+        Self { activity: read_json_xattr(mount_point, ACTIVITY_XATTR).unwrap_or_default(), ..self }
     }
 
     /// Like [`Self::read`], through an open directory of the mount. This also works after the mount
@@ -96,10 +98,8 @@ impl MountStats {
     #[must_use]
     pub fn delta_since(&self, earlier: &Self) -> Self {
         let calls = self.calls.iter().map(|(name, calls)| {
-            (
-                name.clone(),
-                calls.delta_since(earlier.calls.get(name).unwrap_or(&FuseRequestStats::default())),
-            )
+            let before = earlier.calls.get(name).copied().unwrap_or_default();
+            (name.clone(), calls.delta_since(&before))
         });
         let (now, before) = (&self.passthrough, &earlier.passthrough);
         Self {

@@ -97,6 +97,20 @@ impl MountState {
         });
     }
 
+    /// The value of `name`, if that is one of the mount's own attributes and needs no request.
+    fn own_xattr_in_memory(&self, inode: InodeId, name: &[u8]) -> Option<Vec<u8>> {
+        Some(match str::from_utf8(name).ok()? {
+            stats::STATS_XATTR => {
+                serde_json::to_vec(&self.request_meter.mount_stats(&self.fs)).unwrap_or_default()
+            }
+            stats::IS_DELEGATED_XATTR => {
+                vec![if self.fs.is_delegated(inode) { b'1' } else { b'0' }]
+            }
+            LOCATION_XATTR => self.location_json(inode),
+            _ => return None,
+        })
+    }
+
     pub(crate) fn get_xattr(
         self: &Arc<Self>,
         inode: InodeId,
@@ -105,28 +119,16 @@ impl MountState {
         size: u32,
         reply: Reply,
     ) {
-        if name == stats::STATS_XATTR.as_bytes() {
-            let text = serde_json::to_vec(&self.request_meter.mount_stats(&self.fs));
-            return reply_with_value_or_size("getxattr", Ok(text.unwrap_or_default()), size, reply);
+        if let Some(value) = self.own_xattr_in_memory(inode, name) {
+            return reply_with_value_or_size("getxattr", Ok(value), size, reply);
         } else if name == stats::PREFETCH_XATTR.as_bytes() {
-            return self.spawn_background_task(async move |s| match stats::fetch_prefetch_totals(
-                &s.fs,
-            )
-            .await
-            {
-                Some(text) => reply_with_value_or_size("getxattr", Ok(text), size, reply),
-                None => reply.send_errno(libc::ENODATA),
+            return self.spawn_background_task(async move |s| {
+                let totals = stats::fetch_prefetch_totals(&s.fs).await;
+                match totals {
+                    Some(text) => reply_with_value_or_size("getxattr", Ok(text), size, reply),
+                    None => reply.send_errno(libc::ENODATA),
+                }
             });
-        } else if name == stats::IS_DELEGATED_XATTR.as_bytes() {
-            let digit = if self.fs.is_delegated(inode) { b"1" } else { b"0" };
-            return reply_with_value_or_size("getxattr", Ok(digit.to_vec()), size, reply);
-        } else if name == LOCATION_XATTR.as_bytes() {
-            return reply_with_value_or_size(
-                "getxattr",
-                Ok(self.location_json(inode)),
-                size,
-                reply,
-            );
         } else if let Some(call) = call_of_xattr(name) {
             return self.answer_subtree_call(inode, call, caller, size, reply);
         } else if name == WARM_XATTR.as_bytes() {
