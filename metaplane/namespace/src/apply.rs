@@ -1,7 +1,5 @@
 //! Applies log entries: passes each command to the module that implements it.
 
-use crate::check::repair::Repairer;
-use crate::dump::DumpLoader;
 use crate::state::counters::StateCounter;
 use crate::state::entry_cache::CachingKv;
 use crate::state::inode::{Inode, LoadedInode};
@@ -9,7 +7,6 @@ use crate::state::inode_parts::DirInodeState;
 use crate::state::kv::Kv;
 use crate::state::reply::{command_reply_from_result, refusal_reply};
 use crate::state::tables::CommandContext;
-use crate::users::job::JobCommandHandler;
 use crate::{NamespaceStateMachine, StateReader};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::admin::AutoscaleLimits;
@@ -245,7 +242,7 @@ impl CommandContext<'_> {
                 command_reply_from_result(self.advance_walk_to_rekey_renamed_dir(*limit))
             }
             Command::Load(step, records) => {
-                command_reply_from_result(DumpLoader { context: self }.load(*step, records))
+                command_reply_from_result(self.load_dump(*step, records))
             }
             Command::AllowOpenLeases(session) => {
                 command_reply_from_result(self.enable_open_leases_for_session(*session))
@@ -269,9 +266,7 @@ impl CommandContext<'_> {
             Command::SetUserTable { user_table, after } => {
                 command_reply_from_result(self.set_user_table(user_table, *after))
             }
-            Command::Repair(repairs) => {
-                command_reply_from_result(Repairer { context: self }.repair_all(repairs))
-            }
+            Command::Repair(repairs) => command_reply_from_result(self.repair_all(repairs)),
             Command::Shard(command) => self.apply_shard_command(command),
             Command::CancelPgMove { pg, from } => {
                 command_reply_from_result(self.cluster_map_editor().cancel_pg_migration(*pg, *from))
@@ -279,12 +274,12 @@ impl CommandContext<'_> {
             Command::NewPrimaryTerm(core, from) => command_reply_from_result(
                 self.cluster_map_editor().restart_primary_terms_of_core(*core, *from),
             ),
-            Command::ExtendHolds(ms) => command_reply_from_result(
-                JobCommandHandler { context: self }.postpone_expiry_of_all_jobs(*ms),
-            ),
-            Command::CleanUpJobs(names) => command_reply_from_result(
-                JobCommandHandler { context: self }.clean_up_ended_jobs(*names),
-            ),
+            Command::ExtendHolds(ms) => {
+                command_reply_from_result(self.postpone_expiry_of_all_jobs(*ms))
+            }
+            Command::CleanUpJobs(names) => {
+                command_reply_from_result(self.clean_up_ended_jobs(*names))
+            }
             Command::UploadBegun(upload) => {
                 self.record_multipart_upload_start(upload);
                 CommandReply::Done

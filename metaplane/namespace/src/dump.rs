@@ -204,34 +204,30 @@ impl StateReader<'_> {
     }
 }
 
-/// Loads the records of a namespace dump into an empty state machine.
-pub(crate) struct DumpLoader<'a, 'k> {
-    pub(crate) context: &'a mut CommandContext<'k>,
-}
-
-impl DumpLoader<'_, '_> {
-    pub(crate) fn load(&mut self, step: DumpLoadStep, records: &[DumpRecord]) -> FsResult<()> {
+impl CommandContext<'_> {
+    /// Takes one step of loading a namespace dump into an empty state machine.
+    pub(crate) fn load_dump(&mut self, step: DumpLoadStep, records: &[DumpRecord]) -> FsResult<()> {
         match step {
             DumpLoadStep::Begin => self.begin_load().and_then(|()| self.drop_imported_names()),
             DumpLoadStep::Records => {
-                let r = self.context.reader();
+                let r = self.reader();
                 if r.counter(StateCounter::Loading)? == 0 || r.is_dropping_imported_names()? {
                     return Err(FsError::Invalid("no load has begun".into()));
                 }
                 records.iter().try_for_each(|r| self.load_record(r))
             }
-            DumpLoadStep::End if self.context.reader().is_dropping_imported_names()? => {
+            DumpLoadStep::End if self.reader().is_dropping_imported_names()? => {
                 Err(FsError::Invalid("no load has begun".into()))
             }
             DumpLoadStep::End => {
-                self.context.kv.set_counter(StateCounter::Loading, 0);
+                self.kv.set_counter(StateCounter::Loading, 0);
                 Ok(())
             }
         }
     }
 
     fn begin_load(&mut self) -> FsResult<()> {
-        let r = self.context.reader();
+        let r = self.reader();
         if r.counter(StateCounter::Loading)? != 0 {
             return Ok(());
         }
@@ -253,21 +249,19 @@ impl DumpLoader<'_, '_> {
         if r.counter(StateCounter::Sessions)? > 0 {
             return Err(FsError::Invalid("the file system is mounted: unmount it first".into()));
         }
-        self.context.kv.set_counter(StateCounter::Loading, 1);
+        self.kv.set_counter(StateCounter::Loading, 1);
         if names > 0 {
-            self.context.kv.set_counter(StateCounter::DroppingImportedNames, 1);
+            self.kv.set_counter(StateCounter::DroppingImportedNames, 1);
         }
         Ok(())
     }
 
     /// Drops some of the imported names. The leader repeats `Begin` until none is left.
     fn drop_imported_names(&mut self) -> FsResult<()> {
-        if self.context.reader().is_dropping_imported_names()?
-            && self.context.forget_tree(InodeId::ROOT, false)?
-        {
-            self.context.kv.set_counter(StateCounter::DroppingImportedNames, 0);
+        if self.reader().is_dropping_imported_names()? && self.forget_tree(InodeId::ROOT, false)? {
+            self.kv.set_counter(StateCounter::DroppingImportedNames, 0);
             // If the load ends without records, the names are imported again.
-            self.context.update_inode(InodeId::ROOT, |root| set_listing_of_root(root, false))?;
+            self.update_inode(InodeId::ROOT, |root| set_listing_of_root(root, false))?;
         }
         Ok(())
     }
@@ -277,28 +271,27 @@ impl DumpLoader<'_, '_> {
             return self.load_root(d);
         }
         let top = d.path.split('/').next().unwrap_or_default();
-        if self.context.reader().redirect_shard_for_name(InodeId::ROOT, top.as_bytes())?.is_some() {
+        if self.reader().redirect_shard_for_name(InodeId::ROOT, top.as_bytes())?.is_some() {
             let object = d.object.as_ref();
-            return object
-                .map_or(Ok(()), |o| self.context.load_s3_object_of_remote_inode(&o.key, &o.etag));
+            return object.map_or(Ok(()), |o| self.load_s3_object_of_remote_inode(&o.key, &o.etag));
         }
         // The dump is older than the bucket at `top`, which hides the first bucket's files (R239).
-        if self.context.reader().is_name_of_bucket_dir(InodeId::ROOT, top.as_bytes())? {
+        if self.reader().is_name_of_bucket_dir(InodeId::ROOT, top.as_bytes())? {
             return Ok(());
         }
         let (above, name) = d.path.rsplit_once('/').unwrap_or(("", &d.path));
-        let Some(parent) = self.context.reader().resolve_path(above)? else {
+        let Some(parent) = self.reader().resolve_path(above)? else {
             return invalid_dump_record_error(&d.path, "its directory is not before it");
         };
-        if self.context.reader().entry(parent, name.as_bytes())?.is_some() {
+        if self.reader().entry(parent, name.as_bytes())?.is_some() {
             // The name is already loaded, because the request is a retry or an interrupted load was
             // restarted.
             return Ok(());
         }
-        if let Err(e) = self.context.reader().check_name(parent, name.as_bytes()) {
+        if let Err(e) = self.reader().check_name(parent, name.as_bytes()) {
             return invalid_dump_record_error(&d.path, &e.to_string());
         }
-        if !self.context.reader().dir_inode(parent).is_ok_and(|p| p.is_dir()) {
+        if !self.reader().dir_inode(parent).is_ok_and(|p| p.is_dir()) {
             return invalid_dump_record_error(&d.path, "it is not in a directory");
         }
         if d.kind == FileKind::HardLink {
@@ -306,28 +299,28 @@ impl DumpLoader<'_, '_> {
         }
         let is_dir = d.kind == FileKind::Directory;
         let below = name.len() + usize::from(is_dir);
-        if self.context.reader().check_s3_key_length(parent, below).is_err() {
+        if self.reader().check_s3_key_length(parent, below).is_err() {
             return invalid_dump_record_error(&d.path, "too long");
         }
         if d.target.len() > SYMLINK_BYTES_MAX {
             return invalid_dump_record_error(&d.path, "the link's target is too long");
         }
-        let id = self.context.new_inode_id(parent, d.kind)?;
+        let id = self.new_inode_id(parent, d.kind)?;
         let owner = Permissions { mode: d.mode, uid: d.uid, gid: d.gid };
-        let mut n = Inode::new(id, d.kind, parent, name.as_bytes(), owner, self.context.now);
+        let mut n = Inode::new(id, d.kind, parent, name.as_bytes(), owner, self.now);
         self.fill_inode_from_record(&mut n, d)?;
         let key = n.layout.backing_object.as_ref().map(|b| b.key.clone());
         let listed = d.listed;
-        self.context.save_inode(LoadedInode::from_new_inode(n))?;
+        self.save_inode(LoadedInode::from_new_inode(n))?;
         if let Some(key) = key {
-            self.context.load_s3_object_from_dump(&key, id)?;
+            self.load_s3_object_from_dump(&key, id)?;
         }
-        self.context.put_entry(parent, name.as_bytes(), id);
-        self.context.update_longest_s3_key_suffix(parent, below)?;
+        self.put_entry(parent, name.as_bytes(), id);
+        self.update_longest_s3_key_suffix(parent, below)?;
         if is_dir {
-            self.context.update_inode(parent, |p| p.nlink += 1)?;
+            self.update_inode(parent, |p| p.nlink += 1)?;
             if !listed {
-                self.context.adjust_s3_unlisted_dir_counts(parent, 1, 1)?;
+                self.adjust_s3_unlisted_dir_counts(parent, 1, 1)?;
             }
         }
         Ok(())
@@ -337,7 +330,7 @@ impl DumpLoader<'_, '_> {
     fn load_hard_link(&mut self, d: &DumpRecord, parent: InodeId, name: &str) -> FsResult<()> {
         let path = str::from_utf8(&d.target).unwrap_or_default();
         let top = path.split('/').next().unwrap_or_default();
-        if self.context.reader().redirect_shard_for_name(InodeId::ROOT, top.as_bytes())?.is_some() {
+        if self.reader().redirect_shard_for_name(InodeId::ROOT, top.as_bytes())?.is_some() {
             // The linked file is in another metadata shard, because the dump comes from a cluster
             // with fewer shards. Hard links can't cross shards, so load this name as a separate
             // file.
@@ -345,8 +338,8 @@ impl DumpLoader<'_, '_> {
             let (kind, target, lost) = (FileKind::File, Vec::new(), d.object.is_none());
             return self.load_record(&DumpRecord { kind, target, size, lost, ..d.clone() });
         }
-        let file = match self.context.reader().resolve_path(path)? {
-            Some(file) if !path.is_empty() => self.context.reader().inode(file)?,
+        let file = match self.reader().resolve_path(path)? {
+            Some(file) if !path.is_empty() => self.reader().inode(file)?,
             _ => {
                 return invalid_dump_record_error(
                     &d.path,
@@ -360,16 +353,15 @@ impl DumpLoader<'_, '_> {
                 "the file that it names can't have another name",
             );
         }
-        if self.context.reader().check_s3_key_length(parent, name.len()).is_err() {
+        if self.reader().check_s3_key_length(parent, name.len()).is_err() {
             return invalid_dump_record_error(&d.path, "too long");
         }
-        let id = self.context.new_inode_id(parent, FileKind::HardLink)?;
+        let id = self.new_inode_id(parent, FileKind::HardLink)?;
         let owner = Permissions::default();
-        let mut link =
-            Inode::new(id, FileKind::HardLink, parent, name.as_bytes(), owner, self.context.now);
+        let mut link = Inode::new(id, FileKind::HardLink, parent, name.as_bytes(), owner, self.now);
         link.kind_specific_data = be_bytes(file.id.0).to_vec();
         let object = match &d.object {
-            Some(o) if self.context.reader().inode_backed_by_s3_key(&o.key)?.is_none() => Some(o),
+            Some(o) if self.reader().inode_backed_by_s3_key(&o.key)?.is_none() => Some(o),
             _ => None,
         };
         if let Some(o) = object {
@@ -386,19 +378,18 @@ impl DumpLoader<'_, '_> {
         }
         link.is_data_lost = file.is_data_lost;
         if !link.matches_s3_object_at(&d.path) {
-            let now = self.context.now;
-            link.mark_dirty(now);
+            link.mark_dirty(self.now);
         }
-        self.context.save_hard_link_inode(LoadedInode::from_new_inode(link))?;
+        self.save_hard_link_inode(LoadedInode::from_new_inode(link))?;
         if let Some(o) = object {
-            self.context.load_s3_object_from_dump(&o.key, id)?;
+            self.load_s3_object_from_dump(&o.key, id)?;
         }
-        self.context.update_longest_s3_key_suffix(parent, name.len())?;
-        self.context.update_inode(file.id, |n| n.nlink += 1)
+        self.update_longest_s3_key_suffix(parent, name.len())?;
+        self.update_inode(file.id, |n| n.nlink += 1)
     }
 
     fn load_root(&mut self, d: &DumpRecord) -> FsResult<()> {
-        let mut n = self.context.reader().inode(InodeId::ROOT)?;
+        let mut n = self.reader().inode(InodeId::ROOT)?;
         n.set_mode(d.mode);
         (n.uid, n.gid) = (d.uid, d.gid);
         self.load_xattrs(&mut n, d)?;
@@ -406,14 +397,14 @@ impl DumpLoader<'_, '_> {
         // The new cluster may have listed its root already. That listing doesn't count if the dump
         // lacks some of the root's files, because they were evicted.
         set_listing_of_root(&mut n, d.listed);
-        self.context.save_inode(n)
+        self.save_inode(n)
     }
 
     fn load_xattrs(&mut self, n: &mut Inode, d: &DumpRecord) -> FsResult<()> {
         let Some(xattrs) = xattr::decode_xattrs(&d.xattrs) else {
             return invalid_dump_record_error(&d.path, "its extended attributes are invalid");
         };
-        self.context.put_xattrs(n, &xattrs);
+        self.put_xattrs(n, &xattrs);
         Ok(())
     }
 
@@ -437,7 +428,7 @@ impl DumpLoader<'_, '_> {
         // An S3 object can belong to only one inode. If a second file names the same key, that file
         // had already lost the object in a conflict before the dump.
         let object = match &d.object {
-            Some(o) if self.context.reader().inode_backed_by_s3_key(&o.key)?.is_none() => Some(o),
+            Some(o) if self.reader().inode_backed_by_s3_key(&o.key)?.is_none() => Some(o),
             _ => None,
         };
         if let Some(o) = object {
@@ -476,8 +467,7 @@ impl DumpLoader<'_, '_> {
         let key = format!("{}{}", d.path, if n.is_dir() { "/" } else { "" });
         let seen_only = n.is_dir() && !has_object && n.attr_version == n.attr_version_in_s3;
         if !seen_only && !n.matches_s3_object_at(&key) {
-            let now = self.context.now;
-            n.mark_dirty(now);
+            n.mark_dirty(self.now);
         }
         Ok(())
     }

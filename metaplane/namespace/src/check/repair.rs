@@ -16,12 +16,8 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Repair;
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
 
-/// Applies the repairs that `ebb fsck` has proposed, as part of one command.
-pub(crate) struct Repairer<'a, 'k> {
-    pub(crate) context: &'a mut CommandContext<'k>,
-}
-
-impl Repairer<'_, '_> {
+impl CommandContext<'_> {
+    /// Applies the repairs that `ebb fsck` has proposed.
     pub(crate) fn repair_all(&mut self, repairs: &[Repair]) -> FsResult<()> {
         for repair in repairs {
             self.repair(repair)?;
@@ -31,7 +27,7 @@ impl Repairer<'_, '_> {
         // fsck` ran, and is ignored if the value has changed. So incrementing `Repairs` here
         // prevents a repetition.
         if repairs.iter().any(|r| matches!(r, Repair::Count { .. } | Repair::Usage { .. })) {
-            self.context.kv.increment_counter(StateCounter::Repairs)?;
+            self.kv.increment_counter(StateCounter::Repairs)?;
         }
         Ok(())
     }
@@ -48,14 +44,14 @@ impl Repairer<'_, '_> {
             Repair::Key(s3_key) => self.repair_s3_key_state(s3_key),
             Repair::Record(k) => self.repair_derived_record(k),
             Repair::Tombstone(s3_key) => self.repair_tombstone(s3_key),
-            Repair::Volumes => self.context.repair_volumes(),
+            Repair::Volumes => self.repair_volumes(),
             Repair::Usage { repairs, .. }
-                if self.context.reader().counter(StateCounter::Repairs)? != *repairs =>
+                if self.reader().counter(StateCounter::Repairs)? != *repairs =>
             {
                 Ok(())
             }
             Repair::Usage { volume, by, .. } => {
-                self.context.quota_editor().add_usage_field_deltas(*volume, *by)
+                self.quota_editor().add_usage_field_deltas(*volume, *by)
             }
             Repair::AtLeast(number, least) => self.raise_id_counter(*number, *least),
             Repair::Count { counter, by, repairs } => {
@@ -65,42 +61,41 @@ impl Repairer<'_, '_> {
     }
 
     fn rebuild_derived_records(&mut self, id: InodeId) -> FsResult<()> {
-        let Some(mut n) = self.context.reader().find_inode(id)? else { return Ok(()) };
-        let in_job = self.context.reader().belongs_to_job(&n)?;
+        let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
+        let in_job = self.reader().belongs_to_job(&n)?;
         if n.is_in_job_dir() != in_job {
             n.set_is_in_job_dir(in_job);
-            let now = self.context.now;
-            n.mark_dirty(now);
-            self.context.save_inode(n)?;
+            n.mark_dirty(self.now);
+            self.save_inode(n)?;
             return self.rebuild_derived_records(id);
         }
         if let Some((since, stage)) = n.dirty_queue_time_and_phase() {
             self.put_if_different(&dirty_queue_key(n.bucket_of_own_object(), since, id), &[stage]);
         }
-        for pg in self.context.reader().pgs_with_dirty_data(&n)? {
-            if !self.context.reader().may_pg_have_dirty_data_as_of(pg, id, u64::MAX)? {
+        for pg in self.reader().pgs_with_dirty_data(&n)? {
+            if !self.reader().may_pg_have_dirty_data_as_of(pg, id, u64::MAX)? {
                 // The record's value should be the sequence number of the command that made the
                 // inode dirty in this placement group. That number is unknown here, so use the safe
                 // value 0: dirty since the beginning. A lost node of the group then counts as
                 // possibly having the only copy, no matter when the node was lost.
                 let place = key(PG_DIRTY_INODE_TABLE, &[&pg.0.to_be_bytes(), &be_bytes(id.0)]);
-                self.context.kv.put(&place, &be_bytes(0));
+                self.kv.put(&place, &be_bytes(0));
             }
         }
-        if !matches!(self.context.reader().xattr_record(id), Ok(Some(_))) && n.has_xattrs() {
-            self.context.repair_inode_missing_xattrs(n)?;
+        if !matches!(self.reader().xattr_record(id), Ok(Some(_))) && n.has_xattrs() {
+            self.repair_inode_missing_xattrs(n)?;
             return self.rebuild_derived_records(id);
         }
-        if n.has_inline_data() && self.context.reader().layout_of(&n).is_err() {
-            return self.context.mark_inline_data_lost(n);
+        if n.has_inline_data() && self.reader().layout_of(&n).is_err() {
+            return self.mark_inline_data_lost(n);
         }
-        let own = self.context.reader().must_be_indexed_by_s3_key(&n)?;
+        let own = self.reader().must_be_indexed_by_s3_key(&n)?;
         if let Some(b) = n.layout.backing_object.as_ref().filter(|_| own) {
-            let other = self.context.reader().inode_backed_by_s3_key(&b.key)?.filter(|o| *o != id);
-            let theirs = other.map(|o| self.context.reader().find_inode(o)).transpose()?.flatten();
+            let other = self.reader().inode_backed_by_s3_key(&b.key)?.filter(|o| *o != id);
+            let theirs = other.map(|o| self.reader().find_inode(o)).transpose()?.flatten();
             let theirs = theirs.and_then(|o| o.layout.backing_object.clone());
             if theirs.is_none_or(|t| t.key != b.key) {
-                self.context.set_s3_key_owner(&b.key, id);
+                self.set_s3_key_owner(&b.key, id);
             }
         }
         if !n.layout.truncates.is_empty() {
@@ -112,7 +107,7 @@ impl Repairer<'_, '_> {
                 .map(|c| c.last_truncated_write_generation)
                 .max()
                 .unwrap_or_default();
-            self.context.queue_notification_to_primaries(NotificationToPrimary::ApplyLayout {
+            self.queue_notification_to_primaries(NotificationToPrimary::ApplyLayout {
                 inode: id,
                 generation,
                 write_offset_limit,
@@ -128,7 +123,7 @@ impl Repairer<'_, '_> {
         self.repair_links(id)?;
         let mut at = id;
         while n.is_dir() {
-            let below = self.context.reader().summarize_subtree(at)?;
+            let below = self.reader().summarize_subtree(at)?;
             let links = 2 + below.subdir_count;
             let Some(d) = &mut n.dir else { return Ok(()) };
             let before = d.clone();
@@ -139,7 +134,7 @@ impl Repairer<'_, '_> {
             d.longest_s3_key_suffix_bytes =
                 d.longest_s3_key_suffix_bytes.max(below.longest_key_suffix_bytes);
             let changed = before != *d;
-            let links_right = n.nlink == links || !self.context.reader().is_linked(&n);
+            let links_right = n.nlink == links || !self.reader().is_linked(&n);
             if !changed && links_right {
                 return Ok(());
             }
@@ -147,12 +142,12 @@ impl Repairer<'_, '_> {
                 n.nlink = links;
             }
             let parent = n.parent;
-            self.context.save_inode(n)?;
+            self.save_inode(n)?;
             if !changed || at == InodeId::ROOT {
                 return Ok(());
             }
             at = parent;
-            match self.context.reader().find_inode(at)? {
+            match self.reader().find_inode(at)? {
                 Some(up) => n = up,
                 None => return Ok(()),
             }
@@ -162,32 +157,32 @@ impl Repairer<'_, '_> {
 
     /// Sets a file's link count to the number of its names.
     fn repair_links(&mut self, file: InodeId) -> FsResult<()> {
-        let Some(mut n) = self.context.reader().find_inode(file)? else { return Ok(()) };
+        let Some(mut n) = self.reader().find_inode(file)? else { return Ok(()) };
         if !n.is_dir() && n.hard_link_target().is_none() && n.nlink > 0 {
-            let links = self.context.reader().count_file_names(&n)?;
+            let links = self.reader().count_file_names(&n)?;
             if n.nlink != links {
                 n.nlink = links;
-                self.context.save_inode(n)?;
+                self.save_inode(n)?;
             }
         }
         Ok(())
     }
 
     fn put_if_different(&mut self, k: &[u8], v: &[u8]) {
-        if self.context.kv.get(k).as_deref() != Some(v) {
-            self.context.kv.put(k, v);
+        if self.kv.get(k).as_deref() != Some(v) {
+            self.kv.put(k, v);
         }
     }
 
     fn repair_name(&mut self, dir: InodeId, name: &[u8]) -> FsResult<()> {
-        let Some(id) = self.context.reader().lookup_raw_dir_entry(dir, name)? else {
+        let Some(id) = self.reader().lookup_raw_dir_entry(dir, name)? else {
             return Ok(());
         };
-        if self.context.reader().find_defect_in_dir_entry(dir, name, id)?.is_none() {
+        if self.reader().find_defect_in_dir_entry(dir, name, id)?.is_none() {
             return Ok(());
         }
-        let d = self.context.reader().find_inode(dir)?.filter(|d| d.is_dir() && d.nlink > 0);
-        if let (Some(_), Some(n)) = (&d, self.context.reader().find_inode(id)?)
+        let d = self.reader().find_inode(dir)?.filter(|d| d.is_dir() && d.nlink > 0);
+        if let (Some(_), Some(n)) = (&d, self.reader().find_inode(id)?)
             && n.nlink > 0
             && id != InodeId::ROOT
             && n.parent == dir
@@ -195,65 +190,64 @@ impl Repairer<'_, '_> {
         {
             // The inode's record has this parent and this name, so the name is right, and only the
             // value stored in the directory entry is wrong. Rewrite the entry.
-            self.context.put_dir_entry_for_inode(dir, name, &n);
+            self.put_dir_entry_for_inode(dir, name, &n);
             return Ok(());
         }
-        if let (Some(_), Some(mut n)) = (&d, self.context.reader().find_inode(id)?)
+        if let (Some(_), Some(mut n)) = (&d, self.reader().find_inode(id)?)
             && n.nlink > 0
             && id != InodeId::ROOT
-            && self.context.reader().reachability_from_root(&n)? == InodeReachability::Lost
+            && self.reader().reachability_from_root(&n)? == InodeReachability::Lost
         {
             // The inode's record names another parent or name, but no directory entry exists there.
             // So the entry being repaired is the only way to reach the inode. Keep the entry, and
             // change the inode's parent and name to match.
             (n.parent, n.name) = (dir, name.to_vec());
-            let now = self.context.now;
-            n.mark_dirty(now);
-            self.context.put_dir_entry_for_inode(dir, name, &n);
-            self.context.save_inode(n)?;
+            n.mark_dirty(self.now);
+            self.put_dir_entry_for_inode(dir, name, &n);
+            self.save_inode(n)?;
             return self.rebuild_derived_records(dir);
         }
-        self.context.delete_entry(dir, name);
+        self.delete_entry(dir, name);
         self.rebuild_derived_records(dir)
     }
 
     fn repair_orphan(&mut self, id: InodeId) -> FsResult<()> {
-        let Some(n) = self.context.reader().find_inode(id)? else { return Ok(()) };
+        let Some(n) = self.reader().find_inode(id)? else { return Ok(()) };
         if n.nlink == 0 {
-            let stays = self.context.reader().has_name_or_may_be_open(&n);
-            return if stays { Ok(()) } else { self.context.remove_inode(n) };
+            let stays = self.reader().has_name_or_may_be_open(&n);
+            return if stays { Ok(()) } else { self.remove_inode(n) };
         }
         if let Some(file) = n.hard_link_target()
-            && self.context.reader().find_inode(file)?.is_none_or(|f| f.nlink == 0)
+            && self.reader().find_inode(file)?.is_none_or(|f| f.nlink == 0)
         {
             // The inode is a hard link to a file that no longer exists: remove the link.
-            if self.context.reader().lookup_raw_dir_entry(n.parent, &n.name)? == Some(id) {
-                self.context.delete_entry(n.parent, &n.name);
+            if self.reader().lookup_raw_dir_entry(n.parent, &n.name)? == Some(id) {
+                self.delete_entry(n.parent, &n.name);
             }
             let parent = n.parent;
             let s3_key = n.layout.backing_object.as_ref().map(|object| object.key.clone());
-            self.context.remove_inode(n)?;
+            self.remove_inode(n)?;
             // The link's S3 object may be the last copy of the file's bytes, so it stays.
             if let Some(s3_key) = s3_key {
-                self.context.forget_unreferenced_s3_object(&s3_key)?;
+                self.forget_unreferenced_s3_object(&s3_key)?;
             }
             return self.rebuild_derived_records(parent);
         }
-        if self.context.reader().reachability_from_root(&n)? == InodeReachability::Named {
+        if self.reader().reachability_from_root(&n)? == InodeReachability::Named {
             return Ok(());
         }
         let (parent, name) = (n.parent, n.name.clone());
-        let dir = self.context.reader().find_inode(parent)?.filter(|d| d.is_dir() && d.nlink > 0);
-        let free = self.context.reader().entry(parent, &name)?.is_none();
+        let dir = self.reader().find_inode(parent)?.filter(|d| d.is_dir() && d.nlink > 0);
+        let free = self.reader().entry(parent, &name)?.is_none();
         if let (Some(dir), true) = (&dir, free)
-            && self.context.reader().reachability_from_root(dir)? == InodeReachability::Named
-            && self.context.reader().path_of(parent)?.len() < crate::limits::PATH_COMPONENTS_MAX
+            && self.reader().reachability_from_root(dir)? == InodeReachability::Named
+            && self.reader().path_of(parent)?.len() < crate::limits::PATH_COMPONENTS_MAX
         {
-            self.context.put_dir_entry_for_inode(parent, &name, &n);
+            self.put_dir_entry_for_inode(parent, &name, &n);
             return self.rebuild_derived_records(parent);
         }
-        if self.context.reader().lookup_raw_dir_entry(parent, &name)? == Some(id) {
-            self.context.delete_entry(parent, &name);
+        if self.reader().lookup_raw_dir_entry(parent, &name)? == Some(id) {
+            self.delete_entry(parent, &name);
         }
         self.attach_to_root_dir(n)
     }
@@ -263,7 +257,6 @@ impl Repairer<'_, '_> {
         let (id, old) = (n.id, n.parent);
         let name = format!("lost+found-{:x}", id.0).into_bytes();
         if self
-            .context
             .reader()
             .lookup_raw_dir_entry(InodeId::ROOT, &name)?
             .is_some_and(|other| other != id)
@@ -271,15 +264,14 @@ impl Repairer<'_, '_> {
             return Ok(());
         }
         (n.parent, n.name) = (InodeId::ROOT, name.clone());
-        let now = self.context.now;
-        n.mark_dirty(now);
+        n.mark_dirty(self.now);
         let is_dir = n.is_dir();
-        self.context.put_dir_entry_for_inode(InodeId::ROOT, &name, &n);
-        self.context.save_inode(n)?;
+        self.put_dir_entry_for_inode(InodeId::ROOT, &name, &n);
+        self.save_inode(n)?;
         if is_dir {
             // The directory has a new path below the root now. As after a rename, start the
             // background walk that moves the S3 objects below it to the keys of their new paths.
-            self.context.queue_walk_to_rekey_renamed_dir(id, String::new())?;
+            self.queue_walk_to_rekey_renamed_dir(id, String::new())?;
             self.rebuild_derived_records(id)?;
         }
         self.rebuild_derived_records(InodeId::ROOT)?;
@@ -287,14 +279,14 @@ impl Repairer<'_, '_> {
     }
 
     fn repair_handle(&mut self, id: HandleId) -> FsResult<()> {
-        let Some(bytes) = self.context.kv.get(&key(HANDLE_TABLE, &[&be_bytes(id.0)])) else {
+        let Some(bytes) = self.kv.get(&key(HANDLE_TABLE, &[&be_bytes(id.0)])) else {
             return Ok(());
         };
         let h: OpenFileHandle =
             codec::decode(&bytes).map_err(|_| corrupt_record_error("handle"))?;
-        let lives = self.context.reader().session_exists(h.session)?;
-        if !lives || self.context.reader().find_inode(h.inode)?.is_none() {
-            self.context.close_handle(id, &h)?;
+        let lives = self.reader().session_exists(h.session)?;
+        if !lives || self.reader().find_inode(h.inode)?.is_none() {
+            self.close_handle(id, &h)?;
             return self.repair_session(h.session);
         }
         self.put_if_different(
@@ -310,13 +302,13 @@ impl Repairer<'_, '_> {
     }
 
     fn repair_session(&mut self, id: SessionId) -> FsResult<()> {
-        let (replies, handles) = self.context.reader().count_session_replies_and_handles(id);
-        let Some(s) = self.context.reader().session(id)? else { return Ok(()) };
+        let (replies, handles) = self.reader().count_session_replies_and_handles(id);
+        let Some(s) = self.reader().session(id)? else { return Ok(()) };
         let place = key(SESSION_BY_CLIENT_TABLE, &[&s.client_id.to_be_bytes()]);
-        if let Some(v) = self.context.kv.get(&place) {
+        if let Some(v) = self.kv.get(&place) {
             let other = SessionId(u64_at(&v, 0)?);
             if other != id
-                && self.context.reader().session(other)?.is_some_and(|o| o.client_id == s.client_id)
+                && self.reader().session(other)?.is_some_and(|o| o.client_id == s.client_id)
             {
                 // The client has two sessions, but may have only one. Keep `other`, and end the
                 // session being repaired. Ending it also makes the data nodes refuse its further
@@ -325,7 +317,7 @@ impl Repairer<'_, '_> {
             }
         }
         self.put_if_different(&place, &be_bytes(id.0));
-        self.context.update_session(id, |s| {
+        self.update_session(id, |s| {
             (s.cached_reply_count, s.open_handle_count) = (replies, handles)
         })
     }
@@ -336,76 +328,71 @@ impl Repairer<'_, '_> {
         place: &[u8],
         keeps: SessionId,
     ) -> FsResult<()> {
-        self.context.end_sessions(&[id])?;
-        self.context.kv.put(place, &be_bytes(keeps.0));
+        self.end_sessions(&[id])?;
+        self.kv.put(place, &be_bytes(keeps.0));
         Ok(())
     }
 
     fn mark_dirty_if_s3_object_differs(&mut self, id: InodeId) -> FsResult<()> {
-        let Some(mut n) = self.context.reader().find_inode(id)? else { return Ok(()) };
-        let has_pending_dir_renames = self.context.reader().pending_dir_rename_count()? > 0;
-        if self.context.reader().is_clean_state_consistent(&n, has_pending_dir_renames)? {
+        let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
+        let has_pending_dir_renames = self.reader().pending_dir_rename_count()? > 0;
+        if self.reader().is_clean_state_consistent(&n, has_pending_dir_renames)? {
             return Ok(());
         }
-        let now = self.context.now;
-        n.mark_dirty(now);
-        self.context.save_inode(n)
+        n.mark_dirty(self.now);
+        self.save_inode(n)
     }
 
     fn abort_flush_if_request_missing(&mut self, id: InodeId) -> FsResult<()> {
-        let Some(n) = self.context.reader().find_inode(id)? else { return Ok(()) };
+        let Some(n) = self.reader().find_inode(id)? else { return Ok(()) };
         let FlushPhase::Flushing(f) = n.flush_phase.clone() else { return Ok(()) };
-        if self.context.reader().is_flushing_state_consistent(&n)? {
+        if self.reader().is_flushing_state_consistent(&n)? {
             Ok(())
         } else {
-            self.context.abort_flush(n, f)
+            self.abort_flush(n, f)
         }
     }
 
     fn repair_s3_key_state(&mut self, s3_key: &str) -> FsResult<()> {
-        let Some(mut state) = self.context.reader().stored_s3_key_state(s3_key)? else {
+        let Some(mut state) = self.reader().stored_s3_key_state(s3_key)? else {
             return Ok(());
         };
         let Some(nonce) = state.in_flight_request.as_ref().map(|a| a.request_nonce) else {
-            return self.context.reevaluate_s3_object_delete(s3_key);
+            return self.reevaluate_s3_object_delete(s3_key);
         };
-        let there = self.context.s3_key_of_request_nonce(nonce)?;
+        let there = self.s3_key_of_request_nonce(nonce)?;
         if let Some(other) = there.filter(|other| other != s3_key) {
-            let theirs = self
-                .context
-                .reader()
-                .stored_s3_key_state(&other)?
-                .and_then(|k| k.in_flight_request);
+            let theirs =
+                self.reader().stored_s3_key_state(&other)?.and_then(|k| k.in_flight_request);
             if theirs.is_some_and(|a| a.request_nonce == nonce) {
                 // Two S3 keys, `s3_key` and `other`, have a request in flight with the same nonce.
                 // That random id must be unique. The table that maps nonces to keys names `other`,
                 // so forget the request of `s3_key`.
                 state.in_flight_request = None;
-                self.context.save_s3_key_state(s3_key, &state)?;
-                return self.context.reevaluate_s3_object_delete(s3_key);
+                self.save_s3_key_state(s3_key, &state)?;
+                return self.reevaluate_s3_object_delete(s3_key);
             }
         }
-        self.context.index_s3_request_by_nonce(nonce, s3_key);
+        self.index_s3_request_by_nonce(nonce, s3_key);
         Ok(())
     }
 
     fn repair_derived_record(&mut self, k: &[u8]) -> FsResult<()> {
-        let Some(v) = self.context.kv.get(k).filter(|_| k.len() > 1) else { return Ok(()) };
-        if self.context.reader().find_defect_in_derived_record(k, &v)?.is_none() {
+        let Some(v) = self.kv.get(k).filter(|_| k.len() > 1) else { return Ok(()) };
+        if self.reader().find_defect_in_derived_record(k, &v)?.is_none() {
             return Ok(());
         }
         match k[0] {
             // Remove only this session's locks: other sessions may have valid locks on the file.
             LOCKED_INODES_BY_SESSION_TABLE => {
                 return self
-                    .context
                     .release_locks_of_session(SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
             }
-            LOCK_TABLE => return self.context.repair_locks(InodeId(u64_at(k, 1)?)),
-            XATTR_TABLE => return self.context.repair_xattrs(InodeId(u64_at(k, 1)?)),
+            LOCK_TABLE => return self.repair_locks(InodeId(u64_at(k, 1)?)),
+            XATTR_TABLE => return self.repair_xattrs(InodeId(u64_at(k, 1)?)),
             _ => {}
         }
-        self.context.kv.delete(k);
+        self.kv.delete(k);
         match k[0] {
             HARD_LINK_TABLE => self.repair_links(InodeId(u64_at(k, 1)?)),
             // A wrong entry was just deleted from the queue of inodes to flush. If the inode is
@@ -416,7 +403,6 @@ impl Repairer<'_, '_> {
             }
             INODE_BY_S3_KEY_TABLE => {
                 match self
-                    .context
                     .reader()
                     .inode_at_key(std::str::from_utf8(&k[1..]).unwrap_or_default())?
                 {
@@ -427,10 +413,8 @@ impl Repairer<'_, '_> {
             // The record that was just deleted wrongly said that the inode is open. If the inode
             // has no name, and nothing else keeps it open, delete the inode too.
             HANDLES_BY_INODE_TABLE | UNLINKED_OPEN_INODE_TABLE => {
-                match self.context.reader().find_inode(InodeId(u64_at(k, 1)?))? {
-                    Some(n) if !self.context.reader().has_name_or_may_be_open(&n) => {
-                        self.context.remove_inode(n)
-                    }
+                match self.reader().find_inode(InodeId(u64_at(k, 1)?))? {
+                    Some(n) if !self.reader().has_name_or_may_be_open(&n) => self.remove_inode(n),
                     _ => Ok(()),
                 }
             }
@@ -439,12 +423,12 @@ impl Repairer<'_, '_> {
     }
 
     fn repair_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
-        let Some(sequence) = self.context.reader().tombstone_command_sequence(s3_key)? else {
+        let Some(sequence) = self.reader().tombstone_command_sequence(s3_key)? else {
             return Ok(());
         };
         let age = key(TOMBSTONES_BY_AGE_TABLE, &[&be_bytes(sequence), s3_key.as_bytes()]);
-        if self.context.kv.get(&age).is_none() {
-            self.context.kv.put(&age, &time_to_sortable_bytes(self.context.now));
+        if self.kv.get(&age).is_none() {
+            self.kv.put(&age, &time_to_sortable_bytes(self.now));
         }
         Ok(())
     }
@@ -455,8 +439,8 @@ impl Repairer<'_, '_> {
         else {
             return Ok(());
         };
-        if self.context.reader().counter(counter)? < least {
-            self.context.kv.set_counter(counter, least);
+        if self.reader().counter(counter)? < least {
+            self.kv.set_counter(counter, least);
         }
         Ok(())
     }
@@ -469,10 +453,10 @@ impl Repairer<'_, '_> {
         else {
             return Ok(());
         };
-        if self.context.reader().counter(StateCounter::Repairs)? != repairs {
+        if self.reader().counter(StateCounter::Repairs)? != repairs {
             return Ok(());
         }
-        self.context.kv.add_to_counter(counter, by)?;
+        self.kv.add_to_counter(counter, by)?;
         Ok(())
     }
 }

@@ -9,7 +9,6 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::round_up_to_stripes;
 use crate::state::tables::{CommandContext, REDIRECT_SHARD_BY_HANDLE_TABLE, be_bytes, key};
-use crate::users::job::JobCommandHandler;
 use ebb_dataplane_protocol::{AccessGrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Permissions, SetAttr, TimeChange};
 use ebb_metaplane_protocol::command::{AbsentNames, OpOutcome};
@@ -177,12 +176,10 @@ impl CommandContext<'_> {
             }
             Op::Append { inode, handle } => self.lock_and_open_for_append(session, *inode, *handle),
             Op::BeginJob { label, hints, hold_ms } => {
-                JobCommandHandler { context: self }.begin_job(session, label, *hints, *hold_ms)
+                self.begin_job(session, label, *hints, *hold_ms)
             }
-            Op::HoldJob { job, hold_ms } => {
-                JobCommandHandler { context: self }.renew_job_hold(session, *job, *hold_ms)
-            }
-            Op::EndJob { job } => JobCommandHandler { context: self }.end_job(*job),
+            Op::HoldJob { job, hold_ms } => self.renew_job_hold(session, *job, *hold_ms),
+            Op::EndJob { job } => self.end_job(*job),
             Op::SetAttr { inode, set } => self.set_attr(session, *inode, set),
             Op::Extend { inode, size } => self.extend_file(session, *inode, *size),
             Op::SetXattr { inode, name, value, how } => {

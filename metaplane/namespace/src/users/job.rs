@@ -9,7 +9,7 @@
 //! file also deletes the temporary object.
 //!
 //! When a job ends, its directory is renamed to `LABEL~NUMBER`. From then on no name can be added
-//! anywhere below the directory, and [`JobCommandHandler::clean_up_ended_jobs`] removes its
+//! anywhere below the directory, and [`CommandContext::clean_up_ended_jobs`] removes its
 //! content. Open files stay until they are closed, as after an unlink.
 
 use crate::StateReader;
@@ -200,15 +200,9 @@ impl StateReader<'_> {
     }
 }
 
-/// Implements the commands that begin, keep alive, end and remove jobs. A job is a directory of
-/// temporary files below `.ebb/jobs`. The directory is deleted when the program that uses it ends.
-pub(crate) struct JobCommandHandler<'a, 'k> {
-    pub(crate) context: &'a mut CommandContext<'k>,
-}
-
-impl JobCommandHandler<'_, '_> {
+impl CommandContext<'_> {
     fn put_job(&mut self, number: u64, job: &JobRecord) {
-        self.context.kv.put_record(&key(JOB_TABLE, &[&be_bytes(number)]), job);
+        self.kv.put_record(&key(JOB_TABLE, &[&be_bytes(number)]), job);
     }
 
     fn job_hold_expiry_from_now(&self, hold_ms: u64) -> FsResult<UnixNanos> {
@@ -216,13 +210,13 @@ impl JobCommandHandler<'_, '_> {
             let days = JOB_HOLD_DURATION_MS_MAX / (24 * 3_600 * 1_000);
             return Err(FsError::Invalid(format!("a job can be held for {days} days at most")));
         }
-        Ok(UnixNanos(self.context.now.0.saturating_add(hold_ms as i64 * 1_000_000)))
+        Ok(UnixNanos(self.now.0.saturating_add(hold_ms as i64 * 1_000_000)))
     }
 
     fn live_job(&self, number: u64) -> FsResult<JobRecord> {
-        self.context.reader().check_name_in_this_shard(InodeId::ROOT, RESERVED_DIR_NAME)?;
-        match self.context.reader().job(number)? {
-            Some(job) if self.context.reader().is_job_alive(&job, self.context.now)? => Ok(job),
+        self.reader().check_name_in_this_shard(InodeId::ROOT, RESERVED_DIR_NAME)?;
+        match self.reader().job(number)? {
+            Some(job) if self.reader().is_job_alive(&job, self.now)? => Ok(job),
             _ => Err(FsError::NoJob(number)),
         }
     }
@@ -236,10 +230,9 @@ impl JobCommandHandler<'_, '_> {
     ) -> FsResult<OpOutcome> {
         check_job_label(label)?;
         let hold_expires_at = self.job_hold_expiry_from_now(hold_ms)?;
-        self.context.reader().check_not_shutting_down()?;
-        let user =
-            self.context.reader().session_token_info(session)?.map_or(UserId::OPERATOR, |h| h.user);
-        let all = self.context.reader().all_jobs()?;
+        self.reader().check_not_shutting_down()?;
+        let user = self.reader().session_token_info(session)?.map_or(UserId::OPERATOR, |h| h.user);
+        let all = self.reader().all_jobs()?;
         let is_own = |job: &JobRecord| {
             user != UserId::OPERATOR && job.volume.owner_if_job_volume() == Some(user)
         };
@@ -250,43 +243,36 @@ impl JobCommandHandler<'_, '_> {
             )));
         }
         let pool = self
-            .context
             .cluster_map_editor()
             .ensure_memory_or_default_pg_pool(resource_hints.latency_sensitive)?;
         let mut jobs = InodeId::ROOT;
         for name in [RESERVED_DIR_NAME, JOBS_DIR_NAME] {
-            jobs = match self.context.reader().entry(jobs, name)? {
+            jobs = match self.reader().entry(jobs, name)? {
                 Some(there) => there,
                 None => {
                     let permissions = Permissions { mode: 0o755, uid: 0, gid: 0 };
-                    self.context.create_inode(jobs, name, FileKind::Directory, permissions, &[])?.id
+                    self.create_inode(jobs, name, FileKind::Directory, permissions, &[])?.id
                 }
             };
         }
-        self.context.kv.scope_recall_wait_to_shared_dir(jobs);
-        let number = self.context.kv.increment_counter(StateCounter::NextJob)?;
+        self.kv.scope_recall_wait_to_shared_dir(jobs);
+        let number = self.kv.increment_counter(StateCounter::NextJob)?;
         let name = format!("{label}-{number}");
         // Use the mode of /tmp, so that processes with any uid can create files in the job's
         // directory.
         let permissions = Permissions { mode: 0o1777, uid: 0, gid: 0 };
-        let dir = self.context.new_inode_id_in_pool(pool, jobs, FileKind::Directory)?;
-        let mut n = Inode::new(
-            dir,
-            FileKind::Directory,
-            jobs,
-            name.as_bytes(),
-            permissions,
-            self.context.now,
-        );
-        let inherited = self.context.reader().inherited_xattrs(jobs)?;
-        self.context.put_xattrs(&mut n, &inherited);
+        let dir = self.new_inode_id_in_pool(pool, jobs, FileKind::Directory)?;
+        let mut n =
+            Inode::new(dir, FileKind::Directory, jobs, name.as_bytes(), permissions, self.now);
+        let inherited = self.reader().inherited_xattrs(jobs)?;
+        self.put_xattrs(&mut n, &inherited);
         n.set_is_in_job_dir(true);
         let volume = VolumeId::for_job(user, number);
         n.volume = volume;
-        self.context.quota_editor().upsert_account_limits(volume, QuotaLimits::default());
-        n.mark_dirty(self.context.now);
-        self.context.insert_new_inode(n)?;
-        let (label, started_at) = (label.to_owned(), self.context.now);
+        self.quota_editor().upsert_account_limits(volume, QuotaLimits::default());
+        n.mark_dirty(self.now);
+        self.insert_new_inode(n)?;
+        let (label, started_at) = (label.to_owned(), self.now);
         let job = JobRecord {
             label,
             dir,
@@ -298,7 +284,7 @@ impl JobCommandHandler<'_, '_> {
             has_ended: false,
         };
         self.put_job(number, &job);
-        Ok(OpOutcome::Job(self.context.reader().job_info(number, job, self.context.now)?))
+        Ok(OpOutcome::Job(self.reader().job_info(number, job, self.now)?))
     }
 
     pub(crate) fn renew_job_hold(
@@ -311,11 +297,11 @@ impl JobCommandHandler<'_, '_> {
         (job.holder_session, job.hold_expires_at) =
             (session, self.job_hold_expiry_from_now(hold_ms)?);
         self.put_job(number, &job);
-        Ok(OpOutcome::Job(self.context.reader().job_info(number, job, self.context.now)?))
+        Ok(OpOutcome::Job(self.reader().job_info(number, job, self.now)?))
     }
 
     pub(crate) fn postpone_expiry_of_all_jobs(&mut self, ms: u64) -> FsResult<()> {
-        for (number, mut job) in self.context.reader().all_jobs()? {
+        for (number, mut job) in self.reader().all_jobs()? {
             job.hold_expires_at.0 = job
                 .hold_expires_at
                 .0
@@ -334,16 +320,16 @@ impl JobCommandHandler<'_, '_> {
     /// Marks a job as ended, and renames its temporary directory from `LABEL-NUMBER` to
     /// `LABEL~NUMBER`. From then on, no name can be added below that directory.
     fn mark_job_ended(&mut self, number: u64, mut job: JobRecord) -> FsResult<()> {
-        if let Some(n) = self.context.reader().find_inode(job.dir)? {
+        if let Some(n) = self.reader().find_inode(job.dir)? {
             let mut name = n.name.clone();
             if let Some(at) = name.iter().rposition(|b| *b == b'-') {
                 name[at] = ENDED_JOB_NAME_SEPARATOR;
             }
-            self.context.kv.scope_recall_wait_to_shared_dir(n.parent);
-            self.context.delete_entry(n.parent, &n.name);
-            self.context.put_entry(n.parent, &name, n.id);
-            self.context.update_dir_times_and_nlink(n.parent, 0)?;
-            self.context.update_inode(n.id, |n| n.name = name)?;
+            self.kv.scope_recall_wait_to_shared_dir(n.parent);
+            self.delete_entry(n.parent, &n.name);
+            self.put_entry(n.parent, &name, n.id);
+            self.update_dir_times_and_nlink(n.parent, 0)?;
+            self.update_inode(n.id, |n| n.name = name)?;
         }
         job.has_ended = true;
         self.put_job(number, &job);
@@ -354,8 +340,8 @@ impl JobCommandHandler<'_, '_> {
     /// files and directories inside ended jobs. Deletes an ended job once its directory is empty.
     pub(crate) fn clean_up_ended_jobs(&mut self, removals_max: u32) -> FsResult<()> {
         let mut removals_left = removals_max.clamp(1, 10_000) as usize;
-        for (number, job) in self.context.reader().all_jobs()? {
-            if self.context.reader().is_job_alive(&job, self.context.now)? {
+        for (number, job) in self.reader().all_jobs()? {
+            if self.reader().is_job_alive(&job, self.now)? {
                 continue;
             }
             let (dir, volume, path) = (job.dir, job.volume, job.dir_path(number));
@@ -363,13 +349,13 @@ impl JobCommandHandler<'_, '_> {
                 self.mark_job_ended(number, job)?;
             }
             if removals_left > 0 && self.try_delete_dir_contents(dir, &mut removals_left)? {
-                if let Some(n) = self.context.reader().find_inode(dir)? {
-                    self.context.kv.scope_recall_wait_to_shared_dir(n.parent);
-                    self.context.remove_dir_entry_and_unlink(&n)?;
+                if let Some(n) = self.reader().find_inode(dir)? {
+                    self.kv.scope_recall_wait_to_shared_dir(n.parent);
+                    self.remove_dir_entry_and_unlink(&n)?;
                 }
-                self.context.kv.delete(&key(JOB_TABLE, &[&be_bytes(number)]));
-                let user_table = self.context.reader().user_table()?;
-                self.context.try_close_job_account(&user_table, volume, path)?;
+                self.kv.delete(&key(JOB_TABLE, &[&be_bytes(number)]));
+                let user_table = self.reader().user_table()?;
+                self.try_close_job_account(&user_table, volume, path)?;
             }
         }
         Ok(())
@@ -387,7 +373,7 @@ impl JobCommandHandler<'_, '_> {
             if *removals_left == 0 {
                 return Ok(false);
             }
-            let page = self.context.reader().raw_dir_entries(
+            let page = self.reader().raw_dir_entries(
                 dir,
                 b"",
                 JOB_CLEANUP_READDIR_BATCH_SIZE.min(*removals_left),
@@ -396,13 +382,13 @@ impl JobCommandHandler<'_, '_> {
                 dirs.pop();
             }
             for (name, id) in page {
-                match self.context.reader().find_inode(id)? {
-                    Some(n) if n.is_dir() && self.context.reader().has_entries(id) => {
+                match self.reader().find_inode(id)? {
+                    Some(n) if n.is_dir() && self.reader().has_entries(id) => {
                         dirs.push(id);
                         break;
                     }
-                    Some(n) => drop(self.context.remove_dir_entry_and_unlink(&n)?),
-                    None => self.context.delete_entry(dir, &name),
+                    Some(n) => drop(self.remove_dir_entry_and_unlink(&n)?),
+                    None => self.delete_entry(dir, &name),
                 }
                 *removals_left -= 1;
             }
