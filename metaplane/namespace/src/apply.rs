@@ -5,7 +5,6 @@ use crate::state::entry_cache::CachingKv;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::DirInodeState;
 use crate::state::kv::Kv;
-use crate::state::reply::{command_reply_from_result, refusal_reply};
 use crate::state::tables::CommandContext;
 use crate::{NamespaceStateMachine, StateReader};
 use ebb_dataplane_protocol::*;
@@ -30,7 +29,7 @@ impl NamespaceStateMachine {
     fn apply_commands(mut cache: CachingKv<'_>, entry: &LogEntry) -> Vec<CommandReply> {
         let apply = |command| {
             let reply = match new_command_context(&mut cache, entry.leader_time) {
-                Ok(mut ctx) => ctx.apply_command(command),
+                Ok(mut ctx) => ctx.apply_command(command).unwrap_or_else(refusal_reply),
                 Err(e) => CommandReply::Refused(e.to_string()),
             };
             cache.mark_end_of_command();
@@ -56,14 +55,11 @@ fn new_command_context(kv: &mut dyn Kv, now: UnixNanos) -> FsResult<CommandConte
     Ok(ctx)
 }
 
-fn result_to_command_reply<T>(
-    result: FsResult<T>,
-    reply: impl FnOnce(T) -> CommandReply,
-) -> CommandReply {
-    match result {
-        Ok(v) => reply(v),
-        Err(e) => refusal_reply(&e),
-    }
+fn refusal_reply(e: FsError) -> CommandReply {
+    CommandReply::Refused(match e {
+        FsError::Invalid(why) => why,
+        e => e.to_string(),
+    })
 }
 
 /// Number of low bits of a session id that count sessions. The bits above them hold the cluster
@@ -71,7 +67,8 @@ fn result_to_command_reply<T>(
 pub(crate) const SESSION_NUMBER_BITS: u32 = 32;
 
 impl CommandContext<'_> {
-    fn apply_command(&mut self, command: &Command) -> CommandReply {
+    /// Returns the reply to a command. An error means that the command is refused.
+    fn apply_command(&mut self, command: &Command) -> FsResult<CommandReply> {
         match command {
             Command::Format {
                 cluster,
@@ -80,241 +77,162 @@ impl CommandContext<'_> {
                 lists_root_from_s3,
                 access,
                 root_xattrs,
-            } => command_reply_from_result(self.initialize_state_machine(
+            } => self.initialize_state_machine(
                 *cluster,
                 *pg_count,
                 *incarnation,
                 *lists_root_from_s3,
                 *access,
                 root_xattrs,
-            )),
+            )?,
             Command::Client { session, sequence, lowest_unanswered_sequence, op, absent_names } => {
-                CommandReply::Op(self.apply_client_op_exactly_once(
+                let outcome = self.apply_client_op_exactly_once(
                     *session,
                     *sequence,
                     *lowest_unanswered_sequence,
                     |ctx| ctx.apply_client_op(*session, op, *absent_names),
-                ))
+                );
+                return Ok(CommandReply::Op(outcome));
             }
-            Command::OpenSession { client, label, holder, sessions_max } => CommandReply::Session(
-                self.open_session(*client, label, holder.clone(), *sessions_max),
-            ),
-            Command::EndSessions(ids) => command_reply_from_result(self.end_sessions(ids)),
+            Command::OpenSession { client, label, holder, sessions_max } => {
+                let session = self.open_session(*client, label, holder.clone(), *sessions_max);
+                return Ok(CommandReply::Session(session));
+            }
+            Command::EndSessions(ids) => self.end_sessions(ids)?,
             Command::RegisterNode(call) => {
-                CommandReply::Node(self.cluster_map_editor().register_node(call))
+                return Ok(CommandReply::Node(self.cluster_map_editor().register_node(call)));
             }
             Command::SetNodeState(node, state) => {
-                command_reply_from_result(self.cluster_map_editor().set_node_state(*node, *state))
+                self.cluster_map_editor().set_node_state(*node, *state)?
             }
             Command::SetDesiredNodes(nodes) => {
-                self.cluster_map_editor().set_desired_node_count(*nodes);
-                CommandReply::Done
+                self.cluster_map_editor().set_desired_node_count(*nodes)
             }
-            Command::SetSizing(sizing) => {
-                self.kv
-                    .set_counter(StateCounter::Sizing, sizing.map_or(0, AutoscaleLimits::to_bits));
-                CommandReply::Done
+            Command::SetSizing(sizing) => self
+                .kv
+                .set_counter(StateCounter::Sizing, sizing.map_or(0, AutoscaleLimits::to_bits)),
+            Command::Resize(nodes) => {
+                self.cluster_map_editor().set_autoscaled_node_count(*nodes)?
             }
-            Command::Resize(nodes) => command_reply_from_result(
-                self.cluster_map_editor().set_autoscaled_node_count(*nodes),
-            ),
-            Command::PgMoving(pg) => {
-                command_reply_from_result(self.cluster_map_editor().mark_pg_migrating(*pg))
+            Command::PgMoving(pg) => self.cluster_map_editor().mark_pg_migrating(*pg)?,
+            Command::SaveDedupWindows { pg, from, entries } => {
+                self.cluster_map_editor().save_pg_dedup_entries(*pg, *from, entries)?
             }
-            Command::SaveDedupWindows { pg, from, entries } => command_reply_from_result(
-                self.cluster_map_editor().save_pg_dedup_entries(*pg, *from, entries),
-            ),
-            Command::SetPg { pg, from, members } => command_reply_from_result(
-                self.cluster_map_editor().set_pg_members(*pg, *from, members),
-            ),
-            Command::ReplaceMember { pg, from, members, command_sequence_at_lease_end } => {
-                command_reply_from_result(self.cluster_map_editor().replace_member(
-                    *pg,
-                    *from,
-                    members,
-                    *command_sequence_at_lease_end,
-                ))
+            Command::SetPg { pg, from, members } => {
+                self.cluster_map_editor().set_pg_members(*pg, *from, members)?
             }
+            Command::ReplaceMember { pg, from, members, command_sequence_at_lease_end } => self
+                .cluster_map_editor()
+                .replace_member(*pg, *from, members, *command_sequence_at_lease_end)?,
             Command::AbandonInodes { node, command_sequence_at_lease_end, inodes } => {
-                command_reply_from_result(self.abandon_dirty_data_of_lost_node(
-                    *node,
-                    *command_sequence_at_lease_end,
-                    inodes,
-                ))
+                self.abandon_dirty_data_of_lost_node(*node, *command_sequence_at_lease_end, inodes)?
             }
             Command::RemoveNode { node, command_sequence_at_lease_end } => {
-                command_reply_from_result(
-                    self.remove_lost_node_from_map(*node, *command_sequence_at_lease_end),
-                )
+                self.remove_lost_node_from_map(*node, *command_sequence_at_lease_end)?
             }
-            Command::SetReplication { replicas, min_in_sync } => command_reply_from_result(
-                self.cluster_map_editor().set_replication(*replicas, *min_in_sync),
-            ),
+            Command::SetReplication { replicas, min_in_sync } => {
+                self.cluster_map_editor().set_replication(*replicas, *min_in_sync)?
+            }
             Command::AddMember { pg, from, member } => {
-                command_reply_from_result(self.cluster_map_editor().add_member(*pg, *from, *member))
+                self.cluster_map_editor().add_member(*pg, *from, *member)?
             }
-            Command::MemberInSync { pg, from, member } => command_reply_from_result(
-                self.cluster_map_editor().mark_member_in_sync(*pg, *from, *member),
-            ),
-            Command::DropMember { pg, from, member, is_planned } => command_reply_from_result(
-                self.cluster_map_editor().drop_member(*pg, *from, *member, *is_planned),
-            ),
-            Command::TakeOver { pg, from, to, keeps_old_primary } => {
-                command_reply_from_result(self.cluster_map_editor().promote_backup_to_primary(
-                    *pg,
-                    *from,
-                    *to,
-                    *keeps_old_primary,
-                ))
+            Command::MemberInSync { pg, from, member } => {
+                self.cluster_map_editor().mark_member_in_sync(*pg, *from, *member)?
             }
-            Command::SetShutdown(down) => command_reply_from_result(
-                self.cluster_map_editor().set_cluster_shutting_down(*down),
-            ),
-            Command::ConfirmShutdown => {
-                command_reply_from_result(self.cluster_map_editor().finalize_cluster_shutdown())
+            Command::DropMember { pg, from, member, is_planned } => {
+                self.cluster_map_editor().drop_member(*pg, *from, *member, *is_planned)?
             }
-            Command::FlushBegin { inodes, via_temporary_key } => result_to_command_reply(
-                self.begin_flushes(inodes, *via_temporary_key),
-                CommandReply::Tickets,
-            ),
-            Command::FlushSealed(seals) => result_to_command_reply(
-                self.plan_uploads_after_flush_seal(seals),
-                CommandReply::Plans,
-            ),
-            Command::DiscardStaged(inodes) => {
-                command_reply_from_result(self.discard_named_staged_files(inodes))
+            Command::TakeOver { pg, from, to, keeps_old_primary } => self
+                .cluster_map_editor()
+                .promote_backup_to_primary(*pg, *from, *to, *keeps_old_primary)?,
+            Command::SetShutdown(down) => {
+                self.cluster_map_editor().set_cluster_shutting_down(*down)?
             }
-            Command::FlushAbort(inodes) => {
-                command_reply_from_result(self.abort_flushes_in_seal_phase(inodes))
+            Command::ConfirmShutdown => self.cluster_map_editor().finalize_cluster_shutdown()?,
+            Command::FlushBegin { inodes, via_temporary_key } => {
+                return self.begin_flushes(inodes, *via_temporary_key).map(CommandReply::Tickets);
             }
-            Command::FlushCommit(outcomes) => {
-                command_reply_from_result(self.commit_flush_outcomes(outcomes))
+            Command::FlushSealed(seals) => {
+                return self.plan_uploads_after_flush_seal(seals).map(CommandReply::Plans);
             }
-            Command::Fenced(seals) => {
-                command_reply_from_result(self.grow_files_after_writer_fence(seals))
-            }
-            Command::NoticesDone(ids) => {
-                command_reply_from_result(self.delete_acknowledged_notifications(ids))
-            }
+            Command::DiscardStaged(inodes) => self.discard_named_staged_files(inodes)?,
+            Command::FlushAbort(inodes) => self.abort_flushes_in_seal_phase(inodes)?,
+            Command::FlushCommit(outcomes) => self.commit_flush_outcomes(outcomes)?,
+            Command::Fenced(seals) => self.grow_files_after_writer_fence(seals)?,
+            Command::NoticesDone(ids) => self.delete_acknowledged_notifications(ids)?,
             Command::KeyBegin(keys) => {
-                result_to_command_reply(self.begin_s3_delete_requests(keys), CommandReply::Keys)
+                return self.begin_s3_delete_requests(keys).map(CommandReply::Keys);
             }
-            Command::FinalCheckBegin(keys) => result_to_command_reply(
-                self.begin_dangling_request_lookups(keys),
-                CommandReply::Keys,
-            ),
+            Command::FinalCheckBegin(keys) => {
+                return self.begin_dangling_request_lookups(keys).map(CommandReply::Keys);
+            }
             Command::KeyDone(results) => {
                 // Apply all results before returning an error. Otherwise one key's error would
                 // leave the requests of the other keys marked as in flight.
                 let all: Vec<_> =
                     results.iter().map(|(nonce, r)| self.apply_s3_result(*nonce, r)).collect();
-                command_reply_from_result(all.into_iter().collect())
+                all.into_iter().collect::<FsResult<()>>()?
             }
-            Command::RecordLostReplies(lost_replies) => {
-                command_reply_from_result(lost_replies.iter().try_for_each(|d| {
-                    self.record_lost_s3_reply(d.request_nonce, d.remaining_signature_ttl_ms)
-                }))
-            }
+            Command::RecordLostReplies(lost_replies) => lost_replies.iter().try_for_each(|d| {
+                self.record_lost_s3_reply(d.request_nonce, d.remaining_signature_ttl_ms)
+            })?,
             Command::Ingest { dir, command_sequence_at_listing, entries, page } => {
-                command_reply_from_result(self.import_s3_listing(
-                    *dir,
-                    *command_sequence_at_listing,
-                    entries,
-                    page.as_ref(),
-                ))
+                self.import_s3_listing(*dir, *command_sequence_at_listing, entries, page.as_ref())?
             }
             Command::SetIngestAttrs(found) => {
-                command_reply_from_result(found.iter().try_for_each(|(inode, etag, attrs)| {
+                found.iter().try_for_each(|(inode, etag, attrs)| {
                     self.set_attrs_from_s3_head_reply(*inode, etag, attrs)
-                }))
+                })?
             }
-            Command::Adopt(changes) => command_reply_from_result(
-                changes.iter().try_for_each(|(key, change)| self.adopt_change_at_key(key, change)),
-            ),
-            Command::EvictInodes(inodes) => command_reply_from_result(self.evict_inodes(inodes)),
-            Command::BaseChanged(found) => command_reply_from_result(
-                found.iter().try_for_each(|f| self.apply_backing_object_change(f)),
-            ),
-            Command::Rescued(rescue) => {
-                command_reply_from_result(self.replace_file_with_rescue_dir(rescue))
+            Command::Adopt(changes) => changes
+                .iter()
+                .try_for_each(|(key, change)| self.adopt_change_at_key(key, change))?,
+            Command::EvictInodes(inodes) => self.evict_inodes(inodes)?,
+            Command::BaseChanged(found) => {
+                found.iter().try_for_each(|f| self.apply_backing_object_change(f))?
             }
-            Command::ContinueDirRenames(limit) => {
-                command_reply_from_result(self.advance_walk_to_rekey_renamed_dir(*limit))
-            }
-            Command::Load(step, records) => {
-                command_reply_from_result(self.load_dump(*step, records))
-            }
-            Command::AllowOpenLeases(session) => {
-                command_reply_from_result(self.enable_open_leases_for_session(*session))
-            }
-            Command::DeleteUnlinked(inodes) => {
-                command_reply_from_result(self.delete_unlinked_files(inodes))
-            }
-            Command::EndRemovals(files) => command_reply_from_result(self.end_removals(files)),
-            Command::EndGrants(files) => command_reply_from_result(self.revoke_write_grants(files)),
-            Command::UsageScan(usage_scan) => {
-                command_reply_from_result(self.apply_volume_usage_scan(usage_scan))
-            }
-            Command::BillKeptData(lines) => command_reply_from_result(self.bill_kept_data(lines)),
-            Command::ForgetBillHour(hour) => {
-                self.delete_bill_lines_of_hour(*hour);
-                CommandReply::Done
-            }
-            Command::UpdateVolumeIds(limit) => {
-                command_reply_from_result(self.reassign_next_inode_volumes(*limit))
-            }
+            Command::Rescued(rescue) => self.replace_file_with_rescue_dir(rescue)?,
+            Command::ContinueDirRenames(limit) => self.advance_walk_to_rekey_renamed_dir(*limit)?,
+            Command::Load(step, records) => self.load_dump(*step, records)?,
+            Command::AllowOpenLeases(session) => self.enable_open_leases_for_session(*session)?,
+            Command::DeleteUnlinked(inodes) => self.delete_unlinked_files(inodes)?,
+            Command::EndRemovals(files) => self.end_removals(files)?,
+            Command::EndGrants(files) => self.revoke_write_grants(files)?,
+            Command::UsageScan(usage_scan) => self.apply_volume_usage_scan(usage_scan)?,
+            Command::BillKeptData(lines) => self.bill_kept_data(lines)?,
+            Command::ForgetBillHour(hour) => self.delete_bill_lines_of_hour(*hour),
+            Command::UpdateVolumeIds(limit) => self.reassign_next_inode_volumes(*limit)?,
             Command::SetUserTable { user_table, after } => {
-                command_reply_from_result(self.set_user_table(user_table, *after))
+                self.set_user_table(user_table, *after)?
             }
-            Command::Repair(repairs) => command_reply_from_result(self.repair_all(repairs)),
-            Command::Shard(command) => self.apply_shard_command(command),
+            Command::Repair(repairs) => self.repair_all(repairs)?,
+            Command::Shard(command) => return self.apply_shard_command(command),
             Command::CancelPgMove { pg, from } => {
-                command_reply_from_result(self.cluster_map_editor().cancel_pg_migration(*pg, *from))
+                self.cluster_map_editor().cancel_pg_migration(*pg, *from)?
             }
-            Command::NewPrimaryTerm(core, from) => command_reply_from_result(
-                self.cluster_map_editor().restart_primary_terms_of_core(*core, *from),
-            ),
-            Command::ExtendHolds(ms) => {
-                command_reply_from_result(self.postpone_expiry_of_all_jobs(*ms))
+            Command::NewPrimaryTerm(core, from) => {
+                self.cluster_map_editor().restart_primary_terms_of_core(*core, *from)?
             }
-            Command::CleanUpJobs(names) => {
-                command_reply_from_result(self.clean_up_ended_jobs(*names))
-            }
-            Command::UploadBegun(upload) => {
-                self.record_multipart_upload_start(upload);
-                CommandReply::Done
-            }
-            Command::UploadEnded(upload) => {
-                self.record_multipart_upload_end(upload);
-                CommandReply::Done
-            }
+            Command::ExtendHolds(ms) => self.postpone_expiry_of_all_jobs(*ms)?,
+            Command::CleanUpJobs(names) => self.clean_up_ended_jobs(*names)?,
+            Command::UploadBegun(upload) => self.record_multipart_upload_start(upload),
+            Command::UploadEnded(upload) => self.record_multipart_upload_end(upload),
             Command::Revert { inodes, deletes } => {
-                command_reply_from_result(self.revert_unflushed_changes(inodes, deletes))
+                self.revert_unflushed_changes(inodes, deletes)?
             }
-            Command::DropStuckData(files) => command_reply_from_result(self.drop_stuck_data(files)),
-            Command::Bucket(command) => {
-                command_reply_from_result(self.apply_bucket_command(command))
-            }
-            Command::RaiseClusterVersion(version) => {
-                self.kv.raise_cluster_version(*version);
-                CommandReply::Done
-            }
+            Command::DropStuckData(files) => self.drop_stuck_data(files)?,
+            Command::Bucket(command) => self.apply_bucket_command(command)?,
+            Command::RaiseClusterVersion(version) => self.kv.raise_cluster_version(*version),
             Command::HoldUpgrade(is_held) => {
-                self.kv.set_counter(StateCounter::UpgradeHeld, u64::from(*is_held));
-                CommandReply::Done
+                self.kv.set_counter(StateCounter::UpgradeHeld, u64::from(*is_held))
             }
             Command::SetBucketLost(is_lost) => {
-                self.kv.set_counter(StateCounter::BucketLost, u64::from(*is_lost));
-                CommandReply::Done
+                self.kv.set_counter(StateCounter::BucketLost, u64::from(*is_lost))
             }
-            Command::AssignZone(assignment) => {
-                command_reply_from_result(self.cluster_map_editor().assign_zone(assignment))
-            }
-            Command::UnmappableGone(keys) => {
-                self.forget_unmappable_s3_keys(keys);
-                CommandReply::Done
-            }
+            Command::AssignZone(assignment) => self.cluster_map_editor().assign_zone(assignment)?,
+            Command::UnmappableGone(keys) => self.forget_unmappable_s3_keys(keys),
         }
+        Ok(CommandReply::Done)
     }
 
     fn initialize_state_machine(

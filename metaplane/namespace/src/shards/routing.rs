@@ -13,7 +13,6 @@
 use crate::StateReader;
 use crate::nodes::map::invalid_request_error;
 use crate::state::counters::StateCounter;
-use crate::state::reply::command_reply_from_result;
 use crate::state::tables::{CommandContext, RAFT_GROUP_BY_SHARD_TABLE, key};
 use ebb_dataplane_protocol::{ClusterMapUpdate, InodeId, SessionId};
 use ebb_metaplane_protocol::command::{CommandReply, ShardCommand};
@@ -166,21 +165,21 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    pub(crate) fn apply_shard_command(&mut self, command: &ShardCommand) -> CommandReply {
-        command_reply_from_result(match command {
-            ShardCommand::SetShardIdentity(shard) => self.set_shard_identity(*shard),
+    pub(crate) fn apply_shard_command(&mut self, command: &ShardCommand) -> FsResult<CommandReply> {
+        match command {
+            ShardCommand::SetShardIdentity(shard) => self.set_shard_identity(*shard)?,
             ShardCommand::CopyClusterState { map, nodes: (desired, wake) } => {
-                self.copy_map_and_node_counts(map.as_ref(), *desired, *wake)
+                self.copy_map_and_node_counts(map.as_ref(), *desired, *wake)?
             }
             ShardCommand::AdmitSession { session, client, label, holder } => {
-                self.copy_session_from_first_shard(*session, *client, label, holder.clone())
+                self.copy_session_from_first_shard(*session, *client, label, holder.clone())?
             }
-            ShardCommand::OpenPool(pool) => self.cluster_map_editor().create_pgs_of_pool(*pool),
+            ShardCommand::OpenPool(pool) => self.cluster_map_editor().create_pgs_of_pool(*pool)?,
             ShardCommand::RegisterShard(shard, group) => {
-                self.register_shard_raft_group(*shard, group)
+                self.register_shard_raft_group(*shard, group)?
             }
             ShardCommand::Prepare(p) => {
-                return CommandReply::Op(self.prepare_cross_shard_rename(p));
+                return Ok(CommandReply::Op(self.prepare_cross_shard_rename(p)));
             }
             ShardCommand::Commit {
                 tx: (tx, begun),
@@ -207,7 +206,7 @@ impl CommandContext<'_> {
                     *lowest_unanswered_sequence,
                     commit,
                 );
-                return CommandReply::Committed(outcome, committed);
+                return Ok(CommandReply::Committed(outcome, committed));
             }
             ShardCommand::Refuse { session, sequence, lowest_unanswered_sequence, error } => {
                 let refuse = |_: &mut Self| Err(error.clone());
@@ -217,24 +216,21 @@ impl CommandContext<'_> {
                     *lowest_unanswered_sequence,
                     refuse,
                 );
-                return CommandReply::Op(outcome);
+                return Ok(CommandReply::Op(outcome));
             }
-            ShardCommand::Finish(tx, committed) => self.finish_cross_shard_rename(*tx, *committed),
+            ShardCommand::Finish(tx, committed) => {
+                self.finish_cross_shard_rename(*tx, *committed)?
+            }
             ShardCommand::Decide(tx) => {
-                return CommandReply::Decided(self.abort_rename_unless_committed(*tx));
+                return Ok(CommandReply::Decided(self.abort_rename_unless_committed(*tx)));
             }
-            ShardCommand::Forget(txs) => {
-                self.forget_committed_transactions(txs);
-                Ok(())
-            }
+            ShardCommand::Forget(txs) => self.forget_committed_transactions(txs),
             ShardCommand::TakeMessages(from, messages) => {
-                self.apply_shard_messages(*from, messages)
+                self.apply_shard_messages(*from, messages)?
             }
-            ShardCommand::MessagesTaken(numbers) => {
-                self.delete_delivered_shard_messages(numbers);
-                Ok(())
-            }
-        })
+            ShardCommand::MessagesTaken(numbers) => self.delete_delivered_shard_messages(numbers),
+        }
+        Ok(CommandReply::Done)
     }
 
     fn set_shard_identity(&mut self, shard: ShardIdentity) -> FsResult<()> {

@@ -9,7 +9,7 @@
 //! - `dirtiness`: an inode's flush phase.
 //! - `listing`: which part of a directory's S3 listing the state has, and its evicted files.
 //! - `inode_parts` and `client_records`: records that several modules need.
-//! - `reply`: common replies.
+//! - `reply`: the errors that ask for a retry.
 //! - `version`: the cluster version, in which records are encoded.
 
 pub(crate) mod client_records;

@@ -1,21 +1,7 @@
-//! Helpers that build the state machine's common replies and errors.
+//! Helpers that build the state machine's errors that ask for a retry.
 
 use crate::limits::CLIENT_REQUEST_RETRY_DELAY_MS;
-use ebb_metaplane_protocol::{CommandReply, FsError, FsResult, RetryAfter, RetryReason};
-
-pub(crate) fn command_reply_from_result(result: FsResult<()>) -> CommandReply {
-    match result {
-        Ok(()) => CommandReply::Done,
-        Err(e) => refusal_reply(&e),
-    }
-}
-
-pub(crate) fn refusal_reply(e: &FsError) -> CommandReply {
-    CommandReply::Refused(match e {
-        FsError::Invalid(why) => why.clone(),
-        e => e.to_string(),
-    })
-}
+use ebb_metaplane_protocol::{FsError, RetryAfter, RetryReason};
 
 /// The error for a change that can't be decided until `reason` has ended.
 pub fn deferred(reason: RetryReason) -> FsError {
