@@ -601,8 +601,7 @@ impl StateReader<'_> {
         let found = self.0.scan(&first, &last, limit, false).into_iter();
         found
             .map(|(k, v)| {
-                let s3_key =
-                    String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt_record_error("key"))?;
+                let s3_key = s3_key_of_record(&k)?;
                 Ok((s3_key, InodeId(u64_at(&v, 0)?)))
             })
             .collect()

@@ -9,7 +9,7 @@ use crate::state::counters::StateCounter;
 use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::bucket_key::split_key;
-use ebb_dataplane_protocol::{BucketId, InodeId, codec};
+use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::buckets::{AddedBucket, BucketCommand, BucketPhase};
 use ebb_metaplane_protocol::flush::{AttrsFromS3Object, OptionalObjectAttrs};
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
@@ -57,8 +57,7 @@ impl StateReader<'_> {
     /// The added buckets whose directories this metadata shard has, in the order of their ids.
     pub fn bucket_records(&self) -> FsResult<Vec<BucketRecord>> {
         let records = self.scan_prefix(&[ADDED_BUCKET_TABLE], None, usize::MAX);
-        let decode = |v: &[u8]| codec::decode(v).map_err(|_| corrupt_record_error("bucket"));
-        records.iter().map(|(_, v)| decode(v)).collect()
+        records.iter().map(|(_, v)| decode_record(v, "bucket")).collect()
     }
 
     /// Returns the record of an added bucket. `None` for the first bucket, and for a removed one.
@@ -66,8 +65,7 @@ impl StateReader<'_> {
         if bucket == BucketId::FIRST {
             return Ok(None);
         }
-        let decode = |v: &[u8]| codec::decode(v).map_err(|_| corrupt_record_error("bucket"));
-        self.0.get(&bucket_record_key(bucket)).map(|v| decode(&v)).transpose()
+        self.get_record(&bucket_record_key(bucket), "bucket")
     }
 
     /// Returns the record of the bucket that has the top-level directory of this name.

@@ -28,12 +28,8 @@ use crate::bucket::key_state::{ExpectedObject, S3KeyState, S3ObjectMutation};
 use crate::limits::DANGLING_S3_REQUESTS_PER_KEY_MAX;
 use crate::state::counters::StateCounter;
 use crate::state::inode::Inode;
-use crate::state::tables::{
-    CommandContext, S3_KEY_STATE_TABLE, corrupt_record_error, successor_key,
-};
-use ebb_dataplane_protocol::{
-    BackingObject, BucketId, InodeId, LayoutVersion, STRIPE_BYTES, codec,
-};
+use crate::state::tables::*;
+use ebb_dataplane_protocol::{BackingObject, BucketId, InodeId, LayoutVersion, STRIPE_BYTES};
 use ebb_metaplane_protocol::flush::LateWrittenS3Object;
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -392,11 +388,9 @@ impl StateReader<'_> {
             let Some((last, _)) = page.last() else { break };
             from = successor_key(last);
             for (k, v) in page {
-                let state: S3KeyState =
-                    codec::decode(&v).map_err(|_| corrupt_record_error("key state"))?;
+                let state = S3KeyState::decode(&v)?;
                 let Some(until) = state.dangling_requests_expire_at() else { continue };
-                let key =
-                    String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt_record_error("key"))?;
+                let key = s3_key_of_record(&k)?;
                 if is_wanted(&key, &state) {
                     found.push((key, until));
                 }

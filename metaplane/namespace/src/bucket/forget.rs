@@ -5,7 +5,7 @@ use crate::bucket::key_state::S3KeyState;
 use crate::state::counters::StateCounter;
 use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{BucketId, InodeId, codec};
+use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::buckets::BucketPhase;
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
@@ -79,8 +79,7 @@ impl StateReader<'_> {
             let Some((last, _)) = page.last() else { break };
             from = Some(successor_key(last));
             for (k, v) in page {
-                let state: S3KeyState =
-                    codec::decode(&v).map_err(|_| corrupt_record_error("key state"))?;
+                let state = S3KeyState::decode(&v)?;
                 if state.may_have_running_request() || state.needs_delete && sends_deletes {
                     keys.push(String::from_utf8_lossy(&k[1..]).into_owned());
                 }
@@ -217,8 +216,7 @@ impl CommandContext<'_> {
             RECORDS_FORGOTTEN_PER_COMMAND_MAX,
         ));
         for (k, v) in &states {
-            let state: S3KeyState =
-                codec::decode(v).map_err(|_| corrupt_record_error("key state"))?;
+            let state = S3KeyState::decode(v)?;
             if let Some(request) = &state.in_flight_request {
                 self.unindex_s3_request(request.request_nonce);
             }

@@ -22,7 +22,7 @@ use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::codec::Since;
 use ebb_dataplane_protocol::control::PutPrecondition;
-use ebb_dataplane_protocol::{BucketId, Generation, InodeId, ProtocolChange, codec};
+use ebb_dataplane_protocol::{BucketId, Generation, InodeId, ProtocolChange};
 use ebb_metaplane_protocol::flush::{
     LATE_PUT_EFFECT_DELAY_MAX_MS, NotificationToPrimary, PendingS3KeyOp, PendingS3KeyOpKind,
     S3MutationResult, UploadMethod,
@@ -123,6 +123,10 @@ pub(crate) struct S3KeyState {
 }
 
 impl S3KeyState {
+    pub(crate) fn decode(record: &[u8]) -> FsResult<Self> {
+        decode_record(record, "key state")
+    }
+
     /// Records the key's next request. The caller has checked that it may begin.
     pub(crate) fn begin_request(&mut self, request: InFlightS3Request) {
         debug_assert!(self.in_flight_request.is_none(), "R30: two requests for one key");
@@ -157,18 +161,12 @@ impl S3KeyState {
 
 impl StateReader<'_> {
     pub(crate) fn stored_s3_key_state(&self, s3_key: &str) -> FsResult<Option<S3KeyState>> {
-        match self.0.get(&key(S3_KEY_STATE_TABLE, &[s3_key.as_bytes()])) {
-            None => Ok(None),
-            Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt_record_error("key state"))?)),
-        }
+        self.get_record(&key(S3_KEY_STATE_TABLE, &[s3_key.as_bytes()]), "key state")
     }
 
     /// Returns the inode whose backing object is at this S3 key.
     pub fn inode_backed_by_s3_key(&self, s3_key: &str) -> FsResult<Option<InodeId>> {
-        match self.0.get(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()])) {
-            None => Ok(None),
-            Some(v) => Ok(Some(InodeId(u64_at(&v, 0)?))),
-        }
+        Ok(self.get_u64(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()]))?.map(InodeId))
     }
 
     /// Whether the object at this S3 key backs an inode, or the cluster tracks an upload or a
@@ -273,8 +271,7 @@ impl StateReader<'_> {
             let Some((last, _)) = page.last() else { break };
             from = successor_key(last);
             for (k, v) in page {
-                let state: S3KeyState =
-                    codec::decode(&v).map_err(|_| corrupt_record_error("key state"))?;
+                let state = S3KeyState::decode(&v)?;
                 let kind = match &state.in_flight_request {
                     Some(a) if a.is_outcome_unknown || includes_in_flight_requests => {
                         let (inode, generation, length) = match a.mutation {
@@ -306,8 +303,7 @@ impl StateReader<'_> {
                     }
                     _ => continue,
                 };
-                let key =
-                    String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt_record_error("key"))?;
+                let key = s3_key_of_record(&k)?;
                 work.push(PendingS3KeyOp {
                     key,
                     kind,
@@ -338,13 +334,9 @@ impl StateReader<'_> {
             let Some((last, _)) = page.last() else { break };
             from = successor_key(last);
             for (k, v) in page {
-                let state: S3KeyState =
-                    codec::decode(&v).map_err(|_| corrupt_record_error("key state"))?;
+                let state = S3KeyState::decode(&v)?;
                 if state.needs_delete {
-                    due.push(
-                        String::from_utf8(k[1..].to_vec())
-                            .map_err(|_| corrupt_record_error("key"))?,
-                    );
+                    due.push(s3_key_of_record(&k)?);
                 }
             }
         }
@@ -375,10 +367,7 @@ impl StateReader<'_> {
     /// Returns the sequence number of the command that recorded the last delete of an S3 key, if
     /// that delete is still remembered.
     pub(crate) fn tombstone_command_sequence(&self, s3_key: &str) -> FsResult<Option<u64>> {
-        match self.0.get(&key(S3_KEY_TOMBSTONE_TABLE, &[s3_key.as_bytes()])) {
-            None => Ok(None),
-            Some(v) => Ok(Some(u64_at(&v, 0)?)),
-        }
+        self.get_u64(&key(S3_KEY_TOMBSTONE_TABLE, &[s3_key.as_bytes()]))
     }
 }
 

@@ -6,7 +6,7 @@ use crate::StateReader;
 use crate::bucket::key_state::{S3KeyState, S3ObjectMutation};
 use crate::state::dirtiness::{FlushPhase, is_reserved_key};
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{BucketId, InodeId, ProtocolChange, codec};
+use ebb_dataplane_protocol::{BucketId, InodeId, ProtocolChange};
 use ebb_metaplane_protocol::FsResult;
 
 /// The progress of a scan over the records of S3 keys.
@@ -31,14 +31,6 @@ impl S3KeyScan {
     }
 }
 
-fn s3_key_of_record(record_key: &[u8]) -> FsResult<String> {
-    String::from_utf8(record_key[1..].to_vec()).map_err(|_| corrupt_record_error("key"))
-}
-
-fn decode_state(record: &[u8]) -> FsResult<S3KeyState> {
-    codec::decode(record).map_err(|_| corrupt_record_error("key state"))
-}
-
 impl StateReader<'_> {
     /// Whether `inode` is in this shard, and is `top` or is below it. A removed file counts by its
     /// last directory.
@@ -61,7 +53,7 @@ impl StateReader<'_> {
         let prefix = if is_recorded { None } else { self.s3_prefix_of_volume_or_bucket(top).ok() };
         let mut found = Vec::new();
         for (k, v) in scan.next_page(self, &[S3_KEY_STATE_TABLE], limit) {
-            let (s3_key, state) = (s3_key_of_record(&k)?, decode_state(&v)?);
+            let (s3_key, state) = (s3_key_of_record(&k)?, S3KeyState::decode(&v)?);
             let is_old_key = || match (state.left_by, &prefix) {
                 (Some(inode), _) => self.is_at_or_below(inode, top),
                 (None, Some(prefix)) => Ok(s3_key.starts_with(prefix)
@@ -88,7 +80,7 @@ impl StateReader<'_> {
         scan.from.get_or_insert_with(start);
         let mut found = Vec::new();
         for (k, v) in scan.next_page(self, &[S3_KEY_STATE_TABLE], limit) {
-            let state = decode_state(&v)?;
+            let state = S3KeyState::decode(&v)?;
             if let Some(inode) = state.left_by.filter(|_| state.needs_delete)
                 && self.find_inode(inode)?.is_none()
             {
@@ -128,7 +120,7 @@ impl StateReader<'_> {
         let mut found = Vec::new();
         for (k, v) in at_path.into_iter().chain(below) {
             let inode = match of_uploads {
-                true => match decode_state(&v)?.in_flight_request.map(|a| a.mutation) {
+                true => match S3KeyState::decode(&v)?.in_flight_request.map(|a| a.mutation) {
                     Some(S3ObjectMutation::Store { inode, .. }) => inode,
                     _ => continue,
                 },

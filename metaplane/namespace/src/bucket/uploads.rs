@@ -6,8 +6,8 @@
 //! limited by the number of running flushes.
 
 use crate::StateReader;
-use crate::state::tables::{CommandContext, UPLOAD_TABLE, corrupt_record_error, key};
-use ebb_dataplane_protocol::{BucketId, codec};
+use crate::state::tables::{CommandContext, UPLOAD_TABLE, decode_record, key};
+use ebb_dataplane_protocol::BucketId;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::MultipartUploadRef;
 
@@ -20,10 +20,7 @@ impl StateReader<'_> {
     /// nor aborted.
     pub fn unfinished_multipart_uploads(&self, limit: usize) -> FsResult<Vec<MultipartUploadRef>> {
         let records = self.scan_prefix(&[UPLOAD_TABLE], None, limit);
-        records
-            .iter()
-            .map(|(_, v)| codec::decode(v).map_err(|_| corrupt_record_error("upload")))
-            .collect()
+        records.iter().map(|(_, v)| decode_record(v, "upload")).collect()
     }
 }
 

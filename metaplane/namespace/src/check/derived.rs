@@ -7,7 +7,7 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
 use crate::users::job::JobRecord;
-use ebb_dataplane_protocol::{HandleId, InodeId, NodeId, PgId, Sequence, SessionId, codec};
+use ebb_dataplane_protocol::{HandleId, InodeId, NodeId, PgId, Sequence, SessionId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Invariant;
 
@@ -195,7 +195,7 @@ impl StateReader<'_> {
                 }
             }
             JOB_TABLE => {
-                let job: JobRecord = codec::decode(v).map_err(|_| corrupt_record_error("job"))?;
+                let job: JobRecord = decode_record(v, "job")?;
                 if self.find_inode(job.dir)?.is_none() {
                     return wrong(
                         Invariant::Job,

@@ -8,7 +8,7 @@ use crate::flush::walks::PendingDirRename;
 use crate::state::client_records::Session;
 use crate::state::counters::StateCounter;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{HandleId, InodeId, NodeState, SessionId, codec};
+use ebb_dataplane_protocol::{HandleId, InodeId, NodeState, SessionId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Invariant, Repair};
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
@@ -67,7 +67,7 @@ impl NamespaceChecker {
         if r.shard()?.is_first_shard() {
             self.record_used_id(StateCounter::NextSession, id.number());
         }
-        let s: Session = codec::decode(v).map_err(|_| corrupt_record_error("session"))?;
+        let s: Session = decode_record(v, "session")?;
         let (replies, handles) = r.count_session_replies_and_handles(id);
         let known = r.0.get(&key(SESSION_BY_CLIENT_TABLE, &[&s.client_id.to_be_bytes()]));
         if (s.cached_reply_count, s.open_handle_count) != (replies, handles)
@@ -94,8 +94,7 @@ impl NamespaceChecker {
         if shard_of_handle(id, shard.shard_count) == shard.index {
             self.record_used_id(StateCounter::NextHandle, id.0);
         }
-        let h: crate::state::client_records::OpenFileHandle =
-            codec::decode(v).map_err(|_| corrupt_record_error("handle"))?;
+        let h: crate::state::client_records::OpenFileHandle = decode_record(v, "handle")?;
         let of_session = key(
             HANDLES_BY_SESSION_TABLE,
             &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
@@ -160,8 +159,7 @@ impl NamespaceChecker {
     pub(super) fn check_notification_record(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
         self.count_record_toward_table_total(k);
         self.record_used_id(StateCounter::NextNotice, u64_at(k, 1)?);
-        let notice: NotificationToPrimary =
-            codec::decode(v).map_err(|_| corrupt_record_error("notice"))?;
+        let notice: NotificationToPrimary = decode_record(v, "notice")?;
         if let (NotificationToPrimary::ApplyLayout { inode, .. }, Some(told)) =
             (&notice, &mut self.inodes_with_queued_truncate)
         {
@@ -176,7 +174,7 @@ impl NamespaceChecker {
     pub(super) fn check_dir_rename_record(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
         self.count_record_toward_table_total(k);
         self.record_used_id(StateCounter::NextMove, u64_at(k, 1)?);
-        let _: PendingDirRename = codec::decode(v).map_err(|_| corrupt_record_error("move"))?;
+        let _: PendingDirRename = decode_record(v, "move")?;
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use crate::state::counters::{COUNTERS_RECOUNTED_BY_FSCK, ID_COUNTERS, StateCount
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
+use ebb_dataplane_protocol::{HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Repair;
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
@@ -279,11 +279,10 @@ impl CommandContext<'_> {
     }
 
     fn repair_handle(&mut self, id: HandleId) -> FsResult<()> {
-        let Some(bytes) = self.kv.get(&key(HANDLE_TABLE, &[&be_bytes(id.0)])) else {
+        let place = key(HANDLE_TABLE, &[&be_bytes(id.0)]);
+        let Some(h) = self.reader().get_record::<OpenFileHandle>(&place, "handle")? else {
             return Ok(());
         };
-        let h: OpenFileHandle =
-            codec::decode(&bytes).map_err(|_| corrupt_record_error("handle"))?;
         let lives = self.reader().session_exists(h.session)?;
         if !lives || self.reader().find_inode(h.inode)?.is_none() {
             self.close_handle(id, &h)?;

@@ -8,7 +8,7 @@ use crate::state::client_records::OpenFileHandle;
 use crate::state::counters::StateCounter;
 use crate::state::kv::Kv;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
+use ebb_dataplane_protocol::{HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, OpenHandleInfo};
 use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 
@@ -35,12 +35,8 @@ impl StateReader<'_> {
         session: SessionId,
         id: HandleId,
     ) -> FsResult<Option<OpenFileHandle>> {
-        let Some(bytes) = self.0.get(&key(HANDLE_TABLE, &[&be_bytes(id.0)])) else {
-            return Ok(None);
-        };
-        let handle: OpenFileHandle =
-            codec::decode(&bytes).map_err(|_| corrupt_record_error("handle"))?;
-        Ok((handle.session == session).then_some(handle))
+        let handle = self.get_record(&key(HANDLE_TABLE, &[&be_bytes(id.0)]), "handle")?;
+        Ok(handle.filter(|h: &OpenFileHandle| h.session == session))
     }
     /// Returns one page of a session's open handles, starting after the handle `last`.
     pub fn session_handles_page(

@@ -17,9 +17,7 @@ use crate::state::client_records::{DelegationState, Session};
 use crate::state::inode::{Inode, InodeUpdate, LoadedInode};
 use crate::state::inode_parts::charged_inline_data_bytes;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{
-    FileAccessGrant, InlineData, InodeId, SessionId, UserId, VolumeId, codec,
-};
+use ebb_dataplane_protocol::{FileAccessGrant, InlineData, InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::batch::{
     BatchOutcome, CHANGES_PER_BATCH_MAX, ChangeBatch, DelegatedChange, DelegatedChangeKind,
 };
@@ -159,11 +157,7 @@ impl StateReader<'_> {
     }
 
     fn ended_session(&self, id: SessionId) -> FsResult<Option<EndedSession>> {
-        let record = self.0.get(&key(ENDED_SESSION_TABLE, &[&be_bytes(id.0)]));
-        let decode = |bytes: Vec<u8>| {
-            codec::decode::<EndedSession>(&bytes).map_err(|_| corrupt_record_error("ended session"))
-        };
-        record.map(decode).transpose()
+        self.get_record(&key(ENDED_SESSION_TABLE, &[&be_bytes(id.0)]), "ended session")
     }
 
     /// Returns the highest serial number of the files in `dir` that a late batch may name, or 0 if

@@ -17,7 +17,7 @@
 use crate::StateReader;
 use crate::limits::LOCKS_PER_INODE_MAX;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{HandleId, InodeId, ProtocolChange, SessionId, codec};
+use ebb_dataplane_protocol::{HandleId, InodeId, ProtocolChange, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::lock::{
     APPEND_LOCK_OPEN_FILE_ID, APPEND_LOCK_OWNER, ConflictingLock, LockMode, RangeLockRequest,
@@ -153,10 +153,7 @@ fn apply_lock_request(
 
 impl StateReader<'_> {
     pub(crate) fn locks(&self, inode: InodeId) -> FsResult<Vec<LockedRange>> {
-        match self.0.get(&key(LOCK_TABLE, &[&be_bytes(inode.0)])) {
-            None => Ok(Vec::new()),
-            Some(bytes) => codec::decode(&bytes).map_err(|_| corrupt_record_error("locks")),
-        }
+        Ok(self.get_record(&key(LOCK_TABLE, &[&be_bytes(inode.0)]), "locks")?.unwrap_or_default())
     }
 
     /// Whether a session has locks on a file.

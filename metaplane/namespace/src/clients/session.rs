@@ -8,7 +8,7 @@ use crate::state::client_records::{DelegationState, OpenFileHandle, Session};
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId, codec};
+use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{NotificationToPrimary, WriteGenerationSealResult};
 use ebb_metaplane_protocol::rights::SessionTokenInfo;
@@ -72,11 +72,8 @@ impl StateReader<'_> {
         if let Some(known) = memo.and_then(|m| m.session(id)) {
             return Ok(Some(known));
         }
-        let Some(bytes) = self.0.get(&key(SESSION_TABLE, &[&be_bytes(id.0)])) else {
-            return Ok(None);
-        };
-        let session: Session =
-            codec::decode(&bytes).map_err(|_| corrupt_record_error("session"))?;
+        let place = key(SESSION_TABLE, &[&be_bytes(id.0)]);
+        let Some(session) = self.get_record::<Session>(&place, "session")? else { return Ok(None) };
         if let Some(memo) = memo {
             memo.insert_session(id, session.clone());
         }
@@ -114,8 +111,9 @@ impl StateReader<'_> {
     ) -> FsResult<Vec<(SessionId, Session)>> {
         let from = key(SESSION_TABLE, &[&first.0.to_be_bytes()]);
         let all = self.scan_prefix(&[SESSION_TABLE], Some(from.as_slice()), count);
-        let session = |v: &[u8]| codec::decode(v).map_err(|_| corrupt_record_error("session"));
-        all.iter().map(|(k, v)| Ok((SessionId(u64_at(k, 1)?), session(v)?))).collect()
+        all.iter()
+            .map(|(k, v)| Ok((SessionId(u64_at(k, 1)?), decode_record(v, "session")?)))
+            .collect()
     }
 
     /// The ids of all sessions, in order.
@@ -186,10 +184,10 @@ impl StateReader<'_> {
         session: SessionId,
         sequence: Sequence,
     ) -> FsResult<Option<FsResult<OpOutcome>>> {
-        match self.0.get(&key(CACHED_REPLY_TABLE, &[&be_bytes(session.0), &be_bytes(sequence.0)])) {
-            None => Ok(None),
-            Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt_record_error("reply"))?)),
-        }
+        self.get_record(
+            &key(CACHED_REPLY_TABLE, &[&be_bytes(session.0), &be_bytes(sequence.0)]),
+            "reply",
+        )
     }
 }
 

@@ -11,7 +11,7 @@ use crate::nodes::abandon::SmallFileBytes;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{InodeId, codec};
+use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,8 +61,7 @@ struct HeldDeletes {
 impl StateReader<'_> {
     /// Returns a change, unless the bucket has it, or it has no order.
     pub fn unstored_change(&self, id: &ChangeId) -> FsResult<Option<UnstoredChange>> {
-        let decode = |v: Vec<u8>| codec::decode(&v).map_err(|_| corrupt_record_error("change"));
-        self.0.get(&id.record_key()).map(decode).transpose()
+        self.get_record(&id.record_key(), "change")
     }
 
     pub(crate) fn unstored_delete(&self, s3_key: &str) -> FsResult<Option<UnstoredChange>> {
@@ -195,8 +194,7 @@ impl StateReader<'_> {
     }
 
     pub(super) fn removal_spans(&self, scope: &str) -> FsResult<RemovalSpans> {
-        let Some(record) = self.0.get(&removal_spans_key(scope)) else { return Ok(Vec::new()) };
-        codec::decode(&record).map_err(|_| corrupt_record_error("removal span"))
+        Ok(self.get_record(&removal_spans_key(scope), "removal span")?.unwrap_or_default())
     }
 
     /// Returns a change's *horizon*: it waits for the lower ranks that began by this time.

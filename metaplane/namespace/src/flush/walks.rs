@@ -8,7 +8,7 @@ use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{BucketId, InodeId, codec};
+use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -105,8 +105,7 @@ impl StateReader<'_> {
     /// Whether the background walk of a renamed directory in this bucket hasn't finished.
     pub(crate) fn has_pending_dir_rename_in(&self, bucket: BucketId) -> FsResult<bool> {
         for (_, v) in self.scan_prefix(&[DIR_RENAME_TABLE], None, usize::MAX) {
-            let rename: PendingDirRename =
-                codec::decode(&v).map_err(|_| corrupt_record_error("move"))?;
+            let rename: PendingDirRename = decode_record(&v, "move")?;
             if BucketId::of_key(&rename.old_prefix) == bucket {
                 return Ok(true);
             }
@@ -149,8 +148,7 @@ impl CommandContext<'_> {
         let Some((k, v)) = self.reader().scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() else {
             return Ok(());
         };
-        let mut m: PendingDirRename =
-            codec::decode(&v).map_err(|_| corrupt_record_error("move"))?;
+        let mut m: PendingDirRename = decode_record(&v, "move")?;
         let limit = limit.clamp(1, 10_000) as usize;
         if let Some(after_key) = m.last_scanned_key_in_old_prefix.take() {
             // First phase: go through the known S3 keys below the directory's former path. Schedule
@@ -161,8 +159,7 @@ impl CommandContext<'_> {
             let from = if after_key.is_empty() { from } else { successor_key(&from) };
             let page = self.reader().scan_prefix(&prefix, Some(&from), limit);
             for (k, _) in &page {
-                let s3_key =
-                    String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt_record_error("key"))?;
+                let s3_key = s3_key_of_record(k)?;
                 self.reevaluate_s3_object_delete(&s3_key)?;
                 m.last_scanned_key_in_old_prefix = Some(s3_key[m.old_prefix.len()..].to_owned());
             }

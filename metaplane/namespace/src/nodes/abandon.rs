@@ -157,7 +157,7 @@ impl StateReader<'_> {
 
     /// Returns the inode that has replaced the abandoned file `id`, or the reverse.
     pub(crate) fn other_of_abandoned_pair(&self, id: InodeId) -> FsResult<Option<InodeId>> {
-        self.0.get(&pair_key(id)).map(|other| u64_at(&other, 0).map(InodeId)).transpose()
+        Ok(self.get_u64(&pair_key(id))?.map(InodeId))
     }
 
     /// Checks whether the device with the id `store_id` belonged to a data node that was removed

@@ -113,10 +113,7 @@ impl StateReader<'_> {
         inode: InodeId,
         command_sequence: u64,
     ) -> FsResult<bool> {
-        match self.0.get(&pg_inode_key(pg, inode)) {
-            None => Ok(false),
-            Some(v) => Ok(u64_at(&v, 0)? <= command_sequence),
-        }
+        Ok(self.get_u64(&pg_inode_key(pg, inode))?.is_some_and(|since| since <= command_sequence))
     }
 
     /// Whether a placement group may have dirty data of an inode.

@@ -14,7 +14,7 @@ use crate::state::tables::*;
 use ebb_dataplane_protocol::codec::SinceEarly2;
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEpoch, PgId, Program,
-    ProtocolChange, codec,
+    ProtocolChange,
 };
 use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 
@@ -44,8 +44,7 @@ fn node_process_key(node: NodeId) -> Vec<u8> {
 impl StateReader<'_> {
     /// Returns the process that has last registered as this data node.
     pub fn node_process(&self, node: NodeId) -> FsResult<Option<NodeProcessRecord>> {
-        let decode = |v: Vec<u8>| codec::decode(&v).map_err(|_| corrupt_record_error("process"));
-        self.0.get(&node_process_key(node)).map(decode).transpose()
+        self.get_record(&node_process_key(node), "process")
     }
 
     /// Returns the boot id of [`Self::node_process`].

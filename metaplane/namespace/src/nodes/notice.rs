@@ -46,8 +46,7 @@ impl StateReader<'_> {
             let Some((last, _)) = page.last() else { break };
             from = successor_key(last);
             for (k, v) in page {
-                let notice: NotificationToPrimary =
-                    codec::decode(&v).map_err(|_| corrupt_record_error("notice"))?;
+                let notice: NotificationToPrimary = decode_record(&v, "notice")?;
                 if let NotificationToPrimary::Fence { inode, .. } = &notice
                     && self.find_inode(*inode)?.is_some_and(|n| !n.layout.truncates.is_empty())
                 {
@@ -98,8 +97,7 @@ impl CommandContext<'_> {
             let Some(v) = self.kv.get(&k) else { continue };
             self.kv.delete(&k);
             self.kv.add_to_counter(StateCounter::Notices, -1)?;
-            let notice: NotificationToPrimary =
-                codec::decode(&v).map_err(|_| corrupt_record_error("notice"))?;
+            let notice: NotificationToPrimary = decode_record(&v, "notice")?;
             if let NotificationToPrimary::ApplyLayout { inode, generation, .. } = notice
                 && let Some(mut n) = self.reader().find_inode(inode)?
             {

@@ -8,7 +8,7 @@
 use crate::StateReader;
 use crate::bucket::key_state::{ExpectedObject, S3KeyState};
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{InodeId, codec};
+use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::shards::{ShardMessageBody, shard_of_s3_key};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -59,10 +59,7 @@ impl StateReader<'_> {
         &self,
         inode: InodeId,
     ) -> FsResult<Option<InodeShardHistory>> {
-        let record = self.0.get(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]));
-        record
-            .map(|v| codec::decode(&v).map_err(|_| corrupt_record_error("provenance")))
-            .transpose()
+        self.get_record(&key(SHARD_HISTORY_BY_INODE_TABLE, &[&be_bytes(inode.0)]), "provenance")
     }
 
     /// Returns the metadata shards that stored an inode before renames moved it to this shard.

@@ -6,7 +6,7 @@ use crate::StateReader;
 use crate::shards::transfer::u128_at;
 use crate::state::counters::StateCounter;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{InodeId, codec};
+use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::shards::{ShardMessage, ShardMessageBody};
 
@@ -15,9 +15,7 @@ impl StateReader<'_> {
     /// first.
     pub fn outgoing_shard_messages(&self, limit: usize) -> FsResult<Vec<ShardMessage>> {
         let all = self.scan_prefix(&[OUTGOING_SHARD_MESSAGE_TABLE], None, limit);
-        all.iter()
-            .map(|(_, v)| codec::decode(v).map_err(|_| corrupt_record_error("message")))
-            .collect()
+        all.iter().map(|(_, v)| decode_record(v, "message")).collect()
     }
 
     /// Returns the serial number of the last message queued for another metadata shard.

@@ -58,10 +58,7 @@ impl StateReader<'_> {
     /// `None` unless this shard has prepared the rename (phase one of a two-phase commit), and not
     /// finished it yet.
     pub(crate) fn prepared_rename(&self, tx: u128) -> FsResult<Option<OutgoingCrossShardRename>> {
-        let record = self.0.get(&key(PREPARED_TX_TABLE, &[&tx.to_be_bytes()]));
-        record
-            .map(|v| codec::decode(&v).map_err(|_| corrupt_record_error("transaction")))
-            .transpose()
+        self.get_record(&key(PREPARED_TX_TABLE, &[&tx.to_be_bytes()]), "transaction")
     }
 
     /// Returns up to `limit` renames to other metadata shards that have been waiting for their
@@ -74,8 +71,7 @@ impl StateReader<'_> {
     ) -> FsResult<Vec<(u128, OutgoingCrossShardRename)>> {
         let mut found = Vec::new();
         for (k, v) in self.scan_prefix(&[PREPARED_TX_TABLE], None, usize::MAX) {
-            let p: OutgoingCrossShardRename =
-                codec::decode(&v).map_err(|_| corrupt_record_error("transaction"))?;
+            let p: OutgoingCrossShardRename = decode_record(&v, "transaction")?;
             if p.prepared_at <= since && found.len() < limit {
                 found.push((u128_at(&k, 1)?, p));
             }

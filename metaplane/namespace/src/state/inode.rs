@@ -15,7 +15,7 @@ use crate::state::inode_parts::{
     DirInodeState, InlineDataFootprint, InodeCommandSequences, InodeQuotaCharge,
 };
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{codec, *};
+use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::{Permissions, inherited_mode_and_gid};
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::op::EntryName;
@@ -544,11 +544,10 @@ impl StateReader<'_> {
         let inode = match memo.and_then(|m| m.inode(id)) {
             Some(known) => known,
             None => {
-                let Some(bytes) = self.0.get(&key(INODE_TABLE, &[&be_bytes(id.0)])) else {
+                let place = key(INODE_TABLE, &[&be_bytes(id.0)]);
+                let Some(inode) = self.get_record::<Inode>(&place, "inode")? else {
                     return Ok(None);
                 };
-                let inode: Inode =
-                    codec::decode(&bytes).map_err(|_| corrupt_record_error("inode"))?;
                 if let Some(memo) = memo {
                     memo.insert_inode(inode.clone());
                 }

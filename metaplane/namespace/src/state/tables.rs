@@ -64,6 +64,7 @@
 //! | `f` | shard | name of its Raft group; only in the first shard |
 
 use crate::state::kv::{Kv, KvRead};
+use ebb_dataplane_protocol::codec::{self, Decode};
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 
@@ -195,11 +196,29 @@ pub(crate) fn corrupt_record_error(what: &str) -> FsError {
     FsError::Io(format!("the metadata store holds an unreadable {what}"))
 }
 
+/// Decodes a stored record. `what` names it in the error.
+pub(crate) fn decode_record<T: Decode>(bytes: &[u8], what: &str) -> FsResult<T> {
+    codec::decode(bytes).map_err(|_| corrupt_record_error(what))
+}
+
+/// The S3 key in a key of a table that is indexed by S3 keys.
+pub(crate) fn s3_key_of_record(record_key: &[u8]) -> FsResult<String> {
+    String::from_utf8(record_key[1..].to_vec()).map_err(|_| corrupt_record_error("key"))
+}
+
 /// A read-only view of the state machine's state. The other modules add their queries to this type.
 #[derive(Clone, Copy)]
 pub struct StateReader<'a>(pub &'a dyn KvRead);
 
 impl StateReader<'_> {
+    /// Reads and decodes the record at `key`, if there is one. `what` names it in the error.
+    pub(crate) fn get_record<T: Decode>(&self, key: &[u8], what: &str) -> FsResult<Option<T>> {
+        self.0.get(key).map(|bytes| decode_record(&bytes, what)).transpose()
+    }
+    /// Reads the number with which the value at `key` begins, if there is a value.
+    pub(crate) fn get_u64(&self, key: &[u8]) -> FsResult<Option<u64>> {
+        self.0.get(key).map(|bytes| u64_at(&bytes, 0)).transpose()
+    }
     /// Returns up to `limit` records whose keys start with `prefix`, in key order, starting at the
     /// key `from` if given.
     pub(crate) fn scan_prefix(

@@ -83,10 +83,7 @@ impl StateReader<'_> {
     /// Looks up a name in a directory, and returns the inode id that clients see. For a hard link,
     /// that is the linked file.
     pub(crate) fn entry(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<InodeId>> {
-        match self.0.get(&key(DIR_ENTRY_TABLE, &[&be_bytes(dir.0), name])) {
-            None => Ok(None),
-            Some(v) => Ok(Some(InodeId(u64_at(&v, 0)?))),
-        }
+        Ok(self.get_u64(&key(DIR_ENTRY_TABLE, &[&be_bytes(dir.0), name]))?.map(InodeId))
     }
 
     pub(crate) fn has_entries(&self, dir: InodeId) -> bool {

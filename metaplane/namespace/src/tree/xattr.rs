@@ -8,7 +8,7 @@
 use crate::StateReader;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{InodeId, ProtocolChange, ReplicationPolicy, codec};
+use ebb_dataplane_protocol::{InodeId, ProtocolChange, ReplicationPolicy};
 use ebb_metaplane_protocol::xattr::{self, SetXattrCondition, Xattrs};
 use ebb_metaplane_protocol::{Attr, FsResult, RetryReason};
 
@@ -30,11 +30,10 @@ impl StateReader<'_> {
     /// Reads and validates the stored record of an inode's extended attributes. `None`: there is no
     /// record.
     pub(crate) fn xattr_record(&self, inode: InodeId) -> FsResult<Option<Xattrs>> {
-        let Some(bytes) = self.0.get(&key(XATTR_TABLE, &[&be_bytes(inode.0)])) else {
+        let place = key(XATTR_TABLE, &[&be_bytes(inode.0)]);
+        let Some(xattrs) = self.get_record::<Xattrs>(&place, "extended attributes")? else {
             return Ok(None);
         };
-        let xattrs: Xattrs =
-            codec::decode(&bytes).map_err(|_| corrupt_record_error("extended attributes"))?;
         // A valid list of extended attributes isn't empty, is sorted by name, and fits into an S3
         // object's metadata. Encoding and decoding the list checks the last two conditions.
         let text = xattr::encode_xattrs(&xattrs);

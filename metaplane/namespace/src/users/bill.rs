@@ -20,7 +20,7 @@ use crate::StateReader;
 use crate::state::counters::StateCounter;
 use crate::state::tables::*;
 use crate::users::quota::QuotaAccount;
-use ebb_dataplane_protocol::{UserId, VolumeId, codec};
+use ebb_dataplane_protocol::{UserId, VolumeId};
 use ebb_metaplane_protocol::bill::{
     BILL_LINES_MAX, BillLine, BillLinesByHour, CachedBytesByVolume, StorageByteMillis,
     VolumeCachedBytes, hours_since_epoch,
@@ -109,7 +109,7 @@ impl StateReader<'_> {
     pub fn bill_lines_by_hour(&self, now: UnixNanos) -> FsResult<BillLinesByHour> {
         let mut hours: BTreeMap<u64, Vec<BillLine>> = BTreeMap::new();
         for (k, v) in self.scan_prefix(&[BILL_LINE_TABLE], None, usize::MAX) {
-            let line = codec::decode(&v).map_err(|_| corrupt_record_error("line of the bill"))?;
+            let line = decode_record(&v, "line of the bill")?;
             hours.entry(u64_at(&k, 1)?).or_default().push(line);
         }
         let user_table = self.user_table()?;
@@ -149,9 +149,7 @@ impl CommandContext<'_> {
         let hour = be_bytes(hours_since_epoch(self.now));
         let kept_path = if line.kept > 0 { line.path.as_str() } else { "" };
         let place = key(BILL_LINE_TABLE, &[&hour, &be_bytes(volume.0), kept_path.as_bytes()]);
-        let decode = |v: Vec<u8>| codec::decode::<BillLine>(&v);
-        let before = self.kv.get(&place).map(decode).transpose();
-        match before.map_err(|_| corrupt_record_error("line of the bill"))? {
+        match self.reader().get_record::<BillLine>(&place, "line of the bill")? {
             Some(before) => line.add_usage_of(&before),
             None => drop(self.kv.add_to_counter(StateCounter::Lines, 1)?),
         }

@@ -17,7 +17,7 @@ use crate::state::counters::StateCounter;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
-use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId, codec};
+use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::{
@@ -75,14 +75,12 @@ fn check_job_label(label: &str) -> FsResult<()> {
 
 impl StateReader<'_> {
     fn job(&self, number: u64) -> FsResult<Option<JobRecord>> {
-        let record = self.0.get(&key(JOB_TABLE, &[&be_bytes(number)]));
-        record.map(|v| codec::decode(&v).map_err(|_| corrupt_record_error("job"))).transpose()
+        self.get_record(&key(JOB_TABLE, &[&be_bytes(number)]), "job")
     }
 
     pub(crate) fn all_jobs(&self) -> FsResult<Vec<(u64, JobRecord)>> {
         let all = self.scan_prefix(&[JOB_TABLE], None, JOBS_MAX);
-        let job = |v: &[u8]| codec::decode(v).map_err(|_| corrupt_record_error("job"));
-        all.iter().map(|(k, v)| Ok((u64_at(k, 1)?, job(v)?))).collect()
+        all.iter().map(|(k, v)| Ok((u64_at(k, 1)?, decode_record(v, "job")?))).collect()
     }
 
     /// Whether a job is alive (R86): nobody has ended it, and either the session `holder_session`

@@ -18,7 +18,7 @@ use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::{InodeQuotaCharge, QuotaUsage, charged_inline_data_bytes};
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{AccessGrantMode, FileAccessGrant, SessionId, VolumeId, codec};
+use ebb_dataplane_protocol::{AccessGrantMode, FileAccessGrant, SessionId, VolumeId};
 use ebb_metaplane_protocol::user_table::QuotaLimits;
 use ebb_metaplane_protocol::{FsError, FsResult, RetryReason};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -142,8 +142,7 @@ impl Inode {
 
 impl StateReader<'_> {
     pub(crate) fn quota_account(&self, volume: VolumeId) -> FsResult<Option<QuotaAccount>> {
-        let record = self.0.get(&key(QUOTA_ACCOUNT_TABLE, &[&be_bytes(volume.0)]));
-        record.map(|v| codec::decode(&v).map_err(|_| corrupt_record_error("account"))).transpose()
+        self.get_record(&key(QUOTA_ACCOUNT_TABLE, &[&be_bytes(volume.0)]), "account")
     }
 
     fn charged_quota_accounts(

@@ -16,7 +16,7 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
-    BucketId, FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId, codec,
+    BucketId, FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId,
 };
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
 use ebb_metaplane_protocol::user_table::{
@@ -41,8 +41,7 @@ pub(crate) fn volume_path_table_records(user_table: &UserTable) -> BTreeMap<Vec<
 impl StateReader<'_> {
     /// All users and volumes.
     pub fn user_table(&self) -> FsResult<UserTable> {
-        let Some(record) = self.0.get(&[USER_TABLE]) else { return Ok(UserTable::default()) };
-        codec::decode(&record).map_err(|_| corrupt_record_error("user table"))
+        Ok(self.get_record(&[USER_TABLE], "user table")?.unwrap_or_default())
     }
 
     /// The user table's version, without reading the user table.
