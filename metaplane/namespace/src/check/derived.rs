@@ -35,7 +35,7 @@ impl StateReader<'_> {
             missing.push((Invariant::Owner, format!("it does not own its object at '{}'", b.key)));
         }
         if let Some(file) = n.hard_link_target()
-            && self.0.get(&key(HARD_LINK_TABLE, &[&be_bytes(file.0), &be_bytes(n.id.0)])).is_none()
+            && self.0.get(&hard_link_key(file, n.id)).is_none()
         {
             missing.push((Invariant::Links, format!("file {file} doesn't list this name")));
         }

@@ -95,11 +95,8 @@ impl NamespaceChecker {
             self.record_used_id(StateCounter::NextHandle, id.0);
         }
         let h: crate::state::client_records::OpenFileHandle = decode_record(v, "handle")?;
-        let of_session = key(
-            HANDLES_BY_SESSION_TABLE,
-            &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
-        );
-        let open = key(HANDLES_BY_INODE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]);
+        let of_session = handle_by_session_key(h.session, h.inode, id);
+        let open = handle_by_inode_key(h.inode, id);
         let is_indexed = r.0.get(&of_session).as_deref()
             == Some(&[u8::from(h.was_granted_write_access)])
             && r.0.get(&open).as_deref() == Some(&be_bytes(h.session.0));

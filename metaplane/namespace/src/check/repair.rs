@@ -114,10 +114,7 @@ impl CommandContext<'_> {
             })?;
         }
         if let Some(file) = n.hard_link_target() {
-            self.put_if_different(
-                &key(HARD_LINK_TABLE, &[&be_bytes(file.0), &be_bytes(id.0)]),
-                &[],
-            );
+            self.put_if_different(&hard_link_key(file, id), &[]);
             return self.repair_links(file);
         }
         self.repair_links(id)?;
@@ -288,14 +285,8 @@ impl CommandContext<'_> {
             self.close_handle(id, &h)?;
             return self.repair_session(h.session);
         }
-        self.put_if_different(
-            &key(HANDLES_BY_INODE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]),
-            &be_bytes(h.session.0),
-        );
-        let of_session = key(
-            HANDLES_BY_SESSION_TABLE,
-            &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
-        );
+        self.put_if_different(&handle_by_inode_key(h.inode, id), &be_bytes(h.session.0));
+        let of_session = handle_by_session_key(h.session, h.inode, id);
         self.put_if_different(&of_session, &[u8::from(h.was_granted_write_access)]);
         self.repair_session(h.session)
     }

@@ -18,10 +18,7 @@ const HANDLES_SCANNED_MAX: usize = 64;
 /// Returns the key and value of a handle's two records: in the handle table, and in the index by
 /// session.
 fn encode_handle_records(kv: &dyn Kv, id: HandleId, h: &OpenFileHandle) -> [(Vec<u8>, Vec<u8>); 2] {
-    let by_session = key(
-        HANDLES_BY_SESSION_TABLE,
-        &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
-    );
+    let by_session = handle_by_session_key(h.session, h.inode, id);
     [
         (key(HANDLE_TABLE, &[&be_bytes(id.0)]), kv.encode_record(h)),
         (by_session, vec![u8::from(h.was_granted_write_access)]),
@@ -45,12 +42,8 @@ impl StateReader<'_> {
         last: Option<(InodeId, HandleId)>,
     ) -> FsResult<Vec<OpenHandleInfo>> {
         let prefix = key(HANDLES_BY_SESSION_TABLE, &[&be_bytes(session.0)]);
-        let from = last.map(|(inode, handle)| {
-            successor_key(&key(
-                HANDLES_BY_SESSION_TABLE,
-                &[&be_bytes(session.0), &be_bytes(inode.0), &be_bytes(handle.0)],
-            ))
-        });
+        let from = last
+            .map(|(inode, handle)| successor_key(&handle_by_session_key(session, inode, handle)));
         let page = self.scan_prefix(&prefix, from.as_deref(), DIR_PAGE_ENTRIES_MAX as usize);
         let open = |(k, _): &(Vec<u8>, Vec<u8>)| {
             let handle = HandleId(u64_at(k, 17)?);
@@ -143,14 +136,9 @@ impl StateReader<'_> {
             let Some((last, _)) = page.last() else { return Ok(false) };
             from = successor_key(last);
             for (k, v) in page {
-                let (handle, holder) = (u64_at(&k, 9)?, u64_at(&v, 0)?);
-                let mode = key(
-                    HANDLES_BY_SESSION_TABLE,
-                    &[&be_bytes(holder), &be_bytes(inode.0), &be_bytes(handle)],
-                );
-                if ignored_session != Some(SessionId(holder))
-                    && self.0.get(&mode).is_some_and(|m| m == [1])
-                {
+                let (handle, holder) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
+                let mode = handle_by_session_key(holder, inode, handle);
+                if ignored_session != Some(holder) && self.0.get(&mode).is_some_and(|m| m == [1]) {
                     return Ok(true);
                 }
             }
@@ -173,10 +161,7 @@ impl CommandContext<'_> {
         for (place, row) in encode_handle_records(self.kv, id, h) {
             self.kv.put_new(&place, &row);
         }
-        self.kv.put_new(
-            &key(HANDLES_BY_INODE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]),
-            &be_bytes(h.session.0),
-        );
+        self.kv.put_new(&handle_by_inode_key(h.inode, id), &be_bytes(h.session.0));
         self.update_session(h.session, |s| s.open_handle_count += 1)?;
         Ok(id)
     }
@@ -191,11 +176,8 @@ impl CommandContext<'_> {
     /// the inode is kept for open leases (opens that only the leader's memory records).
     pub(crate) fn close_handle(&mut self, id: HandleId, h: &OpenFileHandle) -> FsResult<()> {
         self.kv.delete(&key(HANDLE_TABLE, &[&be_bytes(id.0)]));
-        self.kv.delete(&key(
-            HANDLES_BY_SESSION_TABLE,
-            &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
-        ));
-        self.kv.delete(&key(HANDLES_BY_INODE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]));
+        self.kv.delete(&handle_by_session_key(h.session, h.inode, id));
+        self.kv.delete(&handle_by_inode_key(h.inode, id));
         self.update_session(h.session, |s| {
             s.open_handle_count = s.open_handle_count.saturating_sub(1)
         })?;

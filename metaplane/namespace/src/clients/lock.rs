@@ -158,9 +158,7 @@ impl StateReader<'_> {
 
     /// Whether a session has locks on a file.
     pub(crate) fn has_locks(&self, session: SessionId, inode: InodeId) -> bool {
-        self.0
-            .get(&key(LOCKED_INODES_BY_SESSION_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)]))
-            .is_some()
+        self.0.get(&locked_inode_key(session, inode)).is_some()
     }
 
     /// Fails with the retryable error `Again` if another session holds the file's append lock.
@@ -275,8 +273,7 @@ impl CommandContext<'_> {
         held: &[LockedRange],
     ) -> FsResult<()> {
         self.put_locks(inode, held)?;
-        let place =
-            key(LOCKED_INODES_BY_SESSION_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)]);
+        let place = locked_inode_key(session, inode);
         match held.iter().any(|h| h.session == session) {
             true => self.kv.put(&place, &[]),
             false => self.kv.delete(&place),
@@ -350,10 +347,7 @@ impl CommandContext<'_> {
         session: SessionId,
         inode: InodeId,
     ) -> FsResult<()> {
-        self.kv.delete(&key(
-            LOCKED_INODES_BY_SESSION_TABLE,
-            &[&be_bytes(session.0), &be_bytes(inode.0)],
-        ));
+        self.kv.delete(&locked_inode_key(session, inode));
         let mut held = self.reader().locks(inode)?;
         held.retain(|h| h.session != session);
         self.put_locks(inode, &held)

@@ -22,6 +22,7 @@
 //! its old device contents.
 
 use crate::StateReader;
+use crate::nodes::map::node_process_key;
 use crate::nodes::members::PgMembershipExt;
 use crate::state::client_records::OpenFileHandle;
 use crate::state::counters::StateCounter;
@@ -482,7 +483,7 @@ impl CommandContext<'_> {
             &key(ABANDONED_NODE_BY_STORE_ID_TABLE, &[&store_id.to_be_bytes()]),
             &be_bytes(groups.len() as u64),
         );
-        self.kv.delete(&key(NODE_PROCESS_TABLE, &[&be_bytes(u64::from(node.0))]));
+        self.kv.delete(&node_process_key(node));
         Ok(())
     }
 }

@@ -37,7 +37,7 @@ pub struct NodeProcessRecord {
     pub configured_zone: String,
 }
 
-fn node_process_key(node: NodeId) -> Vec<u8> {
+pub(super) fn node_process_key(node: NodeId) -> Vec<u8> {
     key(NODE_PROCESS_TABLE, &[&be_bytes(u64::from(node.0))])
 }
 

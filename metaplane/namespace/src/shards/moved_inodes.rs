@@ -172,10 +172,7 @@ impl CommandContext<'_> {
 
         let mut writers_ended = false;
         for (handle, h) in t.handles {
-            self.kv.delete(&key(
-                REDIRECT_SHARD_BY_HANDLE_TABLE,
-                &[&be_bytes(h.session.0), &be_bytes(handle.0)],
-            ));
+            self.kv.delete(&handle_redirect_key(h.session, handle));
             if !self.reader().session_exists(h.session)? {
                 let known = sessions.iter().find(|(session, ..)| *session == h.session);
                 match known.filter(|_| !own.is_first_shard()) {
@@ -189,10 +186,7 @@ impl CommandContext<'_> {
                 }
             }
             self.put_handle(handle, &h);
-            self.kv.put(
-                &key(HANDLES_BY_INODE_TABLE, &[&be_bytes(id.0), &be_bytes(handle.0)]),
-                &be_bytes(h.session.0),
-            );
+            self.kv.put(&handle_by_inode_key(id, handle), &be_bytes(h.session.0));
             self.update_session(h.session, |s| s.open_handle_count += 1)?;
         }
         let locks: Vec<LockedRange> = t
@@ -201,10 +195,7 @@ impl CommandContext<'_> {
             .filter(|l| self.reader().is_open_by_session(l.session, id))
             .collect();
         for lock in &locks {
-            self.kv.put(
-                &key(LOCKED_INODES_BY_SESSION_TABLE, &[&be_bytes(lock.session.0), &be_bytes(id.0)]),
-                &[],
-            );
+            self.kv.put(&locked_inode_key(lock.session, id), &[]);
         }
         self.put_locks(id, &locks)?;
         if writers_ended { self.fence_current_writers(id) } else { Ok(()) }
@@ -222,19 +213,10 @@ impl CommandContext<'_> {
         ) {
             let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
             self.kv.delete(&key(HANDLE_TABLE, &[&be_bytes(handle.0)]));
-            self.kv.delete(&key(
-                HANDLES_BY_SESSION_TABLE,
-                &[&be_bytes(session.0), &be_bytes(id.0), &be_bytes(handle.0)],
-            ));
-            self.kv.delete(&key(
-                LOCKED_INODES_BY_SESSION_TABLE,
-                &[&be_bytes(session.0), &be_bytes(id.0)],
-            ));
+            self.kv.delete(&handle_by_session_key(session, id, handle));
+            self.kv.delete(&locked_inode_key(session, id));
             self.kv.delete(&k);
-            self.kv.put(
-                &key(REDIRECT_SHARD_BY_HANDLE_TABLE, &[&be_bytes(session.0), &be_bytes(handle.0)]),
-                &[to],
-            );
+            self.kv.put(&handle_redirect_key(session, handle), &[to]);
             self.update_session(session, |s| {
                 s.open_handle_count = s.open_handle_count.saturating_sub(1)
             })?;

@@ -18,13 +18,7 @@ impl StateReader<'_> {
         session: SessionId,
         handle: HandleId,
     ) -> Option<u8> {
-        self.0
-            .get(&key(
-                REDIRECT_SHARD_BY_HANDLE_TABLE,
-                &[&be_bytes(session.0), &be_bytes(handle.0)],
-            ))?
-            .first()
-            .copied()
+        self.0.get(&handle_redirect_key(session, handle))?.first().copied()
     }
 
     /// Refuses a handle whose file has moved to another shard. Returns `Again` while the file is

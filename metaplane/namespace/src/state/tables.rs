@@ -65,7 +65,7 @@
 
 use crate::state::kv::{Kv, KvRead};
 use ebb_dataplane_protocol::codec::{self, Decode};
-use ebb_dataplane_protocol::{BucketId, InodeId};
+use ebb_dataplane_protocol::{BucketId, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 
 pub(crate) const COUNTER_TABLE: u8 = b'M';
@@ -142,6 +142,26 @@ pub(crate) fn dirty_queue_key(bucket: BucketId, since: UnixNanos, inode: InodeId
 /// The reverse of [`dirty_queue_key`].
 pub(crate) fn decode_dirty_queue_key(k: &[u8]) -> FsResult<(BucketId, UnixNanos, InodeId)> {
     Ok((BucketId(u64_at(k, 1)?), decode_sortable_time(k, 9)?, InodeId(u64_at(k, 17)?)))
+}
+
+pub(crate) fn hard_link_key(file: InodeId, link: InodeId) -> Vec<u8> {
+    key(HARD_LINK_TABLE, &[&be_bytes(file.0), &be_bytes(link.0)])
+}
+
+pub(crate) fn handle_by_session_key(session: SessionId, inode: InodeId, id: HandleId) -> Vec<u8> {
+    key(HANDLES_BY_SESSION_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0), &be_bytes(id.0)])
+}
+
+pub(crate) fn handle_by_inode_key(inode: InodeId, id: HandleId) -> Vec<u8> {
+    key(HANDLES_BY_INODE_TABLE, &[&be_bytes(inode.0), &be_bytes(id.0)])
+}
+
+pub(crate) fn handle_redirect_key(session: SessionId, id: HandleId) -> Vec<u8> {
+    key(REDIRECT_SHARD_BY_HANDLE_TABLE, &[&be_bytes(session.0), &be_bytes(id.0)])
+}
+
+pub(crate) fn locked_inode_key(session: SessionId, inode: InodeId) -> Vec<u8> {
+    key(LOCKED_INODES_BY_SESSION_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)])
 }
 
 pub(crate) fn be_bytes(v: u64) -> [u8; 8] {

@@ -264,13 +264,7 @@ impl CommandContext<'_> {
     /// directory entry, and the record in the file's list of hard links.
     pub(crate) fn save_hard_link_inode(&mut self, link: LoadedInode) -> FsResult<()> {
         let (parent, name) = (link.parent, link.name.clone());
-        self.kv.put(
-            &key(
-                HARD_LINK_TABLE,
-                &[&be_bytes(link.client_visible_inode_id().0), &be_bytes(link.id.0)],
-            ),
-            &[],
-        );
+        self.kv.put(&hard_link_key(link.client_visible_inode_id(), link.id), &[]);
         self.put_dir_entry_for_inode(parent, &name, &link);
         self.save_inode(link)
     }
@@ -477,7 +471,7 @@ impl CommandContext<'_> {
         let links = self.reader().hard_links_of_file(old)?;
         for &id in &links {
             let Some(mut link) = self.reader().find_inode(id)? else { continue };
-            self.kv.delete(&key(HARD_LINK_TABLE, &[&be_bytes(old.0), &be_bytes(id.0)]));
+            self.kv.delete(&hard_link_key(old, id));
             link.kind_specific_data = be_bytes(new.0).to_vec();
             self.save_hard_link_inode(link)?;
         }
@@ -496,7 +490,7 @@ impl CommandContext<'_> {
         self.update_inode(file, |n| n.nlink = 1)?;
         for id in self.reader().hard_links_of_file(file)? {
             let Some(mut link) = self.reader().find_inode(id)? else { continue };
-            self.kv.delete(&key(HARD_LINK_TABLE, &[&be_bytes(file.0), &be_bytes(id.0)]));
+            self.kv.delete(&hard_link_key(file, id));
             let (parent, name) = (link.parent, link.name.clone());
             match link.layout.backing_object.clone() {
                 Some(b) => {

@@ -8,7 +8,7 @@ use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::round_up_to_stripes;
-use crate::state::tables::{CommandContext, REDIRECT_SHARD_BY_HANDLE_TABLE, be_bytes, key};
+use crate::state::tables::{CommandContext, handle_redirect_key};
 use ebb_dataplane_protocol::{AccessGrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Permissions, SetAttr, TimeChange};
 use ebb_metaplane_protocol::command::{AbsentNames, OpOutcome};
@@ -464,10 +464,7 @@ impl CommandContext<'_> {
             Some(h) => self.close_handle(handle, &h),
             None => match self.reader().redirect_shard_for_handle(session, handle) {
                 Some(to) => {
-                    self.kv.delete(&key(
-                        REDIRECT_SHARD_BY_HANDLE_TABLE,
-                        &[&be_bytes(session.0), &be_bytes(handle.0)],
-                    ));
+                    self.kv.delete(&handle_redirect_key(session, handle));
                     self.queue_message_to_shard(to, ShardMessageBody::Closed(session, handle))
                 }
                 None => Ok(()),
