@@ -282,7 +282,7 @@ impl CommandContext<'_> {
         };
         let lives = self.reader().session_exists(h.session)?;
         if !lives || self.reader().find_inode(h.inode)?.is_none() {
-            self.close_handle(id, &h)?;
+            self.close_handle(h.session, h.inode, id)?;
             return self.repair_session(h.session);
         }
         self.put_if_different(&handle_by_inode_key(h.inode, id), &be_bytes(h.session.0));

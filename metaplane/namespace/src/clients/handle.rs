@@ -174,19 +174,24 @@ impl CommandContext<'_> {
 
     /// Deletes a handle. If it is the last one of an unlinked inode, deletes the inode too, unless
     /// the inode is kept for open leases (opens that only the leader's memory records).
-    pub(crate) fn close_handle(&mut self, id: HandleId, h: &OpenFileHandle) -> FsResult<()> {
+    pub(crate) fn close_handle(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        id: HandleId,
+    ) -> FsResult<()> {
         self.kv.delete(&key(HANDLE_TABLE, &[&be_bytes(id.0)]));
-        self.kv.delete(&handle_by_session_key(h.session, h.inode, id));
-        self.kv.delete(&handle_by_inode_key(h.inode, id));
-        self.update_session(h.session, |s| {
+        self.kv.delete(&handle_by_session_key(session, inode, id));
+        self.kv.delete(&handle_by_inode_key(inode, id));
+        self.update_session(session, |s| {
             s.open_handle_count = s.open_handle_count.saturating_sub(1)
         })?;
-        if self.reader().has_locks(h.session, h.inode)
-            && !self.reader().is_open_by_session(h.session, h.inode)
+        if self.reader().has_locks(session, inode)
+            && !self.reader().is_open_by_session(session, inode)
         {
-            self.release_locks_of_session(h.session, h.inode)?;
+            self.release_locks_of_session(session, inode)?;
         }
-        match self.reader().find_inode(h.inode)? {
+        match self.reader().find_inode(inode)? {
             Some(n) if !self.reader().has_name_or_may_be_open(&n) => self.remove_inode(n),
             Some(n) if n.is_staged() => self.discard_staged_bytes(n),
             _ => Ok(()),

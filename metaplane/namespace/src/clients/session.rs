@@ -4,7 +4,7 @@
 
 use crate::StateReader;
 use crate::limits::*;
-use crate::state::client_records::{DelegationState, OpenFileHandle, Session};
+use crate::state::client_records::{DelegationState, Session};
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::tables::*;
@@ -399,18 +399,10 @@ impl CommandContext<'_> {
                 for (k, write) in page {
                     let handle = HandleId(u64_at(&k, 17)?);
                     let inode = InodeId(u64_at(&k, 9)?);
-                    let write = write.first() == Some(&1);
-                    if write {
+                    if write.first() == Some(&1) {
                         written.insert(inode);
                     }
-                    let h = OpenFileHandle {
-                        session: id,
-                        inode,
-                        object_lineage_at_open: Default::default(),
-                        was_granted_write_access: write,
-                        opened_at: self.now,
-                    };
-                    self.close_handle(handle, &h)?;
+                    self.close_handle(id, inode, handle)?;
                 }
                 if closes_one_page_only {
                     break;

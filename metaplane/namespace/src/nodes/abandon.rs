@@ -24,13 +24,12 @@
 use crate::StateReader;
 use crate::nodes::map::node_process_key;
 use crate::nodes::members::PgMembershipExt;
-use crate::state::client_records::OpenFileHandle;
 use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
-    HandleId, InlineData, InodeId, LayoutVersion, Lineage, MapVersion, NodeId, PgEpoch, PgId,
+    HandleId, InlineData, InodeId, LayoutVersion, MapVersion, NodeId, PgEpoch, PgId,
     ProtocolChange, SessionId,
 };
 use ebb_metaplane_protocol::attr::Permissions;
@@ -431,14 +430,7 @@ impl CommandContext<'_> {
             }
             for (k, v) in page {
                 let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
-                let h = OpenFileHandle {
-                    session,
-                    inode,
-                    object_lineage_at_open: Lineage::default(),
-                    was_granted_write_access: false,
-                    opened_at: self.now,
-                };
-                self.close_handle(handle, &h)?;
+                self.close_handle(session, inode, handle)?;
             }
         }
     }

@@ -461,7 +461,7 @@ impl CommandContext<'_> {
         handle: HandleId,
     ) -> FsResult<()> {
         match self.reader().find_open_handle(session, handle)? {
-            Some(h) => self.close_handle(handle, &h),
+            Some(h) => self.close_handle(session, h.inode, handle),
             None => match self.reader().redirect_shard_for_handle(session, handle) {
                 Some(to) => {
                     self.kv.delete(&handle_redirect_key(session, handle));
