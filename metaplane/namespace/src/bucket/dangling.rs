@@ -382,11 +382,10 @@ impl StateReader<'_> {
         is_wanted: impl Fn(&str, &S3KeyState) -> bool,
     ) -> FsResult<Vec<(String, UnixNanos)>> {
         let mut found = Vec::new();
-        let mut from = vec![S3_KEY_STATE_TABLE];
-        while found.len() < limit {
-            let page = self.scan_prefix(&[S3_KEY_STATE_TABLE], Some(&from), 1000);
-            let Some((last, _)) = page.last() else { break };
-            from = successor_key(last);
+        let mut pages = self.scan_pages(&[S3_KEY_STATE_TABLE], None, 1000);
+        while found.len() < limit
+            && let Some(page) = pages.next()
+        {
             for (k, v) in page {
                 let state = S3KeyState::decode(&v)?;
                 let Some(until) = state.dangling_requests_expire_at() else { continue };

@@ -73,11 +73,11 @@ impl StateReader<'_> {
         let mut blockers = Vec::from_iter(dirty.iter().map(|d| RemovalBlocker::Dirty(d.inode)));
         let sends_deletes = !self.is_bucket_being_forgotten(bucket)?;
         let mut keys = Vec::new();
-        let (below, mut from) = (key(S3_KEY_STATE_TABLE, &[bucket.key_root().as_bytes()]), None);
-        while keys.len() < limit {
-            let page = self.scan_prefix(&below, from.as_deref(), RECORDS_FORGOTTEN_PER_COMMAND_MAX);
-            let Some((last, _)) = page.last() else { break };
-            from = Some(successor_key(last));
+        let below = key(S3_KEY_STATE_TABLE, &[bucket.key_root().as_bytes()]);
+        let mut pages = self.scan_pages(&below, None, RECORDS_FORGOTTEN_PER_COMMAND_MAX);
+        while keys.len() < limit
+            && let Some(page) = pages.next()
+        {
             for (k, v) in page {
                 let state = S3KeyState::decode(&v)?;
                 if state.may_have_running_request() || state.needs_delete && sends_deletes {

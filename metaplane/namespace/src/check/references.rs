@@ -15,24 +15,13 @@ use ebb_metaplane_protocol::flush::NotificationToPrimary;
 use ebb_metaplane_protocol::shards::shard_of_handle;
 
 impl StateReader<'_> {
-    fn count_records_with_prefix(&self, prefix: &[u8]) -> u64 {
-        let (mut count, mut from) = (0, prefix.to_vec());
-        loop {
-            let page = self.scan_prefix(prefix, Some(&from), super::RECORDS_PER_PAGE);
-            let Some((last, _)) = page.last() else { return count };
-            from = successor_key(last);
-            count += page.len() as u64;
-        }
-    }
-
     /// Recounts a session's remembered replies and open handles, from their tables.
     pub(crate) fn count_session_replies_and_handles(&self, id: SessionId) -> (u64, u32) {
-        let replies = self.count_records_with_prefix(&key(CACHED_REPLY_TABLE, &[&be_bytes(id.0)]));
-        (
-            replies,
-            self.count_records_with_prefix(&key(HANDLES_BY_SESSION_TABLE, &[&be_bytes(id.0)]))
-                as u32,
-        )
+        let count = |table| {
+            let prefix = key(table, &[&be_bytes(id.0)]);
+            self.scan_pages(&prefix, None, super::RECORDS_PER_PAGE).flatten().count()
+        };
+        (count(CACHED_REPLY_TABLE) as u64, count(HANDLES_BY_SESSION_TABLE) as u32)
     }
 
     /// Whether this cluster's object at an S3 key would stay in the bucket for ever: no inode needs

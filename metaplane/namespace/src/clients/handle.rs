@@ -130,19 +130,14 @@ impl StateReader<'_> {
         ignored_session: Option<SessionId>,
     ) -> FsResult<bool> {
         let prefix = key(HANDLES_BY_INODE_TABLE, &[&be_bytes(inode.0)]);
-        let mut from = prefix.clone();
-        loop {
-            let page = self.scan_prefix(&prefix, Some(&from), 256);
-            let Some((last, _)) = page.last() else { return Ok(false) };
-            from = successor_key(last);
-            for (k, v) in page {
-                let (handle, holder) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
-                let mode = handle_by_session_key(holder, inode, handle);
-                if ignored_session != Some(holder) && self.0.get(&mode).is_some_and(|m| m == [1]) {
-                    return Ok(true);
-                }
+        for (k, v) in self.scan_pages(&prefix, None, 256).flatten() {
+            let (handle, holder) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
+            let mode = handle_by_session_key(holder, inode, handle);
+            if ignored_session != Some(holder) && self.0.get(&mode).is_some_and(|m| m == [1]) {
+                return Ok(true);
             }
         }
+        Ok(false)
     }
     pub(crate) fn check_handle_limit(&self, session: SessionId) -> FsResult<()> {
         match self.session(session)? {

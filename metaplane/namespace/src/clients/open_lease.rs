@@ -104,18 +104,12 @@ impl StateReader<'_> {
         table: u8,
         mut visit: impl FnMut(&Inode, &[u8]) -> FsResult<()>,
     ) -> FsResult<()> {
-        let mut from = None;
-        loop {
-            let page = self.scan_prefix(&[table], from.as_deref(), 1_024);
-            let Some((last, _)) = page.last() else { return Ok(()) };
-            from = Some(successor_key(last));
-            for (k, v) in page {
-                if let Some(n) = self.find_inode(InodeId(u64_at(&k, 1)?))?.filter(|n| n.nlink == 0)
-                {
-                    visit(&n, &v)?;
-                }
+        for (k, v) in self.scan_pages(&[table], None, 1_024).flatten() {
+            if let Some(n) = self.find_inode(InodeId(u64_at(&k, 1)?))?.filter(|n| n.nlink == 0) {
+                visit(&n, &v)?;
             }
         }
+        Ok(())
     }
 
     /// Prepares to open a file for reading without a Raft log entry; the leader records such an

@@ -424,13 +424,7 @@ impl CommandContext<'_> {
                     self.kv.delete(&k);
                 }
             }
-            for (k, _) in self.reader().scan_prefix(
-                &key(REDIRECT_SHARD_BY_HANDLE_TABLE, &[&be_bytes(id.0)]),
-                None,
-                usize::MAX,
-            ) {
-                self.kv.delete(&k);
-            }
+            self.kv.delete_prefix(&key(REDIRECT_SHARD_BY_HANDLE_TABLE, &[&be_bytes(id.0)]));
             self.kv.delete(&key(SESSION_BY_CLIENT_TABLE, &[&s.client_id.to_be_bytes()]));
             self.kv.delete(&key(SESSIONS_WITH_OPEN_LEASES_TABLE, &[&be_bytes(id.0)]));
             self.kv.delete(&key(SESSION_TABLE, &[&be_bytes(id.0)]));

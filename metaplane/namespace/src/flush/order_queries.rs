@@ -173,14 +173,9 @@ impl StateReader<'_> {
         rank: Rank,
         since: UnixNanos,
     ) -> impl Iterator<Item = FsResult<(UnixNanos, ChangeId)>> + '_ {
-        let mut from = queue_prefix(scope, rank);
-        let (store, offset, end) = (self.0, from.len(), prefix_upper_bound(&from));
-        from.extend(time_to_sortable_bytes(since));
-        let pages = std::iter::from_fn(move || {
-            let page = store.scan(&from, &end, CHANGES_PER_SCAN, false);
-            from = successor_key(&page.last()?.0);
-            Some(page)
-        });
+        let prefix = queue_prefix(scope, rank);
+        let (offset, from) = (prefix.len(), [&prefix[..], &time_to_sortable_bytes(since)].concat());
+        let pages = self.scan_pages(&prefix, Some(&from), CHANGES_PER_SCAN);
         pages.flatten().map(move |(k, _)| {
             Ok((decode_sortable_time(&k, offset)?, ChangeId::from_bytes(&k[offset + 8..])?))
         })

@@ -80,21 +80,18 @@ impl StateReader<'_> {
         limit: usize,
     ) -> FsResult<Vec<InodeId>> {
         let prefix = key(PG_DIRTY_INODE_TABLE, &[&pg.0.to_be_bytes()]);
-        let mut from = after_inode.map_or(prefix.clone(), |i| successor_key(&pg_inode_key(pg, i)));
+        let from = after_inode.map(|i| successor_key(&pg_inode_key(pg, i)));
         let mut found = Vec::new();
-        loop {
-            let page = self.scan_prefix(&prefix, Some(&from), PG_DIRTY_INODES_PER_SCAN);
-            let Some((last, _)) = page.last() else { return Ok(found) };
-            from = successor_key(last);
-            for (k, v) in page {
-                if found.len() >= limit {
-                    return Ok(found);
-                }
-                if u64_at(&v, 0)? <= lease_end_command_sequence {
-                    found.push(InodeId(u64_at(&k, 3)?));
-                }
+        for (k, v) in self.scan_pages(&prefix, from.as_deref(), PG_DIRTY_INODES_PER_SCAN).flatten()
+        {
+            if found.len() >= limit {
+                break;
+            }
+            if u64_at(&v, 0)? <= lease_end_command_sequence {
+                found.push(InodeId(u64_at(&k, 3)?));
             }
         }
+        Ok(found)
     }
 
     /// Returns the placement groups that may have dirty data of an inode.

@@ -39,12 +39,12 @@ impl StateReader<'_> {
         after_id: u64,
         limit: usize,
     ) -> FsResult<Vec<(u64, NotificationToPrimary)>> {
-        let mut from = successor_key(&key(PG_PRIMARY_NOTIFICATION_TABLE, &[&be_bytes(after_id)]));
+        let from = successor_key(&key(PG_PRIMARY_NOTIFICATION_TABLE, &[&be_bytes(after_id)]));
         let mut found = Vec::new();
-        while found.len() < limit {
-            let page = self.scan_prefix(&[PG_PRIMARY_NOTIFICATION_TABLE], Some(&from), limit);
-            let Some((last, _)) = page.last() else { break };
-            from = successor_key(last);
+        let mut pages = self.scan_pages(&[PG_PRIMARY_NOTIFICATION_TABLE], Some(&from), limit);
+        while found.len() < limit
+            && let Some(page) = pages.next()
+        {
             for (k, v) in page {
                 let notice: NotificationToPrimary = decode_record(&v, "notice")?;
                 if let NotificationToPrimary::Fence { inode, .. } = &notice

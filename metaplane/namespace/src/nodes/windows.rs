@@ -97,9 +97,6 @@ impl ClusterMapEditor<'_> {
     /// the group was on no data node. Call this once the group has a member again; the leader has
     /// sent the entries to that member.
     pub(crate) fn delete_pg_dedup_entries(&mut self, pg: PgId) {
-        let prefix = key(WRITE_DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes()]);
-        for (k, _) in self.reader().scan_prefix(&prefix, None, usize::MAX) {
-            self.kv.delete(&k);
-        }
+        self.kv.delete_prefix(&key(WRITE_DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes()]));
     }
 }

@@ -230,7 +230,7 @@ pub(crate) fn s3_key_of_record(record_key: &[u8]) -> FsResult<String> {
 #[derive(Clone, Copy)]
 pub struct StateReader<'a>(pub &'a dyn KvRead);
 
-impl StateReader<'_> {
+impl<'a> StateReader<'a> {
     /// Reads and decodes the record at `key`, if there is one. `what` names it in the error.
     pub(crate) fn get_record<T: Decode>(&self, key: &[u8], what: &str) -> FsResult<Option<T>> {
         self.0.get(key).map(|bytes| decode_record(&bytes, what)).transpose()
@@ -249,9 +249,34 @@ impl StateReader<'_> {
     ) -> Vec<(Vec<u8>, Vec<u8>)> {
         self.0.scan(from.unwrap_or(prefix), &prefix_upper_bound(prefix), limit, false)
     }
+    /// Like [`Self::scan_prefix`], but goes on with further pages of up to `limit` records. A page
+    /// is read only when it is asked for.
+    pub(crate) fn scan_pages(
+        &self,
+        prefix: &[u8],
+        from: Option<&[u8]>,
+        limit: usize,
+    ) -> impl Iterator<Item = Vec<(Vec<u8>, Vec<u8>)>> + use<'a> {
+        let (kv, end) = (self.0, prefix_upper_bound(prefix));
+        let mut from = from.unwrap_or(prefix).to_vec();
+        std::iter::from_fn(move || {
+            let page = kv.scan(&from, &end, limit, false);
+            from = successor_key(&page.last()?.0);
+            Some(page)
+        })
+    }
     /// Whether any key starts with `prefix`.
     pub(crate) fn has_key_with_prefix(&self, prefix: &[u8]) -> bool {
         !self.scan_prefix(prefix, None, 1).is_empty()
+    }
+}
+
+impl dyn Kv + '_ {
+    /// Deletes all records whose keys start with `prefix`.
+    pub(crate) fn delete_prefix(&mut self, prefix: &[u8]) {
+        for (k, _) in StateReader(self).scan_prefix(prefix, None, usize::MAX) {
+            self.delete(&k);
+        }
     }
 }
 

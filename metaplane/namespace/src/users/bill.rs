@@ -255,11 +255,7 @@ impl CommandContext<'_> {
 
     /// Deletes the billing lines of an hour, after the leader has written them to the bucket.
     pub(crate) fn delete_bill_lines_of_hour(&mut self, hour: u64) {
-        for (k, _) in
-            self.reader().scan_prefix(&key(BILL_LINE_TABLE, &[&be_bytes(hour)]), None, usize::MAX)
-        {
-            self.kv.delete(&k);
-        }
+        self.kv.delete_prefix(&key(BILL_LINE_TABLE, &[&be_bytes(hour)]));
         let left = self.reader().scan_prefix(&[BILL_LINE_TABLE], None, usize::MAX).len();
         self.kv.set_counter(StateCounter::Lines, left as u64);
     }
