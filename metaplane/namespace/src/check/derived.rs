@@ -77,10 +77,8 @@ impl StateReader<'_> {
                 let (file, id) = (InodeId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
                 let of = self.find_inode(id)?.and_then(|n| n.hard_link_target());
                 if of != Some(file) {
-                    return wrong(
-                        Invariant::Links,
-                        format!("inode {id} is no other name of {file}"),
-                    );
+                    let what = format!("inode {id} is no other name of {file}");
+                    return wrong(Invariant::Links, what);
                 }
             }
             INODE_BY_HARD_LINK_TAG_TABLE => {
@@ -101,10 +99,8 @@ impl StateReader<'_> {
                 let queued = n.and_then(|n| n.dirty_queue_time_and_phase());
                 let says = v.first().map(|&stage| (since, stage));
                 if queued.is_none() || queued != says {
-                    return wrong(
-                        Invariant::Queue,
-                        format!("inode {id} is queued at a wrong place"),
-                    );
+                    let what = format!("inode {id} is queued at a wrong place");
+                    return wrong(Invariant::Queue, what);
                 }
             }
             ORDER_TABLE if self.is_order_record_stale(k)? => {
@@ -140,10 +136,8 @@ impl StateReader<'_> {
                 let id = SessionId(u64_at(v, 0)?);
                 let client = self.session(id)?.map(|s| s.client_id.to_be_bytes());
                 if client.as_ref().map(<[u8; 16]>::as_slice) != Some(&k[1..]) {
-                    return wrong(
-                        Invariant::Session,
-                        format!("a client has session {id} of another one"),
-                    );
+                    let what = format!("a client has session {id} of another one");
+                    return wrong(Invariant::Session, what);
                 }
             }
             CACHED_REPLY_TABLE => {
@@ -151,10 +145,8 @@ impl StateReader<'_> {
                 let live =
                     self.session(id)?.is_some_and(|s| s.lowest_unanswered_sequence <= sequence);
                 if !live {
-                    return wrong(
-                        Invariant::Reply,
-                        format!("reply {sequence} of session {id} is not needed"),
-                    );
+                    let what = format!("reply {sequence} of session {id} is not needed");
+                    return wrong(Invariant::Reply, what);
                 }
                 self.cached_reply(id, sequence)?;
             }
@@ -164,20 +156,16 @@ impl StateReader<'_> {
                 let h = self.find_open_handle(session, id)?;
                 if h.is_none_or(|h| h.inode != inode || v != [u8::from(h.was_granted_write_access)])
                 {
-                    return wrong(
-                        Invariant::Handle,
-                        format!("session {session} has no such handle {id}"),
-                    );
+                    let what = format!("session {session} has no such handle {id}");
+                    return wrong(Invariant::Handle, what);
                 }
             }
             HANDLES_BY_INODE_TABLE => {
                 let (inode, id) = (InodeId(u64_at(k, 1)?), HandleId(u64_at(k, 9)?));
                 let h = self.find_open_handle(SessionId(u64_at(v, 0)?), id)?;
                 if h.is_none_or(|h| h.inode != inode) {
-                    return wrong(
-                        Invariant::Handle,
-                        format!("inode {inode} has no such handle {id}"),
-                    );
+                    let what = format!("inode {inode} has no such handle {id}");
+                    return wrong(Invariant::Handle, what);
                 }
             }
             SESSIONS_WITH_OPEN_LEASES_TABLE => {
@@ -197,10 +185,8 @@ impl StateReader<'_> {
             JOB_TABLE => {
                 let job: JobRecord = decode_record(v, "job")?;
                 if self.find_inode(job.dir)?.is_none() {
-                    return wrong(
-                        Invariant::Job,
-                        format!("a job whose directory {} is gone", job.dir),
-                    );
+                    let what = format!("a job whose directory {} is gone", job.dir);
+                    return wrong(Invariant::Job, what);
                 }
             }
             LOCKED_INODES_BY_SESSION_TABLE => {
@@ -231,10 +217,8 @@ impl StateReader<'_> {
             INLINE_DATA_TABLE => {
                 let id = InodeId(u64_at(k, 1)?);
                 if !self.find_inode(id)?.is_some_and(|n| n.has_inline_data()) {
-                    return wrong(
-                        Invariant::InlineData,
-                        format!("inline data of inode {id}, which has none"),
-                    );
+                    let what = format!("inline data of inode {id}, which has none");
+                    return wrong(Invariant::InlineData, what);
                 }
             }
             S3_REQUEST_NONCE_TABLE => {
@@ -242,10 +226,8 @@ impl StateReader<'_> {
                 let s3_key = std::str::from_utf8(v).map_err(|_| corrupt_record_error("attempt"))?;
                 let attempt = self.stored_s3_key_state(s3_key)?.and_then(|s| s.in_flight_request);
                 if nonce.is_none() || attempt.map(|a| a.request_nonce) != nonce {
-                    return wrong(
-                        Invariant::Attempt,
-                        format!("no such attempt is in flight at '{s3_key}'"),
-                    );
+                    let what = format!("no such attempt is in flight at '{s3_key}'");
+                    return wrong(Invariant::Attempt, what);
                 }
             }
             TOMBSTONES_BY_AGE_TABLE => {
@@ -268,10 +250,8 @@ impl StateReader<'_> {
                 let node = NodeId(u64_at(k, 1)? as u32);
                 self.node_boot_id(node)?;
                 if self.map_without_pgs()?.node(node).is_none() {
-                    return wrong(
-                        Invariant::Map,
-                        format!("a process of node {node}, which isn't in the map"),
-                    );
+                    let what = format!("a process of node {node}, which isn't in the map");
+                    return wrong(Invariant::Map, what);
                 }
             }
             _ => {}

@@ -155,7 +155,7 @@ impl StateReader<'_> {
 
 /// Whether hard links may point to this inode: it has a name, and is neither a directory nor a hard
 /// link itself.
-fn can_be_hard_link_target(n: &Inode) -> bool {
+pub(super) fn can_be_hard_link_target(n: &Inode) -> bool {
     !n.is_dir() && n.hard_link_target().is_none() && n.nlink > 0
 }
 
@@ -179,7 +179,7 @@ impl NamespaceChecker {
         found: FindingSink<'_>,
     ) -> FsResult<()> {
         let id = InodeId(u64_at(k, 1)?);
-        self.count_record_toward_table_total(k);
+        self.add_to_expected_counter_value(StateCounter::Inodes, 1);
         self.checked_counts.inodes += 1;
         let n = r.find_inode(id)?.ok_or_else(|| corrupt_record_error("inode"))?;
         if n.id != id {
@@ -188,18 +188,9 @@ impl NamespaceChecker {
         let incarnation = Incarnation(r.counter(StateCounter::Incarnation)? as u16);
         let shard = r.shard()?;
         let is_own = shard_of_inode(id, shard.shard_count) == shard.index;
-        if is_own
-            && id
-                == InodeId::new(
-                    id.pg_pool_and_shard_bits(),
-                    incarnation,
-                    id.0 & ((1 << InodeId::INODE_COUNTER_BITS) - 1),
-                )
-        {
-            self.record_used_id(
-                StateCounter::NextInode,
-                id.0 & ((1 << InodeId::INODE_COUNTER_BITS) - 1),
-            );
+        let number = id.0 & ((1 << InodeId::INODE_COUNTER_BITS) - 1);
+        if is_own && id == InodeId::new(id.pg_pool_and_shard_bits(), incarnation, number) {
+            self.record_used_id(StateCounter::NextInode, number);
         }
         self.checked_counts.bytes += if n.is_file() { n.size } else { 0 };
         let dirty = n.dirty_queue_time_and_phase().is_some();

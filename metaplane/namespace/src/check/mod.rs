@@ -103,11 +103,10 @@ pub struct NamespaceChecker {
     last_checked_key: Option<Vec<u8>>,
     checked_counts: FsckScanCounts,
     /// The checker's own totals, from the records read so far, for the state machine's counters
-    /// such as the number of inodes. The key is the `StateCounter` as a number. At the end, each
-    /// total is compared with the stored counter.
-    expected_value_by_counter: BTreeMap<u8, i64>,
-    /// For each counter that allocates ids, the highest id found in use, by the counter's number.
-    highest_used_id_by_counter: BTreeMap<u8, u64>,
+    /// such as the number of inodes. At the end, each total is compared with the stored counter.
+    expected_value_by_counter: BTreeMap<StateCounter, i64>,
+    /// For each counter that allocates ids, the highest id found in use.
+    highest_used_id_by_counter: BTreeMap<StateCounter, u64>,
     /// The inodes for which the checker has found a queued notification that tells the data nodes
     /// about a truncate. Each inode with a pending truncate must be in this set. `None` if there
     /// are too many to remember.
@@ -254,47 +253,31 @@ impl NamespaceChecker {
         }
     }
 
-    /// Adds one to the checker's own count of the records in the table that the key `k` belongs to.
-    /// This is done only for tables of which the state machine stores a record count. At the end of
-    /// the check, the checker's count is compared with the stored count.
-    fn count_record_toward_table_total(&mut self, k: &[u8]) {
-        let counter = match k[0] {
-            INODE_TABLE => StateCounter::Inodes,
-            SESSION_TABLE => StateCounter::Sessions,
-            PG_PRIMARY_NOTIFICATION_TABLE => StateCounter::Notices,
-            DIR_RENAME_TABLE => StateCounter::Moves,
-            S3_KEY_TOMBSTONE_TABLE => StateCounter::Tombstones,
-            _ => return,
-        };
-        self.add_to_expected_counter_value(counter, 1);
-    }
-
     fn add_to_expected_counter_value(&mut self, counter: StateCounter, by: i64) {
-        *self.expected_value_by_counter.entry(counter as u8).or_default() += by;
+        *self.expected_value_by_counter.entry(counter).or_default() += by;
     }
 
     /// Notes that `used_id`, which `counter` has allocated, is in use. At the end, the check
     /// verifies that the counter is at least as high as the highest such id. Otherwise an id could
     /// be allocated twice.
     fn record_used_id(&mut self, counter: StateCounter, used_id: u64) {
-        let highest = self.highest_used_id_by_counter.entry(counter as u8).or_default();
+        let highest = self.highest_used_id_by_counter.entry(counter).or_default();
         *highest = used_id.max(*highest);
     }
 
     fn check_counters(&self, r: StateReader<'_>, found: FindingSink<'_>) -> FsResult<()> {
-        for (&number, &highest) in &self.highest_used_id_by_counter {
-            let Some(counter) = StateCounter::from_repairable_counter_id(number) else { continue };
+        for (&counter, &highest) in &self.highest_used_id_by_counter {
             let stored_value = r.counter(counter)?;
             if stored_value < highest {
                 let what = format!("{counter:?} is {stored_value}, but {highest} is in use");
-                found(new_finding(Invariant::Numbers, what, Repair::AtLeast(number, highest)));
+                let repair = Repair::AtLeast(counter as u8, highest);
+                found(new_finding(Invariant::Numbers, what, repair));
             }
         }
         let repairs = r.counter(StateCounter::Repairs)?;
         for counter in COUNTERS_RECOUNTED_BY_FSCK {
             let stored_value = r.counter(counter)?;
-            let right =
-                self.expected_value_by_counter.get(&(counter as u8)).copied().unwrap_or_default();
+            let right = self.expected_value_by_counter.get(&counter).copied().unwrap_or_default();
             let by = right.wrapping_sub_unsigned(stored_value);
             if by != 0 {
                 let what = format!("{counter:?} is {stored_value}, but should be {right}");

@@ -51,7 +51,7 @@ impl NamespaceChecker {
         v: &[u8],
         found: FindingSink<'_>,
     ) -> FsResult<()> {
-        self.count_record_toward_table_total(k);
+        self.add_to_expected_counter_value(StateCounter::Sessions, 1);
         let id = SessionId(u64_at(k, 1)?);
         if r.shard()?.is_first_shard() {
             self.record_used_id(StateCounter::NextSession, id.number());
@@ -132,7 +132,7 @@ impl NamespaceChecker {
         v: &[u8],
         found: FindingSink<'_>,
     ) -> FsResult<()> {
-        self.count_record_toward_table_total(k);
+        self.add_to_expected_counter_value(StateCounter::Tombstones, 1);
         let s3_key = std::str::from_utf8(&k[1..]).map_err(|_| corrupt_record_error("key"))?;
         let sequence = u64_at(v, 0)?;
         if r.0.get(&key(TOMBSTONES_BY_AGE_TABLE, &[&be_bytes(sequence), &k[1..]])).is_none() {
@@ -143,7 +143,7 @@ impl NamespaceChecker {
     }
 
     pub(super) fn check_notification_record(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
-        self.count_record_toward_table_total(k);
+        self.add_to_expected_counter_value(StateCounter::Notices, 1);
         self.record_used_id(StateCounter::NextNotice, u64_at(k, 1)?);
         let notice: NotificationToPrimary = decode_record(v, "notice")?;
         if let (NotificationToPrimary::ApplyLayout { inode, .. }, Some(told)) =
@@ -158,7 +158,7 @@ impl NamespaceChecker {
     }
 
     pub(super) fn check_dir_rename_record(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
-        self.count_record_toward_table_total(k);
+        self.add_to_expected_counter_value(StateCounter::Moves, 1);
         self.record_used_id(StateCounter::NextMove, u64_at(k, 1)?);
         let _: PendingDirRename = decode_record(v, "move")?;
         Ok(())
@@ -181,11 +181,8 @@ impl NamespaceChecker {
                 self.record_used_id(StateCounter::NextNode, u64::from(n.id.0));
             }
             if n.state == NodeState::Gone {
-                found(new_finding(
-                    Invariant::Map,
-                    format!("node {} is gone, but in the map", n.id),
-                    None,
-                ));
+                let what = format!("node {} is gone, but in the map", n.id);
+                found(new_finding(Invariant::Map, what, None));
             }
         }
         if r.map_version()? != map.version {

@@ -5,7 +5,7 @@
 //! A repair schedules the delete of an S3 object only if no inode needs it any more, such as the
 //! object of a removed inode.
 
-use super::inodes::InodeReachability;
+use super::inodes::{InodeReachability, can_be_hard_link_target};
 use crate::state::client_records::OpenFileHandle;
 use crate::state::counters::{COUNTERS_RECOUNTED_BY_FSCK, ID_COUNTERS, StateCounter};
 use crate::state::dirtiness::FlushPhase;
@@ -155,7 +155,7 @@ impl CommandContext<'_> {
     /// Sets a file's link count to the number of its names.
     fn repair_links(&mut self, file: InodeId) -> FsResult<()> {
         let Some(mut n) = self.reader().find_inode(file)? else { return Ok(()) };
-        if !n.is_dir() && n.hard_link_target().is_none() && n.nlink > 0 {
+        if can_be_hard_link_target(&n) {
             let links = self.reader().count_file_names(&n)?;
             if n.nlink != links {
                 n.nlink = links;
@@ -303,24 +303,15 @@ impl CommandContext<'_> {
                 // The client has two sessions, but may have only one. Keep `other`, and end the
                 // session being repaired. Ending it also makes the data nodes refuse its further
                 // writes.
-                return self.end_duplicate_session(id, &place, other);
+                self.end_sessions(&[id])?;
+                self.kv.put(&place, &be_bytes(other.0));
+                return Ok(());
             }
         }
         self.put_if_different(&place, &be_bytes(id.0));
         self.update_session(id, |s| {
             (s.cached_reply_count, s.open_handle_count) = (replies, handles)
         })
-    }
-
-    fn end_duplicate_session(
-        &mut self,
-        id: SessionId,
-        place: &[u8],
-        keeps: SessionId,
-    ) -> FsResult<()> {
-        self.end_sessions(&[id])?;
-        self.kv.put(place, &be_bytes(keeps.0));
-        Ok(())
     }
 
     fn mark_dirty_if_s3_object_differs(&mut self, id: InodeId) -> FsResult<()> {
@@ -424,9 +415,7 @@ impl CommandContext<'_> {
     }
 
     fn raise_id_counter(&mut self, counter_id: u8, least: u64) -> FsResult<()> {
-        let Some(counter) = StateCounter::from_repairable_counter_id(counter_id)
-            .filter(|c| ID_COUNTERS.contains(c))
-        else {
+        let Some(counter) = ID_COUNTERS.into_iter().find(|c| *c as u8 == counter_id) else {
             return Ok(());
         };
         if self.reader().counter(counter)? < least {
@@ -438,8 +427,7 @@ impl CommandContext<'_> {
     /// Adds `by`, the error that `ebb fsck` found, to a counter. Commands that ran since the check
     /// have changed the stored count and the true count equally, so the error is still the same.
     fn correct_record_counter(&mut self, counter_id: u8, by: i64, repairs: u64) -> FsResult<()> {
-        let Some(counter) = StateCounter::from_repairable_counter_id(counter_id)
-            .filter(|c| COUNTERS_RECOUNTED_BY_FSCK.contains(c))
+        let Some(counter) = COUNTERS_RECOUNTED_BY_FSCK.into_iter().find(|c| *c as u8 == counter_id)
         else {
             return Ok(());
         };

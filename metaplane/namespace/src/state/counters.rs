@@ -7,7 +7,7 @@ use ebb_metaplane_protocol::FsResult;
 
 /// Names one of the 64-bit values, counters as well as settings, that the state machine keeps in
 /// its key-value store. The discriminants are part of the on-disk format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(crate) enum StateCounter {
     /// Number of commands applied so far. It serves as the current command's sequence number.
@@ -142,14 +142,6 @@ pub(crate) const ID_COUNTERS: [StateCounter; 7] = [
     StateCounter::NextMove,
     StateCounter::NextJob,
 ];
-
-impl StateCounter {
-    /// Returns the counter with this number, if it is one that `ebb fsck` checks and repairs.
-    pub(crate) fn from_repairable_counter_id(number: u8) -> Option<Self> {
-        let known = COUNTERS_RECOUNTED_BY_FSCK.into_iter().chain(ID_COUNTERS);
-        known.into_iter().find(|c| *c as u8 == number)
-    }
-}
 
 impl StateReader<'_> {
     pub(crate) fn counter(&self, c: StateCounter) -> FsResult<u64> {
