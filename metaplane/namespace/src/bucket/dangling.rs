@@ -332,7 +332,7 @@ impl StateReader<'_> {
         };
         let Some(state) = self.stored_s3_key_state(&backing.key)? else { return Ok(None) };
         let in_flight = state.in_flight_request.as_ref();
-        if (in_flight.is_none() && state.dangling_s3_requests.is_empty())
+        if !state.may_have_running_request()
             || self.inode_backed_by_s3_key(&backing.key)? != Some(inode)
         {
             return Ok(None);

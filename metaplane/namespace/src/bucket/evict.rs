@@ -76,7 +76,7 @@ impl StateReader<'_> {
         Ok((self.counter(StateCounter::NextInode)?, total))
     }
 
-    fn own_incarnation(&self) -> FsResult<Incarnation> {
+    pub(crate) fn own_incarnation(&self) -> FsResult<Incarnation> {
         Ok(Incarnation(self.counter(StateCounter::Incarnation)? as u16))
     }
 

@@ -29,12 +29,6 @@ pub enum RemovalBlocker {
     DirRename,
 }
 
-impl S3KeyState {
-    fn may_have_running_request(&self) -> bool {
-        self.in_flight_request.is_some() || !self.dangling_s3_requests.is_empty()
-    }
-}
-
 impl StateReader<'_> {
     /// Returns up to `limit` reasons of each kind for which a bucket can't be removed yet. Also
     /// returns the bucket's files that have no name. Reads the record of every open file.

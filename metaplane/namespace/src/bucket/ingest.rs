@@ -152,7 +152,9 @@ impl CommandContext<'_> {
                         None => self.record_unmappable_s3_key(dir, &e.name, &s3_key),
                     }
                 }
-                return self.fill_in_attrs_from_listing(existing, object, &e.attrs);
+                // The name exists, so the listing only fills in attributes that are still unknown.
+                let Some(object) = object else { return Ok(()) };
+                return self.set_attrs_from_s3_head_reply(existing, &object.etag, &e.attrs);
             }
             // Other programs have deleted all objects below the directory, and created an object
             // with the directory's name. Remove the empty directory, so that the file can take its
@@ -205,20 +207,6 @@ impl CommandContext<'_> {
             );
         }
         Ok(())
-    }
-
-    /// Handles an entry of an S3 listing whose name already exists in the namespace: only fills in
-    /// attributes that are still unknown.
-    fn fill_in_attrs_from_listing(
-        &mut self,
-        id: InodeId,
-        object: Option<&ListedS3Object>,
-        attrs: &AttrsFromS3Object,
-    ) -> FsResult<()> {
-        match object {
-            Some(o) => self.set_attrs_from_s3_head_reply(id, &o.etag, attrs),
-            None => Ok(()),
-        }
     }
 
     /// Whether a key from an S3 listing must not be imported, because this cluster already handles
@@ -336,9 +324,7 @@ impl CommandContext<'_> {
         self.recall_delegations_of_dir_holder(parent)?;
         self.update_longest_s3_key_suffix(parent, name.len() + usize::from(is_dir))?;
         if is_dir {
-            let mut p = self.reader().inode(parent)?;
-            p.nlink += 1;
-            self.save_inode(p)?;
+            self.update_inode(parent, |p| p.nlink += 1)?;
             self.adjust_s3_unlisted_dir_counts(parent, 1, 1)?;
         }
         Ok(id)

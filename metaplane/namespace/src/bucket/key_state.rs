@@ -140,8 +140,12 @@ impl S3KeyState {
 
     /// Whether S3 may be executing a delete of this key now.
     pub(crate) fn may_be_deleting(&self) -> bool {
-        self.needs_delete
-            && (self.in_flight_request.is_some() || !self.dangling_s3_requests.is_empty())
+        self.needs_delete && self.may_have_running_request()
+    }
+
+    /// Whether a request for this key is in flight, or was given up and may still be executed.
+    pub(crate) fn may_have_running_request(&self) -> bool {
+        self.in_flight_request.is_some() || !self.dangling_s3_requests.is_empty()
     }
 
     /// Whether the leader's background loop has work for this S3 key. That is so in these cases:
@@ -384,9 +388,7 @@ impl CommandContext<'_> {
             self.update_order_of_delete(s3_key, state.needs_delete)?;
         }
         let k = key(S3_KEY_STATE_TABLE, &[s3_key.as_bytes()]);
-        let idle = state.in_flight_request.is_none()
-            && !state.needs_delete
-            && state.dangling_s3_requests.is_empty();
+        let idle = !state.may_have_running_request() && !state.needs_delete;
         if idle
             && self.reader().expected_object_from_owner_inode(s3_key)? == state.expected_s3_object
         {

@@ -8,7 +8,7 @@ use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{Incarnation, InodeId, ProtocolChange};
+use ebb_dataplane_protocol::{InodeId, ProtocolChange};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Invariant, Repair};
 use ebb_metaplane_protocol::shards::shard_of_inode;
@@ -185,7 +185,7 @@ impl NamespaceChecker {
         if n.id != id {
             return Err(corrupt_record_error(&format!("inode: it says it is {}", n.id)));
         }
-        let incarnation = Incarnation(r.counter(StateCounter::Incarnation)? as u16);
+        let incarnation = r.own_incarnation()?;
         let shard = r.shard()?;
         let is_own = shard_of_inode(id, shard.shard_count) == shard.index;
         let number = id.0 & ((1 << InodeId::INODE_COUNTER_BITS) - 1);

@@ -33,8 +33,7 @@ impl StateReader<'_> {
         k: &S3KeyState,
         has_pending_dir_renames: bool,
     ) -> FsResult<bool> {
-        let idle =
-            k.in_flight_request.is_none() && !k.needs_delete && k.dangling_s3_requests.is_empty();
+        let idle = !k.may_have_running_request() && !k.needs_delete;
         Ok(idle
             && !has_pending_dir_renames
             && matches!(k.expected_s3_object, ExpectedObject::Etag(_))

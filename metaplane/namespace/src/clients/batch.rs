@@ -17,7 +17,7 @@ use crate::state::inode::{Inode, InodeUpdate, LoadedInode};
 use crate::state::tables::CommandContext;
 use crate::users::quota::limiting_quota_account_id;
 use ebb_dataplane_protocol::{
-    Incarnation, InlineData, InodeId, LayoutVersion, Lineage, ProtocolChange, SessionId,
+    InlineData, InodeId, LayoutVersion, Lineage, ProtocolChange, SessionId,
 };
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{
@@ -669,7 +669,7 @@ impl CommandContext<'_> {
 
     /// Reserves a range of `count` inode numbers. `None`: `count` is 0, or the numbers are used up.
     fn reserve_inode_number_range(&mut self, count: u64) -> FsResult<Option<(u64, u64)>> {
-        let incarnation = Incarnation(self.reader().counter(StateCounter::Incarnation)? as u16);
+        let incarnation = self.reader().own_incarnation()?;
         let first = self.reader().counter(StateCounter::NextInode)? + 1;
         if count == 0 || first + count >= InodeId::counter_limit_to_fit_st_ino(incarnation) {
             return Ok(None);

@@ -7,16 +7,14 @@ use crate::state::counters::StateCounter;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::{FsError, FsResult, RetryReason, UnixNanos};
+use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 
 impl Inode {
     /// Checks whether a client can now be granted permission to write this file on the data nodes,
     /// up to the offset `write_end`. Changes nothing.
     pub(crate) fn check_write_grant_allowed(&self, write_end: u64) -> FsResult<()> {
         self.refuse_while_flush_is_sealing()?;
-        if !self.has_loaded_s3_attrs {
-            return Err(crate::deferred(RetryReason::NeedsS3Attrs));
-        }
+        self.check_has_loaded_s3_attrs()?;
         if self.size.max(write_end) > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
         }

@@ -230,9 +230,7 @@ impl CommandContext<'_> {
             self.update_session(id, |s| s.session_label = sanitize_label(label))?;
             return Ok(id);
         }
-        if self.reader().counter(StateCounter::ShuttingDown)? != 0 {
-            return Err(FsError::ShuttingDown);
-        }
+        self.reader().check_not_shutting_down()?;
         self.reader().check_no_dump_is_loading()?;
         let sessions_max = sessions_max.min(SESSIONS_MAX);
         if self.reader().session_count()? >= sessions_max {

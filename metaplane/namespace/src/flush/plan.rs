@@ -55,13 +55,8 @@ impl ObjectContent {
         // The leader itself uploads empty files, symbolic links and directory marker objects. The
         // data nodes upload a non-empty file if it has dirty data, or if it was truncated or
         // extended since its S3 object was written. Any other file is copied within S3.
-        let is_backing_object_whole = n
-            .layout
-            .backing_object
-            .as_ref()
-            .is_some_and(|b| b.length == n.size && b.truncated_to_bytes >= b.length);
         let is_nonempty_file = n.is_file() && n.size > 0;
-        let is_uploaded_by_nodes = is_nonempty_file && (has_data || !is_backing_object_whole);
+        let is_uploaded_by_nodes = is_nonempty_file && (has_data || !n.is_backing_object_whole());
         let has_foreign_metadata = n.has_foreign_s3_metadata() && n.layout.backing_object.is_some();
         Self {
             attr: n.attr(),
@@ -418,10 +413,9 @@ impl CommandContext<'_> {
     /// this, the other file could wait long: the inodes below a renamed directory are marked as
     /// dirty only gradually, in the background.
     fn mark_dirty_to_free_old_s3_key(&mut self, id: InodeId) -> FsResult<()> {
-        let now = self.now;
         let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
         if n.nlink > 0 {
-            n.mark_dirty(now);
+            n.mark_dirty(self.now);
             self.save_inode(n)?;
         }
         Ok(())

@@ -40,12 +40,7 @@ pub struct UnflushedInodeChange {
 }
 
 fn is_whole_in_s3(n: &Inode) -> bool {
-    let is_whole = n
-        .layout
-        .backing_object
-        .as_ref()
-        .is_some_and(|b| b.truncated_to_bytes >= b.length && b.length == n.size);
-    n.nlink > 0 && (n.is_dir() || is_whole && !n.may_hold_dirty_data())
+    n.nlink > 0 && (n.is_dir() || n.is_backing_object_whole() && !n.may_hold_dirty_data())
 }
 
 /// No listing finds the object of a spilled file, so a revert would lose that file.

@@ -173,8 +173,7 @@ impl CommandContext<'_> {
                 if let Some(b) = &n.layout.backing_object
                     && self.reader().s3_key_of_inode(&n)?.as_ref() != Some(&b.key)
                 {
-                    let now = self.now;
-                    n.mark_dirty(now);
+                    n.mark_dirty(self.now);
                     self.save_inode(n)?;
                 }
                 self.reorder_walked_inode(number, id)?;

@@ -131,9 +131,7 @@ impl ClusterMapEditor<'_> {
         let id = match found {
             Some(id) => id,
             None => {
-                if self.reader().counter(StateCounter::ShuttingDown)? != 0 {
-                    return Err(FsError::ShuttingDown);
-                }
+                self.reader().check_not_shutting_down()?;
                 let id = NodeId(self.kv.increment_counter(StateCounter::NextNode)? as u32);
                 map.nodes.push(NodeInfo {
                     id,

@@ -160,11 +160,7 @@ impl StateReader<'_> {
     /// Returns the inodes whose attributes must still be read from S3, among `inode` and everything
     /// below it.
     pub fn subtree_inodes_needing_s3_attrs(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
-        let mut due = Vec::new();
-        for id in self.subtree_inodes(&*self.inode(inode)?)? {
-            due.extend(self.find_inode(id)?.filter(|n| !n.has_loaded_s3_attrs).map(|n| n.id));
-        }
-        Ok(due)
+        self.subtree_inodes_where(&*self.inode(inode)?, |n| !n.has_loaded_s3_attrs)
     }
 
     /// The inodes of a subtree, its root included, that are dirty or being flushed. Fails with
@@ -184,11 +180,7 @@ impl StateReader<'_> {
 
     /// Files of a subtree, its root included, that have inline data.
     pub fn subtree_files_with_inline_data(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
-        let mut files = Vec::new();
-        for id in self.subtree_inodes(&*self.inode(inode)?)? {
-            files.extend(self.find_inode(id)?.filter(|n| n.has_inline_data()).map(|n| n.id));
-        }
-        Ok(files)
+        self.subtree_inodes_where(&*self.inode(inode)?, Inode::has_inline_data)
     }
 
     /// Returns up to `limit` renames that this metadata shard has committed, as pairs of
@@ -200,15 +192,21 @@ impl StateReader<'_> {
 
     /// Returns all directories of the subtree at a name, which a rename of that name would move.
     pub fn directories_in_subtree(&self, dir: InodeId, name: &[u8]) -> FsResult<Vec<InodeId>> {
-        let mut dirs = Vec::new();
-        if let Some(root) = self.lookup_raw_dir_entry(dir, name)?
-            && let Some(root) = self.find_inode(root)?
-        {
-            for id in self.subtree_inodes(&root)? {
-                dirs.extend(self.find_inode(id)?.filter(|n| n.is_dir()).map(|n| n.id));
-            }
+        let Some(root) = self.lookup_raw_dir_entry(dir, name)? else { return Ok(Vec::new()) };
+        let Some(root) = self.find_inode(root)? else { return Ok(Vec::new()) };
+        self.subtree_inodes_where(&root, Inode::is_dir)
+    }
+
+    fn subtree_inodes_where(
+        &self,
+        root: &Inode,
+        is_wanted: fn(&Inode) -> bool,
+    ) -> FsResult<Vec<InodeId>> {
+        let mut found = Vec::new();
+        for id in self.subtree_inodes(root)? {
+            found.extend(self.find_inode(id)?.filter(|n| is_wanted(n)).map(|n| n.id));
         }
-        Ok(dirs)
+        Ok(found)
     }
 
     /// Number of renames from other shards so far.
@@ -285,10 +283,8 @@ impl CommandContext<'_> {
             if n.hard_link_target().is_some() || n.has_hard_links() {
                 return Err(FsError::CrossDevice);
             }
-            if !n.has_loaded_s3_attrs {
-                return Err(crate::deferred(RetryReason::NeedsS3Attrs));
-            }
-            if n.flush_phase.encode_for_dirty_queue() > 0 {
+            n.check_has_loaded_s3_attrs()?;
+            if n.is_being_flushed() {
                 return Err(crate::deferred(RetryReason::FlushSealing));
             }
             self.reader().check_undelegated(&n)?;

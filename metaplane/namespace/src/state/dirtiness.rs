@@ -170,7 +170,22 @@ impl Inode {
         let Some(b) = &self.layout.backing_object else { return false };
         b.key == key
             && self.attr_version == self.attr_version_in_s3
-            && (!self.is_file() || (b.length == self.size && b.truncated_to_bytes >= b.length))
+            && (!self.is_file() || self.is_backing_object_whole())
+    }
+
+    /// Whether the file has a backing object of its own size, of which no truncate has cut a byte.
+    pub(crate) fn is_backing_object_whole(&self) -> bool {
+        let object = self.layout.backing_object.as_ref();
+        object.is_some_and(|b| b.length == self.size && b.truncated_to_bytes >= b.length)
+    }
+
+    /// Asks for a retry if the attributes must first be read from S3 (R108).
+    pub(crate) fn check_has_loaded_s3_attrs(&self) -> Result<(), FsError> {
+        if self.has_loaded_s3_attrs {
+            Ok(())
+        } else {
+            Err(crate::deferred(RetryReason::NeedsS3Attrs))
+        }
     }
 
     pub(crate) fn refuse_while_flush_is_sealing(&self) -> Result<(), FsError> {

@@ -626,7 +626,7 @@ impl CommandContext<'_> {
         kind: FileKind,
     ) -> FsResult<InodeId> {
         let n = self.kv.increment_counter(StateCounter::NextInode)?;
-        let incarnation = Incarnation(self.reader().counter(StateCounter::Incarnation)? as u16);
+        let incarnation = self.reader().own_incarnation()?;
         if n >= InodeId::counter_limit_to_fit_st_ino(incarnation) {
             return Err(FsError::NoSpace);
         }

@@ -4,7 +4,6 @@
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
-use crate::state::tables::{INODE_BY_S3_KEY_TABLE, S3_KEY_STATE_TABLE, key};
 use ebb_dataplane_protocol::{BucketId, InodeId, SessionId};
 use ebb_metaplane_protocol::job::TmpfileTargetDirKind;
 use ebb_metaplane_protocol::touches::OpEffects;
@@ -87,8 +86,7 @@ impl StateReader<'_> {
         let has_objects_below = || {
             let Some(dir) = &n.dir else { return false };
             let Ok(prefix) = self.s3_prefix_of_dir(n.id) else { return false };
-            let has = |table| self.has_key_with_prefix(&key(table, &[prefix.as_bytes()]));
-            dir.s3_unlisted_dir_count > 0 || has(INODE_BY_S3_KEY_TABLE) || has(S3_KEY_STATE_TABLE)
+            dir.s3_unlisted_dir_count > 0 || self.is_s3_prefix_in_use(&prefix)
         };
         !n.is_in_job_dir() && (is_stored || touches.is_rename() && has_objects_below())
     }

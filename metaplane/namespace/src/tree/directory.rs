@@ -65,7 +65,7 @@ impl StateReader<'_> {
     /// Returns a temporary S3 key below `.ebb/` for an unlinked file or a job's temporary file.
     /// These files have no regular key to be uploaded to. Each metadata shard uses a different key
     /// for the same inode.
-    pub(crate) fn temporary_s3_key(&self, n: &crate::state::inode::Inode) -> FsResult<String> {
+    pub(crate) fn temporary_s3_key(&self, n: &Inode) -> FsResult<String> {
         let key = match n.is_in_job_dir() {
             true => {
                 format!(
@@ -196,10 +196,7 @@ impl StateReader<'_> {
         self.s3_key_of_inode(&n)
     }
 
-    pub(crate) fn s3_key_of_inode(
-        &self,
-        n: &crate::state::inode::Inode,
-    ) -> FsResult<Option<String>> {
+    pub(crate) fn s3_key_of_inode(&self, n: &Inode) -> FsResult<Option<String>> {
         if !n.has_s3_key() {
             return Ok(None);
         }
@@ -366,10 +363,7 @@ impl StateReader<'_> {
     /// incomplete, or the directory is a temporary one below `.ebb`, which isn't in the bucket.
     pub fn s3_names_known_at(&self, dir: InodeId) -> FsResult<Option<UnixNanos>> {
         let n = self.dir_inode(dir)?;
-        let listed = n
-            .dir
-            .as_ref()
-            .filter(|d| d.s3_listing_state == S3ListingState::Complete && !n.is_in_job_dir());
+        let listed = n.dir.as_ref().filter(|d| d.is_fully_listed_from_s3() && !n.is_in_job_dir());
         Ok(listed.map(|d| d.s3_names_known_at))
     }
 
@@ -423,13 +417,9 @@ impl StateReader<'_> {
                 needs_attrs: !n.has_loaded_s3_attrs,
             });
         }
-        let listed = dir.dir.as_ref().is_none_or(|d| match &d.s3_listing_state {
-            S3ListingState::Complete => true,
-            // A partial listing can't prove that a name is absent, even if the listing has got past
-            // that name. The name may be a directory, whose key sorts later: `a/` comes after
-            // `a.txt`.
-            S3ListingState::Listing { .. } => false,
-        });
+        // A partial listing can't prove that a name is absent, even if the listing has got past
+        // that name. The name may be a directory, whose key sorts later: `a/` comes after `a.txt`.
+        let listed = dir.dir.as_ref().is_none_or(DirInodeState::is_fully_listed_from_s3);
         if listed || self.check_name(parent, name).is_err() {
             return Ok(LookupWithoutS3Result::Absent);
         }

@@ -281,9 +281,7 @@ impl CommandContext<'_> {
     /// file can't be opened any more without truncating it to zero, and its open handles get
     /// ESTALE.
     pub(crate) fn mark_inline_data_lost(&mut self, mut n: LoadedInode) -> FsResult<()> {
-        if n.may_hold_dirty_data()
-            || matches!(n.flush_phase, FlushPhase::Sealing(_) | FlushPhase::Flushing(_))
-        {
+        if n.may_hold_dirty_data() || n.is_being_flushed() {
             return self.abandon_file_dirty_data(n.id);
         }
         (n.layout.inline_data_bytes, n.layout.object_lineage) =

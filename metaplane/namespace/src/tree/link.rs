@@ -21,7 +21,7 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::attr::{HARD_LINKS_PER_INODE_MAX, Permissions};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{HardLinkTag, HardLinkedFileVersion};
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, RetryReason, UnixNanos};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
 impl Inode {
     /// Returns the id of the linked file, if this inode only represents an additional name of a
@@ -234,9 +234,7 @@ impl CommandContext<'_> {
         if n.nlink >= HARD_LINKS_PER_INODE_MAX {
             return Err(FsError::TooManyLinks);
         }
-        if !n.has_loaded_s3_attrs {
-            return Err(crate::deferred(RetryReason::NeedsS3Attrs));
-        }
+        n.check_has_loaded_s3_attrs()?;
         n.check_data_not_lost()?;
         self.reader().check_quota_for_adding_to_dir(&dir, 0, n.used_bytes())?;
         let id = self.new_inode_id(parent, FileKind::HardLink)?;
@@ -285,11 +283,10 @@ impl CommandContext<'_> {
     /// the file's link count. The caller has deleted the directory entry.
     pub(crate) fn drop_hard_link(&mut self, link: LoadedInode, file: InodeId) -> FsResult<()> {
         self.remove_inode(link)?;
-        let now = self.now;
         match self.reader().find_inode(file)? {
             Some(mut n) => {
                 n.nlink = n.nlink.saturating_sub(1).max(1);
-                n.advance_ctime(now);
+                n.advance_ctime(self.now);
                 self.save_inode(n)
             }
             None => Ok(()),

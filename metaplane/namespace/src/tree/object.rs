@@ -120,9 +120,7 @@ impl CommandContext<'_> {
     /// attributes. The directory itself stays.
     fn delete_dir_marker(&mut self, mut n: LoadedInode) -> FsResult<OpOutcome> {
         self.reader().check_not_shutting_down()?;
-        if !n.has_loaded_s3_attrs {
-            return Err(crate::deferred(RetryReason::NeedsS3Attrs));
-        }
+        n.check_has_loaded_s3_attrs()?;
         // Keep the directory's marker object `dir/` in S3 if the directory has extended attributes,
         // such as a write-through policy. The bucket stores these attributes only in that object's
         // metadata.

@@ -510,9 +510,7 @@ impl CommandContext<'_> {
             return Err(FsError::Stale);
         }
         self.reader().check_not_shutting_down()?;
-        if !n.has_loaded_s3_attrs {
-            return Err(crate::deferred(RetryReason::NeedsS3Attrs));
-        }
+        n.check_has_loaded_s3_attrs()?;
         let mut notice = None;
         if let Some(size) = set.size {
             self.reader().check_append_lock(session, inode)?;

@@ -10,7 +10,7 @@ use crate::state::inode::Inode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, ProtocolChange, ReplicationPolicy};
 use ebb_metaplane_protocol::xattr::{self, SetXattrCondition, Xattrs};
-use ebb_metaplane_protocol::{Attr, FsResult, RetryReason};
+use ebb_metaplane_protocol::{Attr, FsResult};
 
 impl StateReader<'_> {
     /// Returns the extended attributes of an inode, sorted by name.
@@ -55,9 +55,7 @@ impl CommandContext<'_> {
     ) -> FsResult<Attr> {
         let mut n = self.reader().inode(inode)?;
         self.reader().check_not_shutting_down()?;
-        if !n.has_loaded_s3_attrs {
-            return Err(crate::deferred(RetryReason::NeedsS3Attrs));
-        }
+        n.check_has_loaded_s3_attrs()?;
         let mut xattrs = self.reader().xattrs(&n)?;
         let before = xattr::replicas_setting(&xattrs);
         xattr::set_or_remove_xattr(&mut xattrs, name, value, how)?;

@@ -15,9 +15,7 @@ use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{
-    BucketId, FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId,
-};
+use ebb_dataplane_protocol::{BucketId, FILE_BYTES_MAX, HandleId, InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
 use ebb_metaplane_protocol::user_table::{
     QuotaLimits, UserTable, VolumeUsageInShard, is_path_within,
@@ -162,7 +160,7 @@ impl StateReader<'_> {
     /// Whether this metadata shard created `inode` and has deleted it since. Only recognises inodes
     /// created since this cluster took ownership of the bucket.
     pub fn was_inode_deleted_in_this_shard(&self, inode: InodeId) -> FsResult<bool> {
-        let incarnation = Incarnation(self.counter(StateCounter::Incarnation)? as u16);
+        let incarnation = self.own_incarnation()?;
         let number = inode.0 & ((1 << InodeId::INODE_COUNTER_BITS) - 1);
         Ok(inode == InodeId::new(inode.pg_pool_and_shard_bits(), incarnation, number)
             && number <= self.counter(StateCounter::NextInode)?
