@@ -68,6 +68,10 @@ fn backing_object_for_dump(n: &Inode) -> Option<DumpedS3Object> {
     })
 }
 
+fn backing_object_from_dump(o: &DumpedS3Object, truncated_to_bytes: u64) -> BackingObject {
+    BackingObject { key: o.key.clone(), etag: o.etag.clone(), length: o.length, truncated_to_bytes }
+}
+
 impl StateReader<'_> {
     /// Fails while a dump of the namespace is being loaded, because nothing else may change the
     /// namespace then.
@@ -360,18 +364,9 @@ impl CommandContext<'_> {
         let owner = Permissions::default();
         let mut link = Inode::new(id, FileKind::HardLink, parent, name.as_bytes(), owner, self.now);
         link.kind_specific_data = be_bytes(file.id.0).to_vec();
-        let object = match &d.object {
-            Some(o) if self.reader().inode_backed_by_s3_key(&o.key)?.is_none() => Some(o),
-            _ => None,
-        };
+        let object = self.unowned_object_of(d)?;
         if let Some(o) = object {
-            let truncated_to_bytes = o.valid.min(o.length);
-            link.layout.backing_object = Some(BackingObject {
-                key: o.key.clone(),
-                etag: o.etag.clone(),
-                length: o.length,
-                truncated_to_bytes,
-            });
+            link.layout.backing_object = Some(backing_object_from_dump(o, o.valid.min(o.length)));
         }
         if !d.dirty && !file.is_data_lost {
             link.attr_version_in_s3 = link.attr_version;
@@ -386,6 +381,13 @@ impl CommandContext<'_> {
         }
         self.update_longest_s3_key_suffix(parent, name.len())?;
         self.update_inode(file.id, |n| n.nlink += 1)
+    }
+
+    /// Returns a record's object, unless another inode has it. If a second file names the same key,
+    /// that file had already lost the object in a conflict before the dump.
+    fn unowned_object_of<'d>(&self, d: &'d DumpRecord) -> FsResult<Option<&'d DumpedS3Object>> {
+        let Some(o) = &d.object else { return Ok(None) };
+        Ok(self.reader().inode_backed_by_s3_key(&o.key)?.is_none().then_some(o))
     }
 
     fn load_root(&mut self, d: &DumpRecord) -> FsResult<()> {
@@ -425,23 +427,13 @@ impl CommandContext<'_> {
             };
             n.dir = Some(dir);
         }
-        // An S3 object can belong to only one inode. If a second file names the same key, that file
-        // had already lost the object in a conflict before the dump.
-        let object = match &d.object {
-            Some(o) if self.reader().inode_backed_by_s3_key(&o.key)?.is_none() => Some(o),
-            _ => None,
-        };
+        let object = self.unowned_object_of(d)?;
         if let Some(o) = object {
             // If the file had dirty data on the data nodes, that data is not in the dump. The file
             // then reverts to the object that was last uploaded to S3, at that object's full
             // length.
             let truncated_to_bytes = if d.unstored { o.length } else { o.valid.min(o.length) };
-            n.layout.backing_object = Some(BackingObject {
-                key: o.key.clone(),
-                etag: o.etag.clone(),
-                length: o.length,
-                truncated_to_bytes,
-            });
+            n.layout.backing_object = Some(backing_object_from_dump(o, truncated_to_bytes));
             n.layout.content_id = ContentId(1);
             if truncated_to_bytes == o.length && n.size == o.length {
                 n.etag = ebb_metaplane_protocol::object::Etag::from_s3_etag(&o.etag);

@@ -646,7 +646,7 @@ impl StateReader<'_> {
             is_cluster_shutting_down: self.counter(StateCounter::ShuttingDown)? != 0,
             is_cluster_shutdown_final: self.counter(StateCounter::ShuttingDown)?
                 == crate::nodes::map::SHUTDOWN_STATE_FINAL,
-            lost_file_count: self.lost_file_count()?,
+            lost_file_count: self.counter(StateCounter::LostFiles)?,
             job_totals: self.job_totals()?,
         })
     }

@@ -23,8 +23,7 @@
 
 use crate::StateReader;
 use crate::nodes::map::node_process_key;
-use crate::nodes::members::PgMembershipExt;
-use crate::state::counters::StateCounter;
+use crate::nodes::members::remove_node_members;
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
@@ -78,12 +77,6 @@ fn provisional_attrs(n: &Inode, mtime: UnixNanos) -> AttrsFromS3Object {
         is_from_head_request: false,
         has_foreign_metadata: false,
     }
-}
-
-/// Returns the error (EIO) for opening a file whose only copy of data was lost, for example with a
-/// failed data node.
-pub(crate) fn file_data_lost_error() -> FsError {
-    FsError::Io("its data is lost: remove or overwrite it".into())
 }
 
 fn pair_key(id: InodeId) -> Vec<u8> {
@@ -468,7 +461,7 @@ impl CommandContext<'_> {
             entry.windows_since = entry.epoch;
         }
         for entry in &mut map.pgs {
-            entry.remove_node_members(node, version);
+            remove_node_members(entry, node, version);
         }
         self.cluster_map_editor().put_map(&map)?;
         self.kv.put(
@@ -483,13 +476,9 @@ impl CommandContext<'_> {
 impl Inode {
     /// Fails with EIO if the file's data was lost.
     pub(crate) fn check_data_not_lost(&self) -> FsResult<()> {
-        if self.is_data_lost { Err(file_data_lost_error()) } else { Ok(()) }
-    }
-}
-
-impl StateReader<'_> {
-    /// Number of files whose data was lost, for example with a data node.
-    pub(crate) fn lost_file_count(&self) -> FsResult<u64> {
-        self.counter(StateCounter::LostFiles)
+        if self.is_data_lost {
+            return Err(FsError::Io("its data is lost: remove or overwrite it".into()));
+        }
+        Ok(())
     }
 }

@@ -21,14 +21,6 @@ use crate::state::tables::ClusterMapEditor;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::FsResult;
 
-/// An extension trait that adds membership operations to `PgEntry`, a placement group's entry in
-/// the cluster map.
-pub(crate) trait PgMembershipExt {
-    /// Removes a data node's cores from the placement group's members, and starts a new epoch. Does
-    /// nothing if the group would be left without an in-sync member.
-    fn remove_node_members(&mut self, node: NodeId, version: MapVersion);
-}
-
 /// Starts a new epoch of a placement group. That also cancels any move of the group to another
 /// node.
 fn begin_next_epoch(entry: &mut PgEntry) {
@@ -36,20 +28,19 @@ fn begin_next_epoch(entry: &mut PgEntry) {
     entry.moving = false;
 }
 
-impl PgMembershipExt for PgEntry {
-    fn remove_node_members(&mut self, node: NodeId, version: MapVersion) {
-        let stays = |m: &CoreRef| m.node != node;
-        if self.in_sync_and_syncing_members().all(|m| stays(&m)) || !self.members.iter().any(stays)
-        {
-            return;
-        }
-        if self.primary().is_some_and(|p| p.node == node) {
-            self.since_map_version = version;
-        }
-        self.members.retain(stays);
-        self.syncing.retain(stays);
-        begin_next_epoch(self);
+/// Removes a data node's cores from a placement group's members, and starts a new epoch. Does
+/// nothing if the group would be left without an in-sync member.
+pub(super) fn remove_node_members(entry: &mut PgEntry, node: NodeId, version: MapVersion) {
+    let stays = |m: &CoreRef| m.node != node;
+    if entry.in_sync_and_syncing_members().all(|m| stays(&m)) || !entry.members.iter().any(stays) {
+        return;
     }
+    if entry.primary().is_some_and(|p| p.node == node) {
+        entry.since_map_version = version;
+    }
+    entry.members.retain(stays);
+    entry.syncing.retain(stays);
+    begin_next_epoch(entry);
 }
 
 impl StateReader<'_> {

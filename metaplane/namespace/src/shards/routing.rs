@@ -84,8 +84,8 @@ impl StateReader<'_> {
     pub(crate) fn missing_inode_error(&self, inode: InodeId) -> FsError {
         match self.shard() {
             Ok(shard) if !shard.has_other_shards() => FsError::Stale,
-            Ok(shard) if self.redirect_shard_for_moved_inode(inode).is_some() => {
-                shard.redirect_error(self.redirect_shard_for_moved_inode(inode).unwrap_or_default())
+            Ok(shard) if let Some(to) = self.redirect_shard_for_moved_inode(inode) => {
+                shard.redirect_error(to)
             }
             Ok(shard) if shard_of_inode(inode, shard.shard_count) != shard.index => {
                 shard.redirect_error(shard_of_inode(inode, shard.shard_count))
