@@ -33,7 +33,7 @@ impl Store {
         if self.index.node_id == node {
             return Ok(None);
         }
-        self.append_control_record(JournalRecord::Node { node }, true, |_| {}).map(Some)
+        self.append_control_record(JournalRecord::Node { node }).map(Some)
     }
 
     /// Returns the lowest write generation in which the store still accepts writes to this inode. A
@@ -159,7 +159,7 @@ impl Store {
         } else if seals.len() >= SEALED_GENERATIONS_PER_INODE_MAX {
             return Err(ControlOperationError::TooManySeals { inode: scope.inode });
         }
-        self.append_control_record(JournalRecord::Seal { scope, generation: g }, true, |h| {
+        self.append_control_record_with(JournalRecord::Seal { scope, generation: g }, |h| {
             h.min_writable_generation = h.min_writable_generation.max(g.next());
         })
         .map(Some)
@@ -237,8 +237,7 @@ impl Store {
             let (inode, generation) = (done.inode, done.flushed_write_generation);
             return Err(ControlOperationError::NotSealed { inode, generation });
         }
-        self.append_control_record(JournalRecord::FlushDone { pg, done: *done }, true, |_| {})
-            .map(Some)
+        self.append_control_record(JournalRecord::FlushDone { pg, done: *done }).map(Some)
     }
 
     fn has_dirty_data_up_to_generation(&self, scope: FileScopeInPg, g: Generation) -> bool {
@@ -272,12 +271,7 @@ impl Store {
         if !sealed && !self.pending_inode_changes.contains_key(&scope) {
             return Ok(None);
         }
-        self.append_control_record(
-            JournalRecord::FlushAborted { scope, generation: g },
-            true,
-            |_| {},
-        )
-        .map(Some)
+        self.append_control_record(JournalRecord::FlushAborted { scope, generation: g }).map(Some)
     }
 
     /// Journals a newer file layout, which names the file's backing S3 object and its pending
@@ -323,7 +317,7 @@ impl Store {
             valid_bytes: layout.backing_object.object_valid_bytes,
             truncates: layout.truncates.clone(),
         };
-        self.append_control_record(record, true, |h| {
+        self.append_control_record_with(record, |h| {
             h.layout_version = layout.version;
             h.min_writable_generation = h.min_writable_generation.max(min_generation);
         })
@@ -345,9 +339,8 @@ impl Store {
         if self.lowest_unfenced_write_generation(scope) >= min_generation {
             return Ok(self.pending_inode_changes.get(&scope).map(|h| h.last_record_ticket));
         }
-        self.append_control_record(
+        self.append_control_record_with(
             JournalRecord::MinGeneration { scope, min_generation },
-            true,
             |h| h.min_writable_generation = h.min_writable_generation.max(min_generation),
         )
         .map(Some)
@@ -368,8 +361,7 @@ impl Store {
         {
             return Ok(None);
         }
-        let ticket =
-            self.append_control_record(JournalRecord::DropInode { scope }, true, |_| {})?;
+        let ticket = self.append_control_record(JournalRecord::DropInode { scope })?;
         self.writes_in_flight
             .values_mut()
             .filter(|w| w.file_scope == scope)
@@ -392,7 +384,7 @@ impl Store {
         if self.index.usage.inodes_without_data_count == 0 {
             return Ok(None);
         }
-        self.append_control_record(JournalRecord::ForgetEmptyScopes, true, |_| {}).map(Some)
+        self.append_control_record(JournalRecord::ForgetEmptyScopes).map(Some)
     }
     /// Whether the durable index has no data for this inode in this placement group. That means: no
     /// blocks, no running flush to S3, and no record of how far unflushed writes have extended the
@@ -436,8 +428,7 @@ impl Store {
         {
             return Ok(None);
         }
-        let ticket =
-            self.append_control_record(JournalRecord::Freeze { pg, epoch }, true, |_| {})?;
+        let ticket = self.append_control_record(JournalRecord::Freeze { pg, epoch })?;
         self.frozen_epoch_by_pg[usize::from(pg.0)] = Some(epoch);
         self.pending_record_count_by_pg[usize::from(pg.0)] += 1;
         Ok(Some(ticket))
@@ -453,7 +444,7 @@ impl Store {
         if self.pg_epoch_if_frozen(pg) != Some(epoch) {
             return Ok(None);
         }
-        let ticket = self.append_control_record(JournalRecord::Thaw { pg, epoch }, true, |_| {})?;
+        let ticket = self.append_control_record(JournalRecord::Thaw { pg, epoch })?;
         self.frozen_epoch_by_pg[usize::from(pg.0)] = None;
         self.pending_record_count_by_pg[usize::from(pg.0)] += 1;
         Ok(Some(ticket))
@@ -506,7 +497,7 @@ impl Store {
             });
         }
         self.park_clean_data(pg)?;
-        let ticket = self.append_control_record(record, true, |_| {})?;
+        let ticket = self.append_control_record(record)?;
         self.frozen_epoch_by_pg[usize::from(pg.0)] = Some(epoch);
         self.pending_record_count_by_pg[usize::from(pg.0)] += 1;
         self.cancel_cache_fills_of_pg(pg);
@@ -574,7 +565,7 @@ impl Store {
             });
             let Some((key, blocks, queue_kind)) = victim else { break };
             let record = JournalRecord::EvictChunk { inode: key.0, chunk: key.1 };
-            match self.append_control_record(record, true, |_| {}) {
+            match self.append_control_record(record) {
                 Ok(ticket) => {
                     self.evicting_block_count_by_ticket.insert(ticket, blocks.into());
                     last = Some(ticket);
@@ -625,8 +616,7 @@ impl Store {
         if !self.index.chunks.contains_key(&(inode, chunk)) {
             return Ok(None);
         }
-        self.append_control_record(JournalRecord::EvictChunk { inode, chunk }, true, |_| {})
-            .map(Some)
+        self.append_control_record(JournalRecord::EvictChunk { inode, chunk }).map(Some)
     }
 
     /// Drops the clean data of these inodes, or of all inodes if the list is empty. Returns the
@@ -637,7 +627,7 @@ impl Store {
         inodes: &[InodeId],
     ) -> Result<Option<JournalTicket>, ControlOperationError> {
         if inodes.is_empty() {
-            return self.append_control_record(JournalRecord::EvictAll, true, |_| {}).map(Some);
+            return self.append_control_record(JournalRecord::EvictAll).map(Some);
         }
         let mut last = None;
         for inode in inodes
@@ -646,11 +636,7 @@ impl Store {
             .copied()
             .collect::<Vec<_>>()
         {
-            last = Some(self.append_control_record(
-                JournalRecord::EvictInode { inode },
-                true,
-                |_| {},
-            )?);
+            last = Some(self.append_control_record(JournalRecord::EvictInode { inode })?);
         }
         Ok(last)
     }

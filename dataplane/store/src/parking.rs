@@ -38,7 +38,7 @@ impl Store {
         {
             return Ok(None);
         }
-        let ticket = self.append_control_record(JournalRecord::Park { pg }, true, |_| {})?;
+        let ticket = self.append_control_record(JournalRecord::Park { pg })?;
         self.cancel_cache_fills_of_pg(pg);
         Ok(Some(ticket))
     }

@@ -451,9 +451,8 @@ impl Store {
             return Err(ControlOperationError::Malformed("more seals or marks than a scope has"));
         }
         let (min_generation, layout) = (state.min_writable_generation, state.layout_version);
-        self.append_control_record(
+        self.append_control_record_with(
             JournalRecord::CopyScope { pg, state: state.clone() },
-            true,
             |h| {
                 h.min_writable_generation = min_generation;
                 h.layout_version = layout;

@@ -512,14 +512,19 @@ impl Store {
 
     /// Appends the journal record of a control operation, such as a truncate or the start of a
     /// flush.
-    ///
-    /// If the record concerns one inode and is not an eviction, `update_pending` notes its effect
-    /// in the inode's `PendingInodeChanges`. Later writes are then checked against the record even
-    /// before it is durable.
     pub(crate) fn append_control_record(
         &mut self,
         record: JournalRecord,
-        has_durability_waiter: bool,
+    ) -> Result<JournalTicket, ControlOperationError> {
+        self.append_control_record_with(record, |_| {})
+    }
+
+    /// Like [`Self::append_control_record`]. If the record concerns one inode and is not an
+    /// eviction, `update_pending` notes its effect in the inode's `PendingInodeChanges`. Later
+    /// writes are then checked against the record even before it is durable.
+    pub(crate) fn append_control_record_with(
+        &mut self,
+        record: JournalRecord,
         update_pending: impl FnOnce(&mut PendingInodeChanges),
     ) -> Result<JournalTicket, ControlOperationError> {
         if self.has_device_failed {
@@ -532,7 +537,7 @@ impl Store {
             return Err(ControlOperationError::Wait(MutationWaitReason::Backlog));
         }
         let scope = file_scope_of_control_record(&record);
-        let ticket = self.journal.append(record, Vec::new(), has_durability_waiter, false);
+        let ticket = self.journal.append(record, Vec::new(), true, false);
         if let Some(scope) = scope {
             let (min_writable_generation, layout_version) = self
                 .index

@@ -265,6 +265,6 @@ impl Store {
             return Err(ControlOperationError::NoCapacity);
         }
         let record = JournalRecord::Windows { pg, epoch, entries: entries.to_vec() };
-        self.append_control_record(record, true, |_| {}).map(Some)
+        self.append_control_record(record).map(Some)
     }
 }
