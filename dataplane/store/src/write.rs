@@ -24,14 +24,6 @@ use ebb_dataplane_protocol::{Generation, Sequence, crc32c};
 /// checksums and 1024 block ranges.
 pub(crate) const JOURNAL_PAGES_PER_RECORD_MAX: u32 = 4;
 
-/// The journal space, index space and device blocks that are reserved for one write when it begins.
-struct WriteReservation {
-    is_data_in_journal: bool,
-    device_runs: Vec<BlockRun>,
-    index_growth_bytes: u64,
-    journal_pages: u32,
-}
-
 /// The store remembers each write until the client confirms the reply, to recognise retries. This
 /// is a reduced limit on such unconfirmed writes per session. It applies only while they take more
 /// than 1/16 of the index in total, and only to sessions that authenticated with a user's access
@@ -48,7 +40,6 @@ impl Store {
     pub fn begin_write(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
         let blocks = block_range(op.byte_offset_in_chunk, op.len)
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
-        let n = blocks.len() as u32;
         let key = (op.inode, op.chunk);
         let file_scope = self.index.file_scope_of_chunk(key);
         match self.dedup_status_of_write(op.session, op.request_sequence) {
@@ -70,12 +61,7 @@ impl Store {
         if self.locked_blocks.get(&key).is_some_and(|l| l.iter().any(|(r, _)| overlaps(r))) {
             return Err(WriteError::Wait(MutationWaitReason::Overlap));
         }
-        let WriteReservation {
-            is_data_in_journal,
-            device_runs,
-            index_growth_bytes,
-            journal_pages: reserved_journal_pages,
-        } = self.reserve_space_for_write(op.len, n)?;
+        let write = self.reserve_space_for_write(op, file_scope, blocks.clone())?;
 
         // Nothing below can fail, so the reservation never has to be undone here.
         let partial_blocks = self.partial_blocks(op, &blocks);
@@ -83,39 +69,12 @@ impl Store {
             .iter()
             .any(|e| matches!(e.old_data_source, ReadModifyWriteSource::Device { .. }));
         let block_read_guard = on_device.then(|| self.new_read_guard());
-        let id = WriteId(self.next_operation_id);
-        self.next_operation_id += 1;
-        self.locked_blocks.entry(key).or_default().push((blocks.clone(), id));
+        let write = InFlightWrite { block_read_guard, ..write };
+        let plan = self.add_write_in_flight(write, partial_blocks);
+        self.locked_blocks.entry(key).or_default().push((blocks, plan.id));
         let is_first = self.request_sequences_in_flight.insert((op.session, op.request_sequence));
         debug_assert!(is_first, "R19: a write runs beside its repetition");
-        let device_writes = device_writes_for(&device_runs);
-        let first_block_in_chunk = blocks.start;
-        self.writes_in_flight.insert(
-            id,
-            InFlightWrite {
-                op: *op,
-                is_from_primary: false,
-                file_scope,
-                blocks_in_chunk: blocks,
-                device_runs,
-                is_data_in_journal,
-                block_read_guard,
-                is_inode_dropped: false,
-                reserved_index_bytes: index_growth_bytes,
-                is_record_appended: false,
-                reserved_journal_pages,
-            },
-        );
-        let payload_offset_in_buffer = op.byte_offset_in_chunk as usize % BLOCK_SIZE;
-        Ok(WritePlan {
-            id,
-            first_block_in_chunk,
-            block_count: n,
-            payload_offset_in_buffer,
-            is_data_in_journal,
-            device_writes,
-            partial_blocks,
-        })
+        Ok(plan)
     }
 
     /// Begins a write on a backup: reserves space, and returns the device I/O that the caller must
@@ -124,54 +83,42 @@ impl Store {
     pub fn begin_replicated_write(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
         let blocks_in_chunk = block_range(op.byte_offset_in_chunk, op.len)
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
-        let n = blocks_in_chunk.len() as u32;
         let file_scope = self.index.file_scope_of_chunk((op.inode, op.chunk));
-        let WriteReservation {
-            is_data_in_journal,
-            device_runs,
-            index_growth_bytes,
-            journal_pages: reserved_journal_pages,
-        } = self.reserve_space_for_write(op.len, n)?;
-        let id = WriteId(self.next_operation_id);
-        self.next_operation_id += 1;
-        let (first_block_in_chunk, device_writes) =
-            (blocks_in_chunk.start, device_writes_for(&device_runs));
-        self.writes_in_flight.insert(
-            id,
-            InFlightWrite {
-                op: *op,
-                is_from_primary: true,
-                file_scope,
-                blocks_in_chunk,
-                device_runs,
-                is_data_in_journal,
-                block_read_guard: None,
-                is_inode_dropped: false,
-                reserved_index_bytes: index_growth_bytes,
-                is_record_appended: false,
-                reserved_journal_pages,
-            },
-        );
-        let payload_offset_in_buffer = op.byte_offset_in_chunk as usize % BLOCK_SIZE;
-        Ok(WritePlan {
-            id,
-            first_block_in_chunk,
-            block_count: n,
-            payload_offset_in_buffer,
-            is_data_in_journal,
-            device_writes,
-            partial_blocks: Vec::new(),
-        })
+        let write = self.reserve_space_for_write(op, file_scope, blocks_in_chunk)?;
+        Ok(self.add_write_in_flight(InFlightWrite { is_from_primary: true, ..write }, Vec::new()))
     }
 
-    /// Reserves the journal space, index space and device blocks for a write of `len` bytes in
-    /// `block_count` blocks. On an error, nothing is reserved.
+    /// Gives a write its id, and returns its plan.
+    fn add_write_in_flight(
+        &mut self,
+        write: InFlightWrite,
+        partial_blocks: Vec<PartiallyWrittenBlock>,
+    ) -> WritePlan {
+        let id = WriteId(self.next_operation_id);
+        self.next_operation_id += 1;
+        let plan = WritePlan {
+            id,
+            first_block_in_chunk: write.blocks_in_chunk.start,
+            block_count: write.blocks_in_chunk.len() as u32,
+            payload_offset_in_buffer: write.op.byte_offset_in_chunk as usize % BLOCK_SIZE,
+            is_data_in_journal: write.is_data_in_journal,
+            device_writes: device_writes_for(&write.device_runs),
+            partial_blocks,
+        };
+        self.writes_in_flight.insert(id, write);
+        plan
+    }
+
+    /// Reserves the journal space, index space and device blocks for a write, and returns the write
+    /// for `add_write_in_flight`. On an error, nothing is reserved.
     fn reserve_space_for_write(
         &mut self,
-        len: u32,
-        block_count: u32,
-    ) -> Result<WriteReservation, WriteError> {
-        let is_data_in_journal = len <= JOURNALED_WRITE_BYTES_MAX;
+        op: &WriteOp,
+        file_scope: FileScopeInPg,
+        blocks_in_chunk: std::ops::Range<u32>,
+    ) -> Result<InFlightWrite, WriteError> {
+        let block_count = blocks_in_chunk.len() as u32;
+        let is_data_in_journal = op.len <= JOURNALED_WRITE_BYTES_MAX;
         let journal_pages =
             if is_data_in_journal { block_count + 1 } else { JOURNAL_PAGES_PER_RECORD_MAX };
         self.check_journal_room(journal_pages)?;
@@ -187,11 +134,18 @@ impl Store {
         let index_bytes = index_bytes + 20 * device_runs.len() as u64;
         self.reserved_index_bytes += index_bytes;
         self.reserved_journal_pages += journal_pages;
-        Ok(WriteReservation {
-            is_data_in_journal,
+        Ok(InFlightWrite {
+            op: *op,
+            is_from_primary: false,
+            file_scope,
+            blocks_in_chunk,
             device_runs,
-            index_growth_bytes: index_bytes,
-            journal_pages,
+            is_data_in_journal,
+            block_read_guard: None,
+            is_inode_dropped: false,
+            reserved_index_bytes: index_bytes,
+            is_record_appended: false,
+            reserved_journal_pages: journal_pages,
         })
     }
 
