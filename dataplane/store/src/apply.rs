@@ -565,12 +565,7 @@ fn release_chunk_flush_pins_up_to(
     g: Generation,
     dropped: &mut Vec<BlockRun>,
 ) {
-    chunk.pinned_for_flush.retain(|p| {
-        if p.sealed_generation <= g {
-            dropped.extend(p.extents.0.iter().map(ChunkExtent::device_run));
-        }
-        p.sealed_generation > g
-    });
+    release_chunk_flush_pins_where(chunk, |pinned| pinned <= g, dropped);
 }
 
 /// Updates the extents of `list` to the new device blocks in `moves`, which must be sorted by

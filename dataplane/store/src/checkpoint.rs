@@ -91,14 +91,7 @@ impl Store {
     /// Starts a checkpoint. Does nothing while a checkpoint or a move of file data out of the
     /// journal runs, or after the device has failed.
     pub fn begin_checkpoint(&mut self) {
-        if matches!(self.checkpoint, CheckpointState::Idle) && !self.has_device_failed {
-            let until = self.journal.applied_position.unwrapped_page_position;
-            self.checkpoint = CheckpointState::Relocating {
-                until,
-                step: JournalDataRelocationState::Next,
-                then_save: true,
-            };
-        }
+        self.begin_relocating_if_idle(true);
     }
 
     /// Starts moving the live file data that small writes stored in the journal to the device's
@@ -106,13 +99,14 @@ impl Store {
     /// index. The caller gets the I/O to do from `next_checkpoint_step`. Does nothing while a
     /// checkpoint or another such move runs.
     pub fn begin_journal_data_relocation(&mut self) {
+        self.begin_relocating_if_idle(false);
+    }
+
+    fn begin_relocating_if_idle(&mut self, then_save: bool) {
         if matches!(self.checkpoint, CheckpointState::Idle) && !self.has_device_failed {
             let until = self.journal.applied_position.unwrapped_page_position;
-            self.checkpoint = CheckpointState::Relocating {
-                until,
-                step: JournalDataRelocationState::Next,
-                then_save: false,
-            };
+            let step = JournalDataRelocationState::Next;
+            self.checkpoint = CheckpointState::Relocating { until, step, then_save };
         }
     }
 

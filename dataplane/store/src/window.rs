@@ -217,15 +217,7 @@ impl Store {
         {
             return Err(ControlOperationError::NotFrozen { pg, epoch });
         }
-        let from = after.map_or(SessionId(0), |a| a.0);
-        let entries = self.index.dedup_windows.range(from..).flat_map(|(id, w)| {
-            w.applied_writes
-                .iter()
-                .filter(|a| a.pg == pg)
-                .map(|a| a.to_wire_entry(*id, w.lowest_unanswered_sequence))
-        });
-        let past = |e: &DedupEntry| after.is_none_or(|a| (e.session, e.request_sequence) > a);
-        Ok(entries.filter(past).take(DEDUP_ENTRIES_PER_RECORD_MAX).collect())
+        Ok(self.dedup_entries_page(pg, after))
     }
 
     /// Journals up to [`DEDUP_ENTRIES_PER_RECORD_MAX`] deduplication entries of a placement group
