@@ -1,8 +1,8 @@
 //! Remembers that the metadata plane has had no space for inline data, so that puts don't ask
 //! again at once.
 
-use crate::base::mutex::Mutex;
 use ebb_metaplane_protocol::Attr;
+use ebb_rpc::Mutex;
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 

@@ -5,7 +5,7 @@
 //! request, a worker would wake up only to wait for a server's reply. Here the future is spawned by
 //! the worker that has read the reply, and continues on that worker.
 
-use crate::base::mutex::Mutex;
+use ebb_rpc::Mutex;
 use futures::FutureExt;
 use futures::future::{BoxFuture, RemoteHandle};
 use std::sync::Arc;

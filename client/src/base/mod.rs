@@ -6,7 +6,7 @@
 //! - `budget.rs`: the limits on the memory of buffers.
 //! - `scale.rs`: the factor by which these limits grow on a large machine.
 //! - `turns.rs`: the order of concurrent reads of many files.
-//! - `mutex.rs`: a mutex without poisoning. `deadline.rs`: locks an async mutex with a deadline.
+//! - `deadline.rs`: locks an async mutex with a deadline.
 //! - `backoff.rs`: the pause after the metadata plane has refused inline data.
 //! - `stats.rs`: counts the requests that the client sends.
 //! - `error.rs`: the errors of the client's calls, each with its errno.
@@ -17,7 +17,6 @@ pub(crate) mod budget;
 pub(crate) mod config;
 pub(crate) mod deadline;
 pub(crate) mod error;
-pub(crate) mod mutex;
 pub(crate) mod scale;
 pub(crate) mod stats;
 pub(crate) mod turns;

@@ -5,8 +5,8 @@
 //! cluster's cores can take, and it follows the cluster map. When it falls, nothing is dropped: new
 //! work waits until the old work is within the new limit.
 
-use crate::base::mutex::Mutex;
 use ebb_dataplane_protocol::{ClusterMap, NodeInfo, NodeState, StorageMedium};
+use ebb_rpc::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

@@ -3,8 +3,8 @@
 //! Each attempt counts. Requests that only renew the session and its leases, or fetch the cluster
 //! map, are not counted.
 
-use crate::base::mutex::Mutex;
 use ebb_metaplane_protocol::history::ClientLoad;
+use ebb_rpc::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};

@@ -5,9 +5,9 @@
 //! together, not one by one. A read that may be in another bucket passes a stalled queue sooner, so
 //! a silent bucket holds up no other.
 
-use crate::base::mutex::Mutex;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::op::EntryName;
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::{Instant, timeout_at_excluding_stalls};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};

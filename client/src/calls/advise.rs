@@ -4,7 +4,6 @@
 //! of programs, and changes its own readahead.
 
 use crate::Result;
-use crate::base::mutex::Mutex;
 use crate::calls::fs::FileSystem;
 use crate::connection::transfer;
 use crate::open::file::FileHandle;
@@ -12,6 +11,7 @@ use crate::open::inode::OpenInode;
 use crate::open::readahead::{ReadPattern, ReadPatternDetector};
 use crate::open::reader::split_at_chunks;
 use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
+use ebb_rpc::Mutex;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::{Arc, Weak};

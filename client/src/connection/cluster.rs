@@ -7,7 +7,6 @@ use crate::base::budget::BufferMemory;
 use crate::base::config::ClientConfig;
 use crate::base::deadline::lock_with_moving_deadline;
 use crate::base::error::ClientError;
-use crate::base::mutex::Mutex;
 use crate::base::scale::BufferScale;
 use crate::base::stats::{ClientStatsCounters, LocalCacheStats};
 use crate::connection::map::ClusterMapCache;
@@ -33,6 +32,7 @@ use ebb_dataplane_protocol::{
 };
 use ebb_metaplane_protocol::shards::shard_of_request;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Query, QueryReply, Request};
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{CallerIdentity, Credential, MetaClient, QueueProgress};
 use futures::future::BoxFuture;

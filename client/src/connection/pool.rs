@@ -9,12 +9,12 @@
 //! that only the pool holds has no call, and can't get one.
 
 use crate::base::config::DATA_NODE_REQUEST_TIMEOUT;
-use crate::base::mutex::Mutex;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, GrantVersion, Header, InodeId, MapVersion, Opcode,
 };
+use ebb_rpc::Mutex;
 use ebb_rpc::{CallerIdentity, Connection, Frame, LogLimiter, RpcError};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};

@@ -4,12 +4,12 @@
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
-use crate::base::mutex::Mutex;
 use crate::journal::file::JournalRecordGuard;
 use crate::journal::saved::{ClientJournalRecord, SessionRecord};
 use ebb_dataplane_protocol::{SessionId, UserId};
 use ebb_metaplane_protocol::{FsError, Request, SessionCall};
 use ebb_rpc::MetaClient;
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::Instant;
 use std::sync::OnceLock;
 use std::time::Duration;

@@ -10,7 +10,6 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::base::mutex::Mutex;
 use crate::connection::cluster::ClusterClientState;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{InodeId, SessionId};
@@ -18,6 +17,7 @@ use ebb_metaplane_protocol::op::EntryName;
 use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry};
 use ebb_metaplane_protocol::rights::{JOBS_PATH, TokenRights};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op, Query, QueryReply, UnixNanos};
+use ebb_rpc::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -4,12 +4,12 @@
 //! tells it to wait. So other transfers pay nothing. A node replies to a read only when it has the
 //! bytes, so a silent node and a silent bucket look alike. A ping tells them apart.
 
-use crate::base::mutex::Mutex;
 use crate::connection::cluster::{Cluster, ClusterClientState};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::header::FLAG_CACHE_MISS;
 use ebb_dataplane_protocol::{CoreRef, Header, InodeId, MapVersion, ReplyStatus, SessionId};
 use ebb_metaplane_protocol::{Query, Request};
+use ebb_rpc::Mutex;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

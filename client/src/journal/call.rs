@@ -10,12 +10,12 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::base::mutex::Mutex;
 use crate::journal::file::RecordWithPayload;
 use crate::journal::saved::{ModifiedMetadataKind, OpenFileRecord};
 use crate::journal::sequence::UnansweredRequestGuard;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::Op;
+use ebb_rpc::Mutex;
 use std::sync::Arc;
 use tokio::sync::Notify;
 

@@ -8,7 +8,6 @@
 //! *payload slot*, a 1 MiB area that is written before the record that refers to it. Dropping a
 //! [`JournalRecordGuard`] erases its record.
 
-use crate::base::mutex::Mutex;
 use crate::base::scale::BUFFER_SCALE_MAX;
 use crate::journal::saved::ClientJournalRecord;
 use crate::journal::slots::{
@@ -16,6 +15,7 @@ use crate::journal::slots::{
 };
 use ebb_dataplane_protocol::version::AtomicVersion;
 use ebb_dataplane_protocol::{ProtocolVersion, codec};
+use ebb_rpc::Mutex;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::unistd::{Whence, lseek};

@@ -1,10 +1,10 @@
 //! Allocates the sequence numbers that make a session's requests exactly-once, and tracks the
 //! lowest number without a reply (I7).
 
-use crate::base::mutex::Mutex;
 use crate::journal::file::{Journal, JournalRecordGuard};
 use crate::journal::saved::{ClientJournalRecord, MutationOrigin};
 use ebb_dataplane_protocol::Sequence;
+use ebb_rpc::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

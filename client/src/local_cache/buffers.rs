@@ -3,7 +3,7 @@
 
 use super::file::BLOCK;
 use crate::base::budget::{BufferMemory, BufferReservation};
-use crate::base::mutex::Mutex;
+use ebb_rpc::Mutex;
 use std::sync::Arc;
 
 /// The size of a reused buffer: that of a readahead block, and of the kernel's largest read.

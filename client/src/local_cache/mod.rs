@@ -28,10 +28,10 @@ pub use whole::WholeFile;
 
 use crate::base::budget::BufferMemory;
 use crate::base::config::LocalCacheConfig;
-use crate::base::mutex::Mutex;
 use crate::base::stats::LocalCacheStats;
 use bytes::Bytes;
 use directory::CacheDirectory;
+use ebb_rpc::Mutex;
 use ebb_rpc::host::run_blocking;
 use file::CacheFile;
 use std::collections::{BTreeMap, BTreeSet};

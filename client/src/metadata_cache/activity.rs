@@ -1,8 +1,8 @@
 //! Tracks whether programs use the client's cache. A client that doesn't is *idle*, and stops
 //! renewing its lease (docs/change/PROTOCOL.md, R173).
 
-use crate::base::mutex::Mutex;
 use ebb_metaplane_protocol::lease::CLIENT_IDLE_AFTER;
+use ebb_rpc::Mutex;
 use std::time::Instant;
 use tokio::sync::Notify;
 

@@ -6,10 +6,10 @@
 //! R170).
 
 use crate::base::config::READAHEAD_DATA_AGE_MAX;
-use crate::base::mutex::Mutex;
 use crate::metadata_cache::lease::TwoGenerationCache;
 use bytes::Bytes;
 use ebb_metaplane_protocol::attr::Attr;
+use ebb_rpc::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;

@@ -3,7 +3,6 @@
 //! reading that are only in the leader's memory, not in the Raft log (R59).
 
 use crate::Result;
-use crate::base::mutex::Mutex;
 use crate::metadata_cache::activity::CacheActivity;
 use crate::metadata_cache::contents::{CachedFileContent, SmallFileCache};
 use crate::metadata_cache::lease::{
@@ -20,6 +19,7 @@ use ebb_metaplane_protocol::query::{
 };
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
+use ebb_rpc::Mutex;
 use futures::future::BoxFuture;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};

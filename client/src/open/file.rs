@@ -1,11 +1,11 @@
 //! An open file: one open of an inode, by one program.
 
 use crate::Result;
-use crate::base::mutex::Mutex;
 use crate::journal::file::JournalRecordGuard;
 use crate::open::inode::OpenInode;
 use crate::open::readahead::ReadPatternDetector;
 use ebb_metaplane_protocol::attr::Attr;
+use ebb_rpc::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 

@@ -7,7 +7,6 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::base::mutex::Mutex;
 use crate::connection::grant::CachedAccessGrant;
 use crate::journal::call::Syscall;
 use crate::journal::file::{Journal, JournalRecordGuard};
@@ -32,6 +31,7 @@ use bytes::Bytes;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Lineage};
 use ebb_metaplane_protocol::attr::{Attr, UnixNanos};
 use ebb_metaplane_protocol::op::WriteCommitRequest;
+use ebb_rpc::Mutex;
 use futures::future::{BoxFuture, Shared as SharedFuture};
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};

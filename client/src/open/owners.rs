@@ -3,12 +3,12 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::base::mutex::Mutex;
 use crate::connection::grant::CachedAccessGrant;
 use crate::journal::file::JournalRecordGuard;
 use crate::open::inode::{InodeState, OpenInode};
 use ebb_dataplane_protocol::{ContentId, InodeId};
 use ebb_metaplane_protocol::attr::Attr;
+use ebb_rpc::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Semaphore;

@@ -28,7 +28,6 @@
 //! many (R297). *Costs*: when a program stops, up to 128 files were read in vain.
 
 use crate::base::budget::BufferReservation;
-use crate::base::mutex::Mutex;
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::grant::CachedAccessGrant;
 use crate::connection::pool::{DataNodeConnection, DataNodeCoreAddress};
@@ -47,6 +46,7 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::query::{FileWithOpenLease, PREFETCH_FILES_MAX};
 use ebb_rpc::Frame;
+use ebb_rpc::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -12,7 +12,6 @@
 use crate::Result;
 use crate::base::config::READAHEAD_DATA_AGE_MAX;
 use crate::base::error::ClientError;
-use crate::base::mutex::Mutex;
 use crate::connection::transfer;
 use crate::metadata_cache::contents::CachedFileContent;
 use crate::open::inode::{InodeState, OpenInode, ReadaheadFuture};
@@ -21,6 +20,7 @@ use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use ebb_dataplane_protocol::header::SEQUENTIAL_GET_BYTES;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
+use ebb_rpc::Mutex;
 use futures::FutureExt;
 use futures::future::try_join_all;
 use std::ops::Range;

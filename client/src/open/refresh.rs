@@ -8,7 +8,6 @@
 //! are outdated.
 
 use crate::Result;
-use crate::base::mutex::Mutex;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::{FileSystemState, MAINTENANCE_INTERVAL};
 use ebb_dataplane_protocol::AccessGrantMode;
@@ -16,6 +15,7 @@ use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::op::WriteCommitRequest;
 use ebb_metaplane_protocol::{Query, QueryReply};
+use ebb_rpc::Mutex;
 use futures::future::{BoxFuture, join_all};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

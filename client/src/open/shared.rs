@@ -4,7 +4,6 @@
 use crate::Result;
 use crate::base::budget::MemoryBudget;
 use crate::base::config::READAHEAD_DATA_AGE_MAX;
-use crate::base::mutex::Mutex;
 use crate::base::scale::ScaledSemaphore;
 use crate::base::turns::ReadTurns;
 use crate::connection::cluster::{self};
@@ -20,6 +19,7 @@ use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::op::HANDLES_PER_RELEASE_MAX;
 use ebb_metaplane_protocol::{Op, OpReply, Query};
+use ebb_rpc::Mutex;
 use futures::future::BoxFuture;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

@@ -14,10 +14,10 @@
 //! Once its batch is applied, the file is no longer queued, and is as safe as any other dirty file
 //! ("When a data node dies" in ARCHITECTURE.md).
 
-use crate::base::mutex::Mutex;
 use crate::queue::pending::StagedFiles;
 use crate::queue::state::ChangeQueue;
 use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, InodeId, NodeId, PgEntry};
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::timeout_excluding_stalls;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;

@@ -5,7 +5,6 @@
 
 use crate::base::budget::BufferMemory;
 use crate::base::error::ClientError;
-use crate::base::mutex::Mutex;
 use crate::journal::file::Journal;
 use crate::journal::sequence::first_unused_id_since_boot;
 use crate::metadata_cache::shared::MetadataCache;
@@ -17,6 +16,7 @@ use crate::queue::returns::run_delegation_return_loop;
 use crate::queue::sender::run_batch_sender;
 use ebb_metaplane_protocol::batch::{BATCH_BYTES_WITH_TOKEN_AUTH_MAX, CHANGE_BATCH_BYTES_MAX};
 use ebb_rpc::LogLimiter;
+use ebb_rpc::Mutex;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::atomic::AtomicU64;

@@ -39,6 +39,7 @@ mod keepalive;
 pub mod limits;
 mod log_limiter;
 mod meta;
+mod mutex;
 mod progress;
 pub mod server;
 mod shards;
@@ -56,6 +57,7 @@ pub use handshake::CallerIdentity;
 pub use handshake_queue::HandshakeQueue;
 pub use log_limiter::LogLimiter;
 pub use meta::LeaderClient;
+pub use mutex::Mutex;
 pub use progress::QueueProgress;
 pub use shards::MetaClient;
 

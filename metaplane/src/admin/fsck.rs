@@ -17,8 +17,8 @@ use ebb_metaplane_protocol::check::{
 use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{NamespaceChecker, StateReader};
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::Instant;
-use ebb_voter::Mutex;
 use ebb_voter::raft::kv::PointInTimeStateView;
 use futures::StreamExt;
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::mount_user::MountUser;
 use ebb_metaplane_protocol::warm::WarmProgress;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard};
 

@@ -1,7 +1,7 @@
 //! Bounds the HEADs that one bucket's flush loop has asked for (`flush/attr_fetches.rs`).
 
 use ebb_dataplane_protocol::InodeId;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::HashSet;
 use tokio::sync::Semaphore;
 

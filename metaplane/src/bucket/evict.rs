@@ -25,7 +25,7 @@ use crate::base::StopSignal;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::{Attr, Command, FileKind, FsResult, UnixNanos};
 use ebb_namespace::{EvictableFile, InodesByAge, StateReader};
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use ebb_voter::raft::clock::now;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};

@@ -16,8 +16,8 @@
 use ebb_bucket::{ErrorKind, Operation, S3Error};
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::Instant;
-use ebb_voter::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, MutexGuard, OnceLock, Weak};

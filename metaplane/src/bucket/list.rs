@@ -22,7 +22,7 @@ use ebb_metaplane_protocol::{
     Command, CommandReply, FileKind, FsError, FsResult, RetryAfter, RetryReason, UnixNanos,
 };
 use ebb_namespace::{ListingGoal, S3ListingState};
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use ebb_voter::raft::clock::now;
 use futures::StreamExt;
 use std::collections::HashMap;

@@ -64,7 +64,7 @@ use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_metaplane_protocol::command::FsAccessSettings;
 use ebb_metaplane_protocol::warning::Warning;
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use open::OpenBucket;
 use std::collections::BTreeMap;
 use std::sync::Arc;

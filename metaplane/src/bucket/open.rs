@@ -12,7 +12,7 @@ use ebb_dataplane_protocol::{BucketId, FILE_BYTES_MAX, InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::buckets::AddedBucket;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{BucketRecord, StateReader};
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};

@@ -7,7 +7,7 @@
 
 use super::fair_queue;
 use ebb_dataplane_protocol::UserId;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::Arc;

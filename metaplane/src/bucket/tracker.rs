@@ -3,7 +3,7 @@
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::UnixNanos;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::HashMap;
 use std::time::Instant;
 use tokio::sync::Notify;

@@ -4,7 +4,7 @@
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 

@@ -13,7 +13,7 @@ use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
 use ebb_metaplane_protocol::lock::RangeLockRequest;
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};

@@ -3,8 +3,8 @@
 use crate::base::ShardContext;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::FsResult;
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::Instant;
-use ebb_voter::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,8 +4,8 @@
 use ebb_dataplane_protocol::{ProtocolVersion, SessionId};
 use ebb_metaplane_protocol::history::ClientLoad;
 use ebb_namespace::limits::SESSION_TTL_MS;
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::Instant;
-use ebb_voter::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::MutexGuard;
 use std::time::Duration;

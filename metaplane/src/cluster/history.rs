@@ -2,7 +2,7 @@
 //! and decisions about the number of data nodes.
 
 use ebb_metaplane_protocol::history::{AutoscaleDecision, ClusterLoadHistory, ClusterLoadSample};
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 
 pub(crate) fn now_ms() -> u64 {
     (ebb_voter::raft::clock::now().0 / 1_000_000).max(0) as u64

@@ -26,7 +26,7 @@ use crate::clients::sessions::Sessions;
 use crate::nodes::DataNodeManager;
 use ebb_bucket::BucketPinger;
 use ebb_rpc::CallerIdentity;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use faults::NetworkFaults;
 use handover::Handover;
 use history::LoadHistory;

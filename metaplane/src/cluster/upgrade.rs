@@ -11,8 +11,8 @@ use ebb_metaplane_protocol::upgrade::{
     LISTED_OLDER_CLIENTS_MAX, ServerId, ServerProgram, UpgradeCall, UpgradeStatus,
 };
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::Instant;
-use ebb_voter::Mutex;
 use ebb_voter::membership::can_take_over_leadership;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! its multipart upload gives way: that upload may take hours, and is for the old name.
 
 use ebb_dataplane_protocol::InodeId;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

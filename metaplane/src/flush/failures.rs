@@ -10,7 +10,7 @@
 //! This module reads no clock: the caller passes the time. The records are only in memory, so a new
 //! leader begins without any.
 
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::time::{Duration, Instant};

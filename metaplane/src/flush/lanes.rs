@@ -14,7 +14,7 @@ use ebb_dataplane_protocol::{InodeId, STRIPE_BYTES};
 use ebb_metaplane_protocol::flush::{ObjectUploadPlan, UploadMethod};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 use ebb_namespace::StateReader;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// For each data node, the number of files that the flush loop uploads at once in

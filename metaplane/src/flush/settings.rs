@@ -15,7 +15,7 @@ use ebb_dataplane_protocol::BackingObject;
 use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
 use ebb_metaplane_protocol::FileKind;
 use ebb_metaplane_protocol::flush::{ObjectUploadPlan, UploadMethod};
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 

@@ -10,7 +10,7 @@ use super::uploads::RunningMultipartUploads;
 use ebb_dataplane_protocol::share::is_user_within_table_fair_share;
 use ebb_dataplane_protocol::{BucketId, InodeId};
 use ebb_namespace::UnflushedInodeChange;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -17,7 +17,7 @@ use ebb_dataplane_protocol::bucket_key::object_key;
 use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_metaplane_protocol::flush::MultipartUploadRef;
 use ebb_metaplane_protocol::{Command, FsResult};
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use futures::StreamExt;
 use std::collections::HashSet;
 

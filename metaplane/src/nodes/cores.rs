@@ -12,9 +12,9 @@ use ebb_dataplane_protocol::{
     WrongReply,
 };
 use ebb_metaplane_protocol::Attr;
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::timeout_excluding_stalls;
 use ebb_rpc::{CallerIdentity, Connection, RpcError};
-use ebb_voter::Mutex;
 use futures::future::join_all;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

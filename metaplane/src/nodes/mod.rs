@@ -47,7 +47,7 @@ use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, PgDirtyState
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgId, WrongReply};
 use ebb_metaplane_protocol::FsResult;
 use ebb_rpc::CallerIdentity;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use liveness::DataNodeLiveness;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -4,8 +4,8 @@
 //! leadership, its first report adds nothing: it is the baseline for later reports.
 
 use ebb_metaplane_protocol::admin::RequestTotals;
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::Instant;
-use ebb_voter::Mutex;
 use std::collections::HashMap;
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use super::fetches::RunningFetch;
 use crate::bucket::hydrate::HeadOutcome;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};

@@ -12,8 +12,8 @@ use ebb_dataplane_protocol::{
     ByteRange, CoreRef, InodeId, ProtocolChange, STRIPE_BYTES, StripeIndex,
 };
 use ebb_metaplane_protocol::FileKind;
+use ebb_rpc::Mutex;
 use ebb_rpc::awake::timeout_excluding_stalls;
-use ebb_voter::Mutex;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -34,7 +34,7 @@ use ebb_metaplane_protocol::prefetch::{PREFETCH_FACTOR_DEFAULT, PrefetchTotals};
 use ebb_metaplane_protocol::shards::shard_of_inode;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 use ebb_namespace::StateReader;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};

@@ -35,7 +35,7 @@ use crate::users::UserServices;
 use ebb_dataplane_protocol::{Sequence, SessionId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_namespace::StateReader;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::sync::Arc;
 
 /// Serves one metadata shard in this process. Holds its layers, and the state of its own methods.

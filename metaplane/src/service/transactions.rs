@@ -1,6 +1,6 @@
 //! The renames between metadata shards that `shards/transfer.rs` is executing in this server.
 
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::BTreeSet;
 use std::sync::MutexGuard;
 

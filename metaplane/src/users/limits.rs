@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::{FsError, FsResult, Op, RetryReason};
 use ebb_namespace::{
     InlineDataSpaceWarning, QUOTA_OVERRUN_BYTES_MAX, SessionRecordCounts, limiting_quota_account_id,
 };
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::Semaphore;

@@ -11,7 +11,7 @@ use ebb_metaplane_protocol::rights::{
 use ebb_metaplane_protocol::user_table::{AccessRight, UserTable};
 use ebb_metaplane_protocol::{FsError, FsResult, Request};
 use ebb_namespace::StateReader;
-use ebb_voter::Mutex;
+use ebb_rpc::Mutex;
 use ebb_voter::raft::clock;
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -17,7 +17,6 @@
 
 pub mod leases;
 pub mod membership;
-mod mutex;
 pub mod raft;
 #[cfg(test)]
 mod sim;
@@ -25,7 +24,6 @@ mod sim;
 pub mod sim_disk;
 mod voter;
 
-pub use mutex::Mutex;
 pub use raft::setup::{VoterConfig, VoterError};
 pub use voter::{InProgressRequestGuard, Voter};
 

@@ -12,13 +12,13 @@
 use crate::kernel::convert::{fopen_reply_flags, log_and_get_errno};
 use crate::kernel::meter::{RequestKind, kind_and_name};
 use crate::kernel::processes::read_thread_file;
-use crate::kernel::threads::lock;
 use crate::kernel::usage::{FileLoad, FileUsage, UsedNode};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use ebb_client::{ClientError, Syscall};
+use ebb_rpc::Mutex;
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// After the kernel has interrupted a request, the calling thread's pending signals are read from
@@ -162,7 +162,7 @@ impl Connection {
                 _ => 0,
             },
         };
-        lock(&self.pending_requests_by_id).insert(unique, pending);
+        self.pending_requests_by_id.lock().insert(unique, pending);
         Reply {
             connection: Arc::clone(self),
             unique,
@@ -176,26 +176,28 @@ impl Connection {
 
     /// Whether the request with the id `unique` has no reply yet.
     pub(crate) fn is_pending(&self, unique: u64) -> bool {
-        lock(&self.pending_requests_by_id).contains_key(&unique)
+        self.pending_requests_by_id.lock().contains_key(&unique)
     }
 
     /// Whether each request without a reply, if there is any, has waited this long for a file lock.
     pub(crate) fn has_only_lock_waits_older_than(&self, age: Duration) -> bool {
-        lock(&self.pending_requests_by_id)
+        self.pending_requests_by_id
+            .lock()
             .values()
             .all(|p| p.waits_for_lock() && p.began_at.elapsed() >= age)
     }
 
     /// The requests that have had no reply for this long, with their unique ids.
     pub(crate) fn requests_older_than(&self, age: Duration) -> Vec<(u64, PendingRequest)> {
-        let (all, now) = (lock(&self.pending_requests_by_id), Instant::now());
+        let (all, now) = (self.pending_requests_by_id.lock(), Instant::now());
         let old = all.iter().filter(|(_, p)| p.began_at + age <= now);
         old.map(|(unique, p)| (*unique, p.clone())).collect()
     }
 
     /// The unique id and the system call of each kernel request that has no reply yet.
     pub(crate) fn pending_syscalls_by_request_id(&self) -> Vec<(u64, Arc<Syscall>)> {
-        lock(&self.pending_requests_by_id)
+        self.pending_requests_by_id
+            .lock()
             .iter()
             .map(|(unique, p)| (*unique, Arc::clone(&p.syscall)))
             .collect()
@@ -211,7 +213,9 @@ impl Connection {
                 p.syscall_kind == SyscallKind::DirectIo
                     && p.began_at.elapsed() >= DIRECT_IO_SIGNAL_POLL_INTERVAL
             };
-            let waiting: Vec<_> = lock(&own.pending_requests_by_id)
+            let waiting: Vec<_> = own
+                .pending_requests_by_id
+                .lock()
                 .iter()
                 .filter(|(_, p)| waits(p))
                 .map(|(n, p)| (*n, p.caller_thread_id))
@@ -219,7 +223,8 @@ impl Connection {
             for (unique, thread) in waiting {
                 let signals = pending_signals(thread);
                 if signals.is_some() && delay_before_eintr(signals, SyscallKind::Other).is_some() {
-                    lock(&own.pending_requests_by_id)
+                    own.pending_requests_by_id
+                        .lock()
                         .entry(unique)
                         .and_modify(|p| p.syscall_kind = SyscallKind::Other);
                     own.handle_interrupt(unique).map(tokio::spawn);
@@ -240,7 +245,7 @@ impl Connection {
     ) -> Option<impl Future<Output = ()> + use<>> {
         let PendingRequest {
             syscall: call, caller_thread_id: thread, began_at, syscall_kind, ..
-        } = lock(&self.pending_requests_by_id).get(&unique)?.clone();
+        } = self.pending_requests_by_id.lock().get(&unique)?.clone();
         let (connection, call) = (Arc::clone(self), Arc::downgrade(&call));
         Some(async move {
             let is_pending = || connection.is_pending(unique);
@@ -381,7 +386,7 @@ impl Drop for Reply {
         if !self.is_sent {
             self.try_send(Err(libc::EIO));
         }
-        let request = lock(&self.connection.pending_requests_by_id).remove(&self.unique);
+        let request = self.connection.pending_requests_by_id.lock().remove(&self.unique);
         let Some(request) = request.filter(|request| request.kind.is_some()) else { return };
         let (read, written) = match (request.kind, self.sent_bytes) {
             (Some(RequestKind::Read), Some(bytes)) => (bytes as u64, 0),

@@ -1,11 +1,11 @@
 //! Counts and times the kernel's requests.
 
 use crate::kernel::Operation;
-use crate::kernel::threads::lock;
+use ebb_rpc::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
 /// The upper bounds of the latency histogram's buckets, in µs. One more bucket counts all slower
@@ -173,7 +173,7 @@ pub(crate) struct FuseRequestTimer(RequestKind, Instant);
 
 impl FuseRequestMeter {
     pub(crate) fn passthrough(&self) -> MutexGuard<'_, PassthroughStats> {
-        lock(&self.passthrough)
+        self.passthrough.lock()
     }
 
     /// Counts a kernel request when it starts. So a program that reads the stats right after its

@@ -9,12 +9,12 @@
 
 use crate::kernel::Device;
 use crate::kernel::drain::ReadGate;
-use crate::kernel::threads::lock;
+use ebb_rpc::Mutex;
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use std::io;
+use std::sync::RwLockReadGuard;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
-use std::sync::{Mutex, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 /// How long a thread polls the device before it sleeps.
@@ -44,7 +44,7 @@ impl DeviceReaders {
             epoll,
             available_threads: threads.into(),
             is_polling_useful: false.into(),
-            polling_paused_until: Instant::now().into(),
+            polling_paused_until: Mutex::new(Instant::now()),
         })
     }
 
@@ -59,12 +59,12 @@ impl DeviceReaders {
         let began = Instant::now();
         let mut polls = may_poll
             && self.is_polling_useful.load(Relaxed)
-            && *lock(&self.polling_paused_until) <= began;
+            && *self.polling_paused_until.lock() <= began;
         loop {
             let reading = self.gate.enter();
             let (result, waited) = (device.read_request(buffer), began.elapsed());
             if polls && waited >= PREEMPTED_POLL_TIME_MIN {
-                *lock(&self.polling_paused_until) = Instant::now() + POLL_PAUSE_AFTER_PREEMPTION;
+                *self.polling_paused_until.lock() = Instant::now() + POLL_PAUSE_AFTER_PREEMPTION;
             }
             if !result.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
                 if may_poll {

@@ -9,14 +9,13 @@
 
 use crate::kernel::FUSE_DEVICE_NUMBER;
 use crate::kernel::socket::SeqpacketSocket;
-use crate::kernel::threads::lock;
+use ebb_rpc::Mutex;
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::net::{Shutdown, SocketAddrUnix};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The caller of `ebb mount --fd` sets this environment variable to `MOUNT-ID:SOCKET-PATH`, if a
@@ -169,7 +168,7 @@ impl RemoteRegistrar {
     fn call(&self, close: Option<u32>, file: &[BorrowedFd<'_>]) -> io::Result<u32> {
         // Only the errors of the registrar's ioctls keep their errno: the caller decides by it.
         let silent = || io::Error::other("the CSI node plugin doesn't answer");
-        let mut timed_out_at = lock(&self.timed_out_at);
+        let mut timed_out_at = self.timed_out_at.lock();
         if timed_out_at.is_some_and(|at| at.elapsed() < PAUSE_AFTER_TIMEOUT) {
             return Err(silent());
         }

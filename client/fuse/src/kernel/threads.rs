@@ -3,7 +3,7 @@
 //! A thread that drops or stores a page may wait for a read, and that read may need a thread for a
 //! wait of its own. So the kinds have separate pools.
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
 
@@ -21,11 +21,6 @@ pub(crate) static PAGE_THREADS: BlockingThreads = BlockingThreads::new(PAGE_THRE
 pub(crate) static POLLING_THREADS: BlockingThreads = BlockingThreads::new(POLLING_THREADS_MAX);
 /// A preload takes one of these for each block that it has fetched in advance, and now stores.
 pub(crate) static PRELOAD_THREAD_PERMITS: Semaphore = Semaphore::const_new(PRELOAD_THREADS_MAX);
-
-/// Locks `mutex`, even if a thread has panicked with it. A mount goes on after a request's panic.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A pool of threads that may block. Tokio's common pool would begin a new thread for each piece of
 /// work that comes before an earlier thread has said that it is idle.

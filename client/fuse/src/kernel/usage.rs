@@ -6,8 +6,8 @@
 //! A name is recorded for the user whose request has got it from the mount. So a path that is
 //! built from one user's entries shows nothing that this user hasn't seen.
 
-use crate::kernel::threads::lock;
-use std::sync::{Mutex, MutexGuard};
+use ebb_rpc::Mutex;
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 const ENTRIES_PER_SET: usize = 8;
@@ -36,7 +36,7 @@ impl<T> Sets<T> {
     /// Locks the set of `key`. Also returns the position of its entry.
     fn find(&self, key: UsedNode) -> (MutexGuard<'_, Vec<(UsedNode, T)>>, Option<usize>) {
         let hash = (key.node ^ u64::from(key.uid)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let set = lock(&self.0[(((hash >> 32) * self.0.len() as u64) >> 32) as usize]);
+        let set = self.0[(((hash >> 32) * self.0.len() as u64) >> 32) as usize].lock();
         let at = set.iter().position(|(other, _)| *other == key);
         (set, at)
     }
@@ -139,7 +139,7 @@ impl FileUsage {
     }
 
     pub(crate) fn loads(&self) -> Vec<(UsedNode, FileLoad)> {
-        self.loads.0.iter().flat_map(|set| lock(set).clone()).collect()
+        self.loads.0.iter().flat_map(|set| set.lock().clone()).collect()
     }
 }
 
@@ -165,9 +165,7 @@ mod tests {
         assert_eq!(usage.path_from(1, UsedNode { node: 2, uid: 8 }), (vec![], false));
         assert!(!usage.path_from(3, used(2)).1, "it is above that directory");
         assert_eq!(usage.path_from(1, used(8)).0.len(), PATH_DEPTH_MAX);
-        assert!(
-            usage.names.0.iter().all(|set| set.lock().expect("a lock").len() <= ENTRIES_PER_SET)
-        );
+        assert!(usage.names.0.iter().all(|set| set.lock().len() <= ENTRIES_PER_SET));
     }
 
     #[test]

@@ -13,7 +13,7 @@
 use crate::config::MountOrigin;
 use crate::kernel::connection::Reply;
 use crate::kernel::credentials::Credentials;
-use crate::kernel::threads::{POLLING_THREADS, lock};
+use crate::kernel::threads::POLLING_THREADS;
 use crate::requests::state::MountState;
 use crate::requests::stats::XATTR_BYTES_MAX;
 use crate::requests::xattr::reply_with_value_or_size;
@@ -25,12 +25,13 @@ use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::mount_user::MountUser;
 use ebb_metaplane_protocol::totals::TotalsQuery;
 use ebb_metaplane_protocol::{AdminReply, FsError, Response};
+use ebb_rpc::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::io;
 use std::mem::{Discriminant, discriminant};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -144,7 +145,7 @@ pub(crate) struct SubtreeCallPermits(Mutex<HashMap<UidAndKindOfCall, Arc<Semapho
 
 impl SubtreeCallPermits {
     fn of_user(&self, uid: u32, call: &SubtreeCall) -> Arc<Semaphore> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         all.retain(|_, permits| Arc::strong_count(permits) > 1);
         let permits = all.entry((uid, discriminant(call)));
         Arc::clone(permits.or_insert_with(|| Arc::new(Semaphore::new(CALLS_PER_USER_MAX))))

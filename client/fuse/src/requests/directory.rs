@@ -5,7 +5,6 @@
 //! the listing (`rm -r`). A seek backwards reads from the start of a page again.
 
 use crate::kernel::connection::Reply;
-use crate::kernel::threads::lock;
 use crate::kernel::{FuseEntryOut, ReaddirReply};
 use crate::requests::state::MountState;
 use crate::view::nodes::ROOT_NODE_ID;
@@ -144,7 +143,7 @@ impl MountState {
         is_plus: bool,
         reply: Reply,
     ) {
-        let stream = Arc::clone(lock(&self.dir_streams).entry(id).or_default());
+        let stream = Arc::clone(self.dir_streams.lock().entry(id).or_default());
         self.start_request(reply, async move |s, reply| {
             let mut stream = stream.lock().await;
             if offset == 0 {

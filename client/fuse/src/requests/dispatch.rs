@@ -3,7 +3,6 @@
 use crate::kernel::connection::Reply;
 use crate::kernel::convert::{is_append_mode, parse_open_flags, special_file_kind};
 use crate::kernel::meter::RequestKind;
-use crate::kernel::threads::lock;
 use crate::kernel::{Operation, ReplyBody, Request};
 use crate::requests::activity::ACTIVITY_XATTR;
 use crate::requests::answer::{OpenCall, estale_if_unlinked};
@@ -166,7 +165,7 @@ impl MountState {
             }
             Operation::Releasedir(stream) => {
                 let call = self.request_meter.begin_request(RequestKind::Releasedir);
-                lock(&self.dir_streams).remove(&stream);
+                self.dir_streams.lock().remove(&stream);
                 reply.try_send_ok(&[]);
                 self.request_meter.end_request(call);
             }

@@ -11,7 +11,7 @@
 
 use crate::kernel::connection::Connection;
 use crate::kernel::processes::read_thread_file;
-use crate::kernel::threads::{PRELOAD_THREAD_PERMITS, lock};
+use crate::kernel::threads::PRELOAD_THREAD_PERMITS;
 use crate::requests::state::MountState;
 use crate::view::table::KernelFiles;
 use bytes::Bytes;
@@ -19,11 +19,12 @@ use ebb_client::{
     Attr, BufferReservation, FileHandle, FileSystem, InodeId, NoReadaheadReader, Result,
     ScaledPermit, ScaledSemaphore,
 };
+use ebb_rpc::Mutex;
 use futures::future::{BoxFuture, FutureExt, Shared as SharedFuture, try_join_all};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 
 /// Minimum size in bytes of a file that the mount may preload whole into the kernel's page cache.
 /// The preload is meant for large machine-learning model files.
@@ -125,7 +126,7 @@ impl PageCachePreloader {
             self.stop_preload(a.inode).await;
         }
         if !writes && a.size >= PRELOADED_FILE_BYTES_MIN {
-            let mut files = lock(&self.candidates);
+            let mut files = self.candidates.lock();
             let large_file = files.entry(a.inode).or_default();
             large_file.handles.push(file);
             large_file.size = a.size;
@@ -136,13 +137,13 @@ impl PageCachePreloader {
     /// Records the close of a handle, and stops the file's preload if it was the last one. Must be
     /// called before the handle is released.
     pub(crate) async fn record_close(&self, inode: InodeId, file: FileHandle) {
-        let is_last = lock(&self.candidates).get_mut(&inode).is_some_and(|large_file| {
+        let is_last = self.candidates.lock().get_mut(&inode).is_some_and(|large_file| {
             large_file.handles.retain(|other| *other != file);
             large_file.handles.is_empty()
         });
         if is_last {
             self.stop_preload(inode).await;
-            lock(&self.candidates).retain(|_, large_file| {
+            self.candidates.lock().retain(|_, large_file| {
                 !large_file.handles.is_empty() || large_file.started_preload.is_some()
             });
         }
@@ -152,13 +153,13 @@ impl PageCachePreloader {
     /// kernel's page cache.
     pub(crate) async fn stop_preload(&self, inode: InodeId) {
         let Some(preload) =
-            lock(&self.candidates).get(&inode).and_then(|w| w.started_preload.clone())
+            self.candidates.lock().get(&inode).and_then(|w| w.started_preload.clone())
         else {
             return self.files.wait_for_stores(inode).await;
         };
         preload.is_stopped.store(true, SeqCst);
         self.files.wait_for_stores(inode).await;
-        if let Some(large_file) = lock(&self.candidates).get_mut(&inode) {
+        if let Some(large_file) = self.candidates.lock().get_mut(&inode) {
             large_file.started_preload.take_if(|now| Arc::ptr_eq(now, &preload));
         }
     }
@@ -180,7 +181,7 @@ impl MountState {
         // doesn't use the blocks that such a load is fetching.
         let (mut preload, mut is_candidate, mut has_enough_random_reads) = (None, false, false);
         if let Some(large_file) =
-            lock(&self.preloader.candidates).get_mut(&inode).filter(|_| !io.is_for_program)
+            self.preloader.candidates.lock().get_mut(&inode).filter(|_| !io.is_for_program)
         {
             let is_out_of_order = io.size_bytes >= LARGE_RANDOM_READ_BYTES_MIN
                 && io.offset.abs_diff(large_file.last_read_end_offset) > 4 * PRELOAD_BLOCK_BYTES;
@@ -220,7 +221,7 @@ impl MountState {
         else {
             return;
         };
-        let mut files = lock(&self.preloader.candidates);
+        let mut files = self.preloader.candidates.lock();
         let Some(large_file) = files
             .get_mut(&inode)
             .filter(|w| !w.was_page_cache_preload_tried && w.started_preload.is_none())
@@ -272,7 +273,7 @@ impl FilePageCachePreload {
             if self.is_stopped.load(SeqCst) {
                 return;
             }
-            let mut progress = lock(&self.progress);
+            let mut progress = self.progress.lock();
             if !progress.blocks_requested_out_of_order.remove(&number) {
                 self.start_block_fetch(&mut progress, number, Some((permit, memory)));
             }
@@ -315,7 +316,9 @@ impl FilePageCachePreload {
             // FUSE read of the same pages is pending, the kernel waits until this process has
             // answered that read.
             tokio::task::spawn_blocking(move || {
-                let kernel_read_ranges = lock(&preload.progress)
+                let kernel_read_ranges = preload
+                    .progress
+                    .lock()
                     .in_flight_by_block
                     .get(&number)
                     .map(|block| block.kernel_read_byte_ranges.clone());
@@ -332,7 +335,7 @@ impl FilePageCachePreload {
                 if preload.is_stopped.load(SeqCst) || !bytes.is_some_and(store) {
                     preload.is_stopped.store(true, SeqCst);
                 }
-                lock(&preload.progress).in_flight_by_block.remove(&number);
+                preload.progress.lock().in_flight_by_block.remove(&number);
                 drop((storing, thread_permit, permit));
             });
         });
@@ -353,7 +356,7 @@ impl FilePageCachePreload {
         }
         let mut parts = Vec::new();
         {
-            let mut progress = lock(&self.progress);
+            let mut progress = self.progress.lock();
             for number in range.start / PRELOAD_BLOCK_BYTES..range.end.div_ceil(PRELOAD_BLOCK_BYTES)
             {
                 let whole = self.block_byte_range(number);

@@ -9,18 +9,18 @@
 use crate::config::{MountConfig, REQUEST_THREADS_MAX};
 use crate::kernel::connection::{Connection, Reply};
 use crate::kernel::readers::DeviceReaders;
-use crate::kernel::threads::lock;
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use crate::requests::state::MountState;
 use crate::requests::stats::STATS_XATTR;
 use crate::view::notes::{FuseDirNode, MountJournalRecord, MountJournalWriter};
 use ebb_client::{Attr, FileSystem, InodeId, Syscall, TakeoverNote};
+use ebb_rpc::Mutex;
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{SetOnce, mpsc, watch};
@@ -333,7 +333,7 @@ impl RequestDispatcher {
         if recent_request_id
             >= self.last_journaled_request_id.load(Relaxed) + REQUEST_IDS_PER_JOURNAL_WRITE
         {
-            let mut note = lock(&self.unanswered_requests_takeover_note);
+            let mut note = self.unanswered_requests_takeover_note.lock();
             let recent_request_id = self
                 .last_journaled_request_id
                 .fetch_max(recent_request_id, Relaxed)

@@ -5,7 +5,6 @@ use crate::config::MountConfig;
 use crate::kernel::connection::{Connection, Reply};
 use crate::kernel::meter::{FuseRequestMeter, FuseRequestTimer};
 use crate::kernel::registrar::Registrar;
-use crate::kernel::threads::lock;
 use crate::requests::commands::SubtreeCallPermits;
 use crate::requests::directory::DirStream;
 use crate::requests::preloads::PageCachePreloader;
@@ -16,10 +15,11 @@ use crate::view::notes::{MountJournalRecord, MountJournalWriter};
 use crate::view::table::KernelFiles;
 use crate::view::timeouts::KernelCache;
 use ebb_client::{Attr, FileHandle, FileSystem, InodeId, TakeoverNote};
+use ebb_rpc::Mutex;
 use futures::FutureExt;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::runtime::Handle;
 
@@ -121,7 +121,7 @@ impl MountState {
                 }
                 MountJournalRecord::DirStreamPage { stream, first, names } => {
                     let inherited = DirStream::resume_from_previous_server(first, &names, note);
-                    lock(&self.dir_streams).insert(stream, Arc::new(inherited.into()));
+                    self.dir_streams.lock().insert(stream, Arc::new(inherited.into()));
                 }
                 MountJournalRecord::BackingId(id) => {
                     self.backing_ids.restore(id, note, used_backing_ids.contains(&id))

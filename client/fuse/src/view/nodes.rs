@@ -9,12 +9,11 @@
 //!    has one page cache for each node id. `file_nodes.rs` chooses among a file's nodes, and
 //!    begins with the one of [`home_node_id`].
 
-use crate::kernel::threads::lock;
 use crate::view::notes::{FuseDirNode, MountJournalRecord, MountJournalWriter};
 use ebb_client::{Attr, DelegatedInodeAttrs, FileKind, InodeId, TakeoverNote};
 use ebb_dataplane_protocol::Lineage;
+use ebb_rpc::Mutex;
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// The kernel's node id for the directory at the mount point (`FUSE_ROOT_ID`).
@@ -119,7 +118,7 @@ impl FuseNodeTable {
 
     /// Makes `new` the mount's root. Returns `false` if `old` isn't the root any more.
     pub(crate) fn try_replace_root(&self, old: InodeId, new: &Attr) -> bool {
-        let mut all = lock(&self.hash_buckets_by_index);
+        let mut all = self.hash_buckets_by_index.lock();
         if self.root_inode.compare_exchange(old.0, new.inode.0, Relaxed, Relaxed).is_err() {
             return false;
         }
@@ -151,7 +150,7 @@ impl FuseNodeTable {
             self.root_inode.store(root.inode.0, Relaxed);
         }
         if let Some(bucket_index) = nodes.first().map(|node| hash_bucket_index(node.inode)) {
-            lock(&self.hash_buckets_by_index).insert(
+            self.hash_buckets_by_index.lock().insert(
                 bucket_index,
                 DirNodeHashBucket { fuse_nodes: nodes, takeover_note: Some(note) },
             );
@@ -164,7 +163,7 @@ impl FuseNodeTable {
     /// If the kernel knows the directory only under another parent, returns a new node id, because
     /// the kernel allows each node id only one parent.
     pub(crate) fn node_id_for_lookup(&self, inode: InodeId, parent_node_id: u64) -> u64 {
-        let mut all = lock(&self.hash_buckets_by_index);
+        let mut all = self.hash_buckets_by_index.lock();
         let bucket = all.entry(hash_bucket_index(inode)).or_default();
         if let Some(node) = bucket
             .fuse_nodes
@@ -201,7 +200,7 @@ impl FuseNodeTable {
     /// Records that a rename has moved the directory `inode` from the parent with the FUSE node id
     /// `from` to the parent `to`.
     pub(crate) fn record_parent_change(&self, inode: InodeId, from: u64, to: u64) {
-        let mut all = lock(&self.hash_buckets_by_index);
+        let mut all = self.hash_buckets_by_index.lock();
         let Some(bucket) = all.get_mut(&hash_bucket_index(inode)) else { return };
         for node in bucket.fuse_nodes.iter_mut().filter(|node| node.inode == inode) {
             node.parent_node_id = match node.parent_node_id {
@@ -217,7 +216,7 @@ impl FuseNodeTable {
     /// Returns whether this table now has no node of that inode left. That is always so for a file,
     /// because only directories are tracked.
     pub(crate) fn forget(&self, node_id: u64, lookups: u64) -> bool {
-        let (mut all, inode) = (lock(&self.hash_buckets_by_index), InodeId::from_st_ino(node_id));
+        let (mut all, inode) = (self.hash_buckets_by_index.lock(), InodeId::from_st_ino(node_id));
         let Some(bucket) = all.get_mut(&hash_bucket_index(inode)) else { return true };
         if let Some(node) = bucket.fuse_nodes.iter_mut().find(|node| node.node_id == node_id) {
             node.lookup_count = node.lookup_count.saturating_sub(lookups);
@@ -229,7 +228,7 @@ impl FuseNodeTable {
 
     /// The FUSE node ids under which the kernel may know an inode, the newest last.
     pub(crate) fn node_ids_of(&self, inode: InodeId) -> Vec<u64> {
-        let all = lock(&self.hash_buckets_by_index);
+        let all = self.hash_buckets_by_index.lock();
         let nodes = all
             .get(&hash_bucket_index(inode))
             .into_iter()
@@ -240,7 +239,7 @@ impl FuseNodeTable {
 
     /// The parent of a directory, if the kernel knows the directory under exactly one parent.
     pub(crate) fn sole_parent_dir(&self, inode: InodeId) -> Option<InodeId> {
-        let all = lock(&self.hash_buckets_by_index);
+        let all = self.hash_buckets_by_index.lock();
         let mut parents = all
             .get(&hash_bucket_index(inode))?
             .nodes_of_inode(inode)
@@ -252,7 +251,7 @@ impl FuseNodeTable {
     /// Records the attributes of a directory that are being sent to the kernel, so that an `fstat`
     /// can still be answered after the directory is removed.
     pub(crate) fn record_dir_attr(&self, a: &Attr) {
-        let (mut all, mut is_due) = (lock(&self.hash_buckets_by_index), a.nlink == 0);
+        let (mut all, mut is_due) = (self.hash_buckets_by_index.lock(), a.nlink == 0);
         let Some(bucket) = all.get_mut(&hash_bucket_index(a.inode)) else { return };
         // Mark the directory as recently used, by moving it to the end of the list `fuse_nodes`.
         // When that list is full, entries are evicted from its front.
@@ -273,7 +272,9 @@ impl FuseNodeTable {
     /// The last known attributes of a directory, for answering the kernel after the directory was
     /// removed. `None` if the mount no longer tracks the directory.
     pub(crate) fn removed_dir_attr(&self, inode: InodeId) -> Option<Attr> {
-        let FuseDirNode { last_known_attrs, volume, .. } = *lock(&self.hash_buckets_by_index)
+        let FuseDirNode { last_known_attrs, volume, .. } = *self
+            .hash_buckets_by_index
+            .lock()
             .get(&hash_bucket_index(inode))?
             .nodes_of_inode(inode)
             .next()?;
@@ -293,7 +294,8 @@ impl FuseNodeTable {
     /// Whether the kernel knows a directory under several FUSE node ids. Then a change through one
     /// node id doesn't update the kernel's cache for the others.
     pub(crate) fn has_several_node_ids(&self, inode: InodeId) -> bool {
-        lock(&self.hash_buckets_by_index)
+        self.hash_buckets_by_index
+            .lock()
             .get(&hash_bucket_index(inode))
             .is_some_and(|bucket| bucket.nodes_of_inode(inode).count() > 1)
     }

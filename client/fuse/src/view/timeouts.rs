@@ -15,13 +15,13 @@
 //! In a directory that other clients change, names are not cached at all, so each use is a look-up.
 
 use crate::kernel::connection::Connection;
-use crate::kernel::threads::lock;
 use crate::view::nodes::FuseNodeTable;
 use crate::view::pages::Pages;
 use crate::view::table::KernelFiles;
 use ebb_client::{Attr, CacheInvalidationCause, FileKind, FileSystem, InodeId};
+use ebb_rpc::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 /// Safety margin between the end of the kernel's cache timeout for attributes and the end of the
@@ -78,7 +78,7 @@ struct DentryCacheStateByDir(Mutex<HashMap<InodeId, DirDentryCacheState>>);
 
 impl DentryCacheStateByDir {
     fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, DirDentryCacheState>> {
-        lock(&self.0)
+        self.0.lock()
     }
 
     /// Returns whether the kernel may cache an entry of `dir` that is about to be sent in a reply.
@@ -229,14 +229,14 @@ impl KernelCache {
             // so that read must fail (R256). It rarely has cached attributes of an open file.
             let must_invalidate = |inode: &&InodeId| {
                 !files.is(inode.to_st_ino(), Pages::has_readers)
-                    || lock(&sent.attrs).expires_at(**inode, Instant::now()).is_some()
+                    || sent.attrs.lock().expires_at(**inode, Instant::now()).is_some()
             };
             // The kernel creates an inode only when the thread that looked it up runs again.
             let attrs_expire_at = inodes
                 .iter()
                 .filter(must_invalidate)
                 .filter(|inode| !try_invalidate_attrs(&node_table, &files, **inode))
-                .filter_map(|inode| lock(&sent.attrs).expires_at(*inode, Instant::now()))
+                .filter_map(|inode| sent.attrs.lock().expires_at(*inode, Instant::now()))
                 .max();
             let is_remote_change = why == CacheInvalidationCause::Others;
             let names_expire_at =
@@ -336,7 +336,7 @@ impl InvalidationsBlockedGuard<'_> {
                 Some(ttl + TTL_ROUNDING_MARGIN) <= left,
                 "R85: the kernel's attributes outlast their lease"
             );
-            lock(&sent.attrs).record(a.inode, Instant::now());
+            sent.attrs.lock().record(a.inode, Instant::now());
         }
         ttl
     }

@@ -26,13 +26,13 @@ mod tests;
 pub use open_leases::OpenFileLeaseTable;
 pub use table::{CacheLeaseTable, SenderRecallExemption};
 
-use crate::Mutex;
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::lease::{
     CLOCK_DRIFT_MAX, CacheLease, IDLE_WATCH_REPLY_DELAY_MAX, RecallWatchReply, RecallWatchRequest,
     WATCH_REPLY_DELAY_MAX,
 };
+use ebb_rpc::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot, watch};

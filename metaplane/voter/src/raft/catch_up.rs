@@ -4,7 +4,7 @@
 //! A follower is catching up from the first piece of its snapshot, until it has the snapshot and
 //! most of the log after it, or until it stops replying.
 
-use crate::Mutex;
+use ebb_rpc::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

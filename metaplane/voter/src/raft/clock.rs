@@ -9,8 +9,8 @@
 //! - If the wall clock stays further ahead for a minute, this clock jumps forward.
 //! - If the wall clock is behind, this clock runs at half speed until both agree.
 
-use crate::Mutex;
 use ebb_metaplane_protocol::UnixNanos;
+use ebb_rpc::Mutex;
 use ebb_rpc::host::process_local;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

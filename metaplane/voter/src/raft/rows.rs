@@ -5,8 +5,8 @@
 //! is cached only on its second read, so reading many files once doesn't push out the rows that
 //! every command needs. The cache is dropped whenever changes are written to the table.
 
-use crate::Mutex;
 use ebb_dataplane_protocol::hash::RandomlySeededHashMap;
+use ebb_rpc::Mutex;
 use std::hash::BuildHasher;
 
 /// Maximum size in bytes of the row cache. A full cache is cleared.

@@ -7,7 +7,7 @@
 //! So the first such scan records the range that it found empty. Writing a key in that range
 //! shortens the range.
 
-use crate::Mutex;
+use ebb_rpc::Mutex;
 
 /// Maximum number of tombstone ranges that are remembered. Tombstones pile up at the head of each
 /// queue in the key-value store, such as the list of dirty inodes. Each queue needs one range, and

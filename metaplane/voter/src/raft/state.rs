@@ -25,10 +25,10 @@ use super::state_file::{
     begin_durable_write, copy_table, create_database, open_disk_table,
 };
 use super::{AppliedEntry, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::Mutex;
 use crate::leases::SharedCacheLeases;
 use ebb_dataplane_protocol::version::AtomicVersion;
 use ebb_namespace::StateReader;
+use ebb_rpc::Mutex;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};

@@ -3,7 +3,7 @@
 use super::actions::drop_pages;
 use super::{IfMissing, KernelFiles};
 use crate::kernel::processes::is_thread_visible;
-use crate::kernel::threads::{PAGE_THREADS, lock};
+use crate::kernel::threads::PAGE_THREADS;
 use crate::view::file::KernelFile;
 use crate::view::nodes::possible_fuse_node_ids;
 use crate::view::pages::Pages;
@@ -52,7 +52,7 @@ impl Call {
     pub(crate) async fn verdict(&self) -> Verdict {
         let Some((files, id)) = &self.recorded else { return Verdict::Go };
         poll_fn(|context| {
-            let mut table = lock(&files.table);
+            let mut table = files.table.lock();
             let entry = table.files.get_mut(&InodeId::from_st_ino(self.node));
             let pages = entry.and_then(|entry| entry.file.pages(self.node));
             let verdict = pages.map_or(Some(Verdict::Go), |pages| pages.verdict(*id));
@@ -160,7 +160,7 @@ impl KernelFiles {
     /// Waits until the file's stores so far have ended.
     pub(crate) async fn wait_for_stores(&self, inode: InodeId) {
         let stores = |pick: fn(&[CallId]) -> Option<&CallId>| {
-            pick(&lock(&self.table).files.get(&inode)?.file.stores).copied()
+            pick(&self.table.lock().files.get(&inode)?.file.stores).copied()
         };
         let Some(last) = stores(<[_]>::last) else { return };
         loop {

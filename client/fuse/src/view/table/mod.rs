@@ -15,12 +15,12 @@ use super::file_nodes::FileNodes;
 use super::pages::Pages;
 use super::pages::events::{Action, CallId};
 use crate::kernel::connection::Connection;
-use crate::kernel::threads::lock;
 use crate::view::notes::{MountJournalRecord, MountJournalWriter, SavedFileNodes};
 use actions::JobThread;
 use ebb_client::{FileSystem, InodeId, TakeoverNote};
+use ebb_rpc::Mutex;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -162,7 +162,7 @@ impl KernelFiles {
         if_missing: IfMissing,
         f: impl FnOnce(&mut KernelFile, &mut Tasks, Instant) -> Option<T>,
     ) -> Option<T> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let now = Instant::now();
         table.expire(&self.journal, now);
         if if_missing == IfMissing::Add {
@@ -211,14 +211,14 @@ impl KernelFiles {
 
     /// Whether the node is open, and its pages pass the `test`.
     pub(crate) fn is(&self, node: u64, test: impl FnOnce(&Pages) -> bool) -> bool {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let entry = table.files.get_mut(&InodeId::from_st_ino(node));
         entry.and_then(|entry| entry.file.pages(node)).is_some_and(|pages| test(pages))
     }
 
     /// Records that the kernel has forgotten a node of the file.
     pub(crate) fn forget(&self, inode: InodeId) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         if table.files.get(&inode).is_some_and(|entry| !entry.file.is_busy()) {
             table.files.remove(&inode);
         }

@@ -1,7 +1,6 @@
 //! Keeps each file's [`FileNodes`], and who repeats a call that one of them has refused.
 
 use super::{IfMissing, KernelFiles};
-use crate::kernel::threads::lock;
 use crate::view::file_nodes::FileNodes;
 use crate::view::nodes::home_node_id;
 use ebb_client::{Attr, InodeId};
@@ -47,14 +46,14 @@ impl KernelFiles {
 
     /// The backing ids of all frozen nodes.
     pub(crate) fn backing_ids(&self) -> Vec<u32> {
-        let table = lock(&self.table);
+        let table = self.table.lock();
         let nodes = table.files.values().filter_map(|entry| entry.file.nodes.as_ref());
         nodes.flat_map(|nodes| nodes.backing_ids()).collect()
     }
 
     /// Records that `thread` gets ESTALE for a call on `inode`.
     pub(crate) fn record_refusal(&self, thread: u32, inode: InodeId) {
-        let refused = &mut lock(&self.table).refused_by_thread;
+        let refused = &mut self.table.lock().refused_by_thread;
         if refused.len() >= ESTALE_RETRY_THREADS_MAX {
             refused.clear();
         }
@@ -67,7 +66,7 @@ impl KernelFiles {
         thread: u32,
         is_wanted: impl FnOnce(&InodeId) -> bool,
     ) -> Option<InodeId> {
-        let refused = &mut lock(&self.table).refused_by_thread;
+        let refused = &mut self.table.lock().refused_by_thread;
         refused.get(&thread).copied().filter(is_wanted)?;
         refused.remove(&thread)
     }

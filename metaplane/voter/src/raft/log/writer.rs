@@ -15,8 +15,8 @@ use super::frame::{
 use super::index::{EntryLocation, RaftLogIndex};
 use super::recovery::LogTail;
 use super::{segment, vote};
-use crate::Mutex;
 use ebb_dataplane_protocol::stats::DiskSyncLatency;
+use ebb_rpc::Mutex;
 use openraft::storage::IOFlushed;
 use std::io;
 use std::ops::ControlFlow;

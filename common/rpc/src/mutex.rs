@@ -1,5 +1,5 @@
-//! The mutex of the voter and of the metadata server. Unlike the standard one, it stays usable
-//! after a thread has panicked with it.
+//! A mutex without poisoning, so that a panic in one call doesn't make all later calls panic. That
+//! of parking_lot has a global table, which a forked Python worker can't use.
 
 use std::sync::{MutexGuard, PoisonError};
 
@@ -8,14 +8,17 @@ use std::sync::{MutexGuard, PoisonError};
 pub struct Mutex<T>(std::sync::Mutex<T>);
 
 impl<T> Mutex<T> {
-    pub fn new(value: T) -> Self {
+    /// An unlocked mutex.
+    pub const fn new(value: T) -> Self {
         Self(std::sync::Mutex::new(value))
     }
 
+    /// Blocks until this thread has the lock.
     pub fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The value, which needs no lock while the mutex is borrowed exclusively.
     pub fn get_mut(&mut self) -> &mut T {
         self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
     }
