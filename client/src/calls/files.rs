@@ -2,7 +2,6 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::base::mutex::Mutex;
 use crate::calls::fs::FileSystem;
 use crate::journal::call::{
     Syscall, check_interrupt_before_modifying_fs, run_cancel_safe_interruptible,
@@ -21,6 +20,7 @@ use ebb_dataplane_protocol::{InodeId, Lineage};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, without_setid_bits};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, Op, OpReply, Query};
+use ebb_rpc::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -183,8 +183,8 @@ impl FileSystem {
             return Ok(file);
         }
         let cluster = &self.state.cluster;
-        let needs_append_lock = |open: &Arc<OpenInode>| open.state().place.needs_append_lock();
-        if let Some(open) = self.state.find_open_inode(inode).filter(needs_append_lock) {
+        let may_need_lock = |open: &Arc<OpenInode>| open.state().place.may_need_append_lock();
+        if let Some(open) = self.state.find_open_inode(inode).filter(may_need_lock) {
             // A takeover relies on it that an unsent file's first handle has that lock (R271).
             Box::pin(open.acquire_leader_handles(cluster.new_call_deadline())).await?;
         }

@@ -52,6 +52,11 @@ impl BytesPlace {
         matches!(self, Self::Unsent { has_moved_end: true, .. } | Self::AwaitsAppendLock { .. })
     }
 
+    /// Whether that is so, or may become so at any moment by an append or a resize.
+    pub(crate) fn may_need_append_lock(self) -> bool {
+        self.is_unsent() || self.needs_append_lock()
+    }
+
     /// Whether the file has kept appends that were placed in an earlier session than this one.
     pub(crate) fn has_late_appends(self, current_epoch: u64) -> bool {
         matches!(self, Self::KeptForAppends { session_epoch, .. } if session_epoch < current_epoch)
