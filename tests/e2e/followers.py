@@ -1,11 +1,11 @@
 """Programs that open a file for reading while it has a writer. They bypass the page cache."""
 
-import contextlib
 import mmap
 import os
+import tempfile
 import time
 
-from harness import KERNEL_VERSION, Skipped, calls_begun, check, cluster, wait_for
+from harness import KERNEL_VERSION, Skipped, calls_begun, check, cluster, slow, wait_for
 from kernel_requests import PAGE, pread_once, repeated
 from shared import shared_cluster
 
@@ -57,10 +57,25 @@ def test_a_follower_sees_each_synced_append_at_once_also_in_a_mapping():
                     check(page[:] == b"x" + bytes(range(1, 20)), f"the mapping has {page[:]}")
 
 
-@contextlib.contextmanager
-def starved_follower(path):
-    """Reads `path` in a PID namespace of its own, as in a pod, with hardly any processor time."""
-    processor, fd = {min(os.sched_getaffinity(0))}, None
+def test_a_follower_can_send_the_bytes_that_it_has_read():
+    """sendfile(2) ends at the kernel's size, and never asks for a new one."""
+    with shared_cluster() as c, tempfile.TemporaryFile() as copy:
+        m, other = c.mount(), c.mount("other")
+        with open(other / "log", "ab", 0) as writer:
+            writer.write(b"x")
+            os.fsync(writer.fileno())
+            with open(m / "log", "rb", 0) as reader:
+                for size in range(2, 10):
+                    writer.write(b"x")
+                    os.fsync(writer.fileno())
+                    check(len(os.pread(reader.fileno(), PAGE, 0)) == size, f"a read of {size}")
+                    sent = os.sendfile(copy.fileno(), reader.fileno(), 0, PAGE)
+                    check(sent == size, f"{sent} of {size} bytes are sent")
+
+
+def follower_in_pod(path):
+    """A step for `repeated` that reads `path` in a PID namespace of its own."""
+    fd = None
 
     def read():
         nonlocal fd
@@ -69,33 +84,24 @@ def starved_follower(path):
             if child := os.fork():
                 os._exit(os.waitpid(child, 0)[1] != 0)
             fd = os.open(path, os.O_RDONLY)
-            os.sched_setaffinity(0, processor)
-            os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
         got = pread_once(fd, 16 * PAGE, 0)
         check(0 not in got, f"{got.count(0)} of {len(got)} bytes are zeros")
 
-    with repeated(read, lambda: os.sched_setaffinity(0, processor)):
-        yield
+    return read
 
 
-def test_a_starved_follower_in_a_pod_gets_no_zeros_and_no_error():
-    """The mount can't see this thread, so it can't wait until the thread has let go of a page."""
+@slow
+def test_followers_in_a_pod_get_no_zeros_and_no_error_beside_copytruncate():
+    """The mount can't see these threads. Through the page cache, some of their reads would fail."""
     need_direct_opens()
     if os.geteuid():
         raise Skipped("a PID namespace needs root")
     with cluster(nodes=1) as c:
-        m, other = c.mount(), c.mount("other")
-        for name, mount in ("here", m), ("there", other):
-            with open(mount / name, "ab", 0) as writer:
-                writer.write(b"x")
-                os.fsync(writer.fileno())
-                with starved_follower(m / name):
-                    for number in range(1, 61):
-                        writer.write(b"x" * 100)
-                        os.fsync(writer.fileno())
-                        (m / name).stat()
-                        if number % 10 == 0:
-                            os.close(os.dup(writer.fileno()))
-                            os.truncate(other / name, 50)
-                        # The passing of time is the workload: the follower gets a turn.
-                        time.sleep(0.01)
+        path, other = c.mount() / "log", c.mount("other")
+        with open(path, "ab", 0) as writer:
+            read = follower_in_pod(path)
+            with repeated(lambda: writer.write(b"x" * 100), read, read, path.stat):
+                for _ in range(60):
+                    os.truncate(other / "log", 0)
+                    # The passing of time is the workload: the log grows again.
+                    time.sleep(0.02)

@@ -7,10 +7,9 @@ use crate::kernel::threads::POLLING_THREADS;
 use crate::requests::preloads::{is_mmapped_by_thread, may_start_preload};
 use crate::requests::state::MountState;
 use crate::view::pages::Pages;
-use crate::view::pages::events::{Ask, CallKind, Verdict};
+use crate::view::pages::events::{Ask, CallKind, Caller, Verdict};
 use crate::view::table::{Call, STARVED_THREAD_TIMEOUT, caller_of};
-use bytes::Bytes;
-use ebb_client::{InodeId, Result};
+use ebb_client::{ClientError, FileHandle, InodeId, Result};
 use std::sync::Arc;
 
 /// Whether a read that has brought `length` bytes may be answered now.
@@ -35,31 +34,30 @@ impl MountState {
             false => self.files.begin(node, CallKind::Read(io.range()), caller),
         };
         // The kernel asks for the size before a read beyond it, but not for a direct open.
-        let needs_size = move |length| {
-            io.is_for_program && io.bypasses_page_cache && length < io.size_bytes as usize
-        };
+        let needs_size = io.is_for_program
+            && io.bypasses_page_cache
+            && self.files.is(node, |pages| pages.may_end_before(io.range().end));
         // Fast path: a FUSE thread answers a hit of the local cache without a future. A file that
         // is whole there needs no preload.
-        if tokio::task::try_id().is_none()
+        if !needs_size
+            && tokio::task::try_id().is_none()
             && let Some(bytes) = self.fs.try_read_local_cache(
                 io.file_handle,
                 io.offset,
                 io.size_bytes.into(),
                 may_start_preload(&io),
             )
-            && !needs_size(bytes.len())
             && try_answer(&call, &io, bytes.len())
         {
             reply.try_send_ok(&bytes);
             return self.request_meter.end_request(timer);
         }
         self.continue_request_async(timer, reply, async move |s, reply| {
+            if needs_size && let Err(e) = Box::pin(s.refresh_size(node, io.file_handle)).await {
+                return reply.log_and_send_error("read", &e);
+            }
             loop {
                 let bytes = match s.read_file(node, io, thread).await {
-                    Ok(bytes) if needs_size(bytes.len()) => {
-                        let read = Box::pin(s.read_to_current_end(node, io, bytes)).await;
-                        return reply.send_result("read", read);
-                    }
                     Ok(bytes) if !try_answer(&call, &io, bytes.len()) => bytes,
                     result => return reply.send_result("read", result),
                 };
@@ -74,18 +72,16 @@ impl MountState {
         });
     }
 
-    /// Repeats a read that has brought only `bytes`, if another client has made the file longer.
-    async fn read_to_current_end(
-        &self,
-        node: u64,
-        io: ReadWriteArgs,
-        bytes: Bytes,
-    ) -> Result<Bytes> {
+    /// Gives the client and the kernel the current size of the open `file`. A program may map or
+    /// send the bytes that it has read, and the kernel's size limits that.
+    async fn refresh_size(&self, node: u64, file: FileHandle) -> Result<()> {
         let attr = self.fs.getattr(InodeId::from_st_ino(node)).await?;
-        match attr.size > io.offset + bytes.len() as u64 {
-            true => self.fs.read(io.file_handle, io.offset, io.size_bytes.into()).await,
-            false => Ok(bytes),
+        if self.fs.is_s3_object_replaced(file, &attr) {
+            return Err(ClientError::Stale);
         }
+        let call = self.files.begin(node, CallKind::Other, Caller::default());
+        call.ask(Ask::FollowSize(attr.size)).await;
+        Ok(())
     }
 
     /// Whether a read that ends at `end` may be refused. A page fault that fails gives SIGBUS,

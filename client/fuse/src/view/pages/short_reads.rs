@@ -161,6 +161,11 @@ impl Pages {
         end < range.end.min(self.size_max)
     }
 
+    /// Whether the file ends before the offset `end`, as far as the kernel or the mount knows.
+    pub(crate) fn may_end_before(&self, end: u64) -> bool {
+        self.size < end || self.trust.real_size.is_some_and(|size| size < end)
+    }
+
     /// Whether a running write will raise the size over this read's zeros. The write has put its
     /// bytes into a page that was dropped since.
     fn is_behind_write(&self, range: &Range<u64>, end: u64) -> bool {
