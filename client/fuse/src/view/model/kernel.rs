@@ -297,6 +297,7 @@ impl Syscalls {
         k.inode.attrs_valid_until.set(Some(k.scheduler.now() + ttl));
         if k.inode.size.get() != size {
             k.set_size(size, why);
+            t.step().await;
             k.truncate_pages(t, size).await;
             t.step().await;
             k.drop_pages(t, 0..u64::MAX).await;

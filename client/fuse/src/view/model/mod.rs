@@ -5,8 +5,8 @@
 //! Each read is checked: it has no zeros, it has no bytes that were gone before its open, it
 //! doesn't end early, and it fails only beside a truncate of which the kernel doesn't know.
 //!
-//! `EBB_SEED=N` replays a seed, and `EBB_SEEDS=N` runs more. The programs keep out of what R256
-//! leaves open.
+//! `EBB_SEED=N` replays a seed, and `EBB_SEEDS=N` runs more. The programs keep out of most that
+//! R256 leaves open, but about one seed in 40,000 gets there.
 
 mod kernel;
 mod mount;
@@ -311,6 +311,21 @@ fn no_read_has_false_zeros_or_old_bytes() {
         failed_reads += run.failed_read_count.get();
     }
     println!("{failed_reads} of {reads} reads have failed beside a truncate");
+}
+
+#[test]
+fn rare_races_show_no_zeros() {
+    for (seed, race) in [
+        (8_670, "a page is dropped and read again, before its write has arrived"),
+        (32_332, "a reader takes that page while it is dropped once more"),
+        (18_147, "an unseen appender waits for the earlier of two reads"),
+        (4_960, "it still waits when a read of other pages begins"),
+        (10_401, "a stat with a lower size clears a page late"),
+        (49_463, "it waits for a read of that page"),
+        (26_639, "a stat brings a write's size before the writer does"),
+    ] {
+        assert_eq!(run_seed(seed, false).0.fault.get(), None, "{race}: EBB_SEED={seed}");
+    }
 }
 
 #[test]

@@ -170,9 +170,9 @@ impl Pages {
     fn try_drop_last_page(&mut self, now: Instant) -> bool {
         let Some(new) = self.growth.as_ref().map(|growth| growth.new.clone()) else { return false };
         // If the kernel's size may be larger, a short read must be able to follow the growth.
-        let is_awaited =
-            if new.end < self.size_max { Step::is_change } else { Step::may_lower_size };
-        if self.must_await(is_awaited, now) {
+        if self.must_await(Step::may_lower_size, now)
+            || new.end < self.size_max && self.must_await(Step::is_change, now)
+        {
             return false;
         }
         self.start_job(Job::DropPages(new.start..u64::MAX));
@@ -198,7 +198,7 @@ impl Pages {
         self.is_last_page_dropped = false;
         if self.has_zeros && self.opens.values().any(|open| open.may_read && !open.is_direct) {
             self.is_changing = true;
-            self.threads.watch(|step| !step.is_change(), now, &mut self.actions);
+            self.threads.watch(Step::is_reading, now, &mut self.actions);
             if std::mem::take(&mut self.has_unknown_readers) {
                 self.unknown_readers_end = Some(now + UNSEEN_THREAD_DELAY);
             }
@@ -228,6 +228,7 @@ impl Pages {
         // The kernel drops all pages when a stat brings a new size, but now none will.
         let outdated = if self.calls.iter().any(is_write) { size - 1..u64::MAX } else { ALL_PAGES };
         let Some(bytes) = growth.tail.take() else { return };
+        self.is_size_unstored = false;
         self.trust.record_store(size);
         if may_be_larger {
             // The store then leaves a page without bytes, whose read can't be refused.

@@ -23,7 +23,7 @@ pub(super) struct RunningJob {
 }
 
 /// The smallest range that covers both.
-fn span(a: Range<u64>, b: &Range<u64>) -> Range<u64> {
+pub(super) fn span(a: Range<u64>, b: &Range<u64>) -> Range<u64> {
     a.start.min(b.start)..a.end.max(b.end)
 }
 
@@ -53,6 +53,9 @@ impl Pages {
     /// Records that the pages are about to be dropped, by a job or by an open.
     pub(crate) fn record_drop(&mut self) {
         self.is_last_page_dropped |= self.opens.len() > 1;
+        if self.opens.len() > 1 {
+            self.refilled.get_or_insert_default();
+        }
     }
 
     pub(super) fn queue_drop(&mut self, range: Range<u64>, from: Instant) {
@@ -85,6 +88,7 @@ impl Pages {
         };
         if let Some(range) = &dropped {
             self.record_drop();
+            self.refilled.get_or_insert_default();
             self.trust = self.trust.after_start_of_drop(range, self.steps(), self.last_call);
         }
         let (last_earlier_call, has_waited, is_watched) = (self.last_call, false, false);
@@ -109,6 +113,8 @@ impl Pages {
     pub(super) fn finish_job(&mut self, now: Instant) {
         let Some(RunningJob { dropped, .. }) = self.job.take() else { return };
         if dropped.is_some() {
+            // A reader may have taken a page since the job began.
+            self.record_drop();
             self.trust.record_end_of_drop();
             self.has_old_page &= self.due_drop.as_ref().is_some_and(|(_, at)| *at <= now);
         }

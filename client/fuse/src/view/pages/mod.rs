@@ -73,6 +73,8 @@ pub(crate) struct Pages {
     size_max: u64,
     /// Whether an earlier server process may have given the kernel a larger size.
     is_size_inherited: bool,
+    /// Whether `size` has last risen without a store. A stat may then bring it to the kernel.
+    is_size_unstored: bool,
     /// Whether the size has changed past the page cache. The kernel then caches no attributes, so
     /// that each thread that reads at the file's end becomes known.
     is_changing: bool,
@@ -87,6 +89,9 @@ pub(crate) struct Pages {
     /// Whether the last page was dropped while a thread may have had it. A write then changes
     /// another copy of that page.
     is_last_page_dropped: bool,
+    /// The bytes that were read since a drop, until the next write through the page cache. That
+    /// write may have put its bytes into a dropped page, before the mount has got its request.
+    refilled: Option<Range<u64>>,
     /// Whether a page may have old bytes, as after a store, until `due_drop` is done.
     has_old_page: bool,
     /// Whether changes have waited for a short read, since the file last became shorter.
@@ -225,13 +230,18 @@ impl Pages {
         self.last_call = id;
         match &kind {
             // A readahead says nothing of its thread, which doesn't wait for it.
-            CallKind::Read(range) => self.threads.record_locked_pages(id, range, now),
+            CallKind::Read(range) => {
+                self.threads.record_locked_pages(id, range, self.job.is_some(), now)
+            }
             CallKind::Invalidation => self.trust.end(),
             _ => {
                 let is_write = matches!(kind, CallKind::CachedWrite(_) | CallKind::DirectWrite);
                 let size_max = self.threads.record_next_call(caller, is_write);
                 self.lower_size_max(size_max);
             }
+        }
+        if let (CallKind::Read(range), Some(all)) = (&kind, &mut self.refilled) {
+            *all = if all.is_empty() { range.clone() } else { jobs::span(all.clone(), range) };
         }
         if kind == CallKind::Truncate {
             self.overtake_growth();
@@ -293,8 +303,10 @@ impl Pages {
     pub(crate) fn end(&mut self, id: CallId, now: Instant) {
         let Some(at) = self.calls.iter().position(|call| call.id == id) else { return };
         let Call { caller, kind, step, .. } = self.calls.remove(at);
-        if kind == CallKind::Invalidation {
-            self.trust.end();
+        match kind {
+            CallKind::Invalidation => self.trust.end(),
+            CallKind::Read(_) => self.threads.record_end_of_read(),
+            _ => {}
         }
         // The end of the thread's open may have come first, and shows that it is past its step.
         match (step, caller.handle) {
@@ -303,9 +315,9 @@ impl Pages {
             }
             (Some(step), _) => {
                 self.threads.add(id, caller, step, now);
-                for call in self.calls.iter().filter(|_| step.is_direct_write()) {
-                    if let CallKind::Read(range) = &call.kind {
-                        self.threads.record_locked_pages(call.id, range, now);
+                if step.is_direct_write() {
+                    for (read, range) in self.running_reads() {
+                        self.threads.record_locked_pages(read, &range, self.job.is_some(), now);
                     }
                 }
             }
@@ -367,11 +379,18 @@ impl Pages {
         debug_assert!(self.does_job_fit_growth(), "R256: a growth has the wrong job: {self:?}");
     }
 
+    fn running_reads(&self) -> Vec<(CallId, Range<u64>)> {
+        let pages = |call: &Call| match &call.kind {
+            CallKind::Read(range) => Some((call.id, range.clone())),
+            _ => None,
+        };
+        self.calls.iter().filter_map(pages).collect()
+    }
+
     fn expire_threads(&mut self, now: Instant) -> bool {
         let is_due = self.threads.deadline().is_some_and(|end| end <= now);
         if is_due {
-            let size_max =
-                self.threads.expire(|id| self.calls.iter().any(|call| call.id == id), now);
+            let size_max = self.threads.expire(&self.running_reads(), now);
             self.lower_size_max(size_max);
         }
         is_due
@@ -410,7 +429,7 @@ impl Pages {
 
     fn raise_size(&mut self, size: u64, now: Instant) {
         if size > self.size {
-            (self.size, self.raised_at) = (size, Some(now));
+            (self.size, self.raised_at, self.is_size_unstored) = (size, Some(now), true);
             self.has_zeros |= !size.is_multiple_of(self.page_bytes);
         }
         self.raise_size_max(size);

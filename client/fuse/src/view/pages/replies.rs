@@ -90,9 +90,13 @@ impl Pages {
                 || self.calls.iter().any(is_truncate)
                 || is_direct && (self.has_old_page || self.size_to_grow_to(call).is_some())
         };
-        if must_wait || !is_direct && self.must_await_drop_of_written_page(at, kernel_end, now) {
+        if must_wait
+            || !is_direct && self.must_await_drop_of_written_page(at, kernel_start..kernel_end, now)
+        {
             return false;
         }
+        // The next write begins after this reply, so only a running job can take its page.
+        self.refilled = self.job.as_ref().map(|_| 0..0);
         self.raise_size(kernel_end, now);
         let step =
             if is_direct { Step::WritingDirectly(kernel_start, kernel_end) } else { Step::Writing };
@@ -148,7 +152,11 @@ impl Pages {
                 return None;
             }
         }
-        let may_clear_page = size < self.size_max && !size.is_multiple_of(self.page_bytes);
+        let is_new = self.is_size_unstored || size != self.size || size != self.size_max;
+        if is_new && !is_change && !size.is_multiple_of(self.page_bytes) {
+            let Call { id, caller, .. } = self.calls[at];
+            self.threads.add(id, caller, Step::Clearing, now);
+        }
         // The kernel ignores a stat that a growth or a write has overtaken.
         let is_writing = self.calls.iter().any(|call| self.is_extending(call));
         if is_change || !is_older_than(self.raised_at) && !is_writing {
@@ -161,14 +169,7 @@ impl Pages {
                 self.raise_size(size, now);
                 self.record_change(at, Step::Setting);
             }
-            SizeReply::Stat => {
-                self.trust.record_size(size);
-                // The thread will clear the rest of the last page. So a growth must wait for it.
-                if may_clear_page {
-                    let Call { id, caller, .. } = self.calls[at];
-                    self.threads.add(id, caller, Step::Reading(None), now);
-                }
-            }
+            SizeReply::Stat => self.trust.record_size(size),
             SizeReply::StatForRead(earlier_read_count) => {
                 self.trust.record_size(size);
                 self.was_read_at_end = true;

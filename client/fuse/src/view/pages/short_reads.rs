@@ -238,10 +238,11 @@ impl Pages {
 
     /// A write of a part of a page leaves that page without bytes, and its read may be short. So a
     /// drop must wait for the page, and remove it right after the reply to the write at `at`.
+    /// A page that was `refilled` may lack the write's bytes, so it is dropped, too.
     pub(super) fn must_await_drop_of_written_page(
         &mut self,
         at: usize,
-        write_end: u64,
+        written: Range<u64>,
         now: Instant,
     ) -> bool {
         if self.calls[at].has_started_drop {
@@ -249,15 +250,21 @@ impl Pages {
             return self.job.as_ref().is_some_and(|job| !job.has_waited);
         }
         let last_page = self.trust.real_size.map(|size| size / self.page_bytes * self.page_bytes);
-        let Some(start) = last_page.filter(|start| write_end > *start && self.has_readers()) else {
-            return false;
+        let last_page = last_page.filter(|start| written.end > *start && self.has_readers());
+        let is_refilled =
+            self.refilled.as_ref().is_some_and(|r| r.start < written.end && written.start < r.end);
+        let (pages, delay) = match last_page {
+            Some(start) if is_refilled => (start.min(written.start)..u64::MAX, Duration::ZERO),
+            Some(start) => (start..u64::MAX, EXPECTED_READ_WAIT),
+            None if is_refilled => (written, Duration::ZERO),
+            None => return false,
         };
         if self.job.is_some() || self.growth.is_some() || self.are_changes_held() {
             // These may wait for the write. The writer's own read is trusted until the drop.
-            self.queue_drop(start..u64::MAX, now + EXPECTED_READ_WAIT);
+            self.queue_drop(pages, now + delay);
             return false;
         }
-        self.start_job(Job::DropPages(start..u64::MAX));
+        self.start_job(Job::DropPages(pages));
         self.watch_job();
         self.calls[at].has_started_drop = true;
         true

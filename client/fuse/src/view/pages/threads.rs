@@ -23,10 +23,11 @@ const THREADS_PER_NODE_MAX: usize = 256;
 /// The step that a thread may be at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// It has the file's last page, and is about to take the size. Or its stat has brought a lower
-    /// size, and it is about to clear the rest of that page. The value is the number of reads that
-    /// it has finished before, if that is known.
+    /// It has the file's last page, and is about to take the size. The value is the number of reads
+    /// that it has finished before, if that is known.
     Reading(Option<u64>),
+    /// Its stat has brought a new size, and it is about to clear the last page from there on.
+    Clearing,
     /// It is about to finish a write, which changes the attributes and may raise the size.
     Writing,
     /// The same for a direct write between these offsets. Newer kernels first drop its pages, so it
@@ -42,11 +43,15 @@ pub(super) enum Step {
 
 impl Step {
     pub(super) fn is_change(self) -> bool {
-        !matches!(self, Self::Reading(_))
+        !self.is_reading() && self != Self::Clearing
+    }
+
+    pub(super) fn is_reading(self) -> bool {
+        matches!(self, Self::Reading(_))
     }
 
     pub(super) fn may_lower_size(self) -> bool {
-        self == Self::Setting || self.size_max().is_some()
+        matches!(self, Self::Setting | Self::Clearing) || self.size_max().is_some()
     }
 
     pub(super) fn is_truncate(self) -> bool {
@@ -57,6 +62,11 @@ impl Step {
         matches!(self, Self::WritingDirectly(..))
     }
 
+    /// Whether the thread will drop any of these pages, and so waits for their locks.
+    fn drops(self, pages: &Range<u64>) -> bool {
+        matches!(self, Self::WritingDirectly(start, end) if start < pages.end && pages.start < end)
+    }
+
     pub(super) fn is_short_read(self) -> bool {
         matches!(self, Self::TakingShortRead(_))
     }
@@ -64,7 +74,7 @@ impl Step {
     pub(super) fn size_max(self) -> Option<u64> {
         match self {
             Self::Truncating(size) | Self::TakingShortRead(size) => Some(size),
-            Self::Reading(_) | Self::Writing | Self::WritingDirectly(..) | Self::Setting => None,
+            _ => None,
         }
     }
 
@@ -88,8 +98,10 @@ struct Thread {
     has_open_gone_on: bool,
     /// Whether it may wait for a page before its step. Nothing may wait for it then.
     is_blocked: bool,
-    /// The running read for whose pages an unseen thread may wait.
-    blocking_read: Option<CallId>,
+    /// Whether it waits for a read's page, and is looked at again when a read ends.
+    awaits_read: bool,
+    /// The last of the reads for whose pages an unseen thread may wait.
+    last_blocking_read: Option<CallId>,
 }
 
 impl Thread {
@@ -128,7 +140,8 @@ impl Threads {
             awaited_since,
             has_open_gone_on,
             is_blocked,
-            blocking_read: None,
+            awaits_read: false,
+            last_blocking_read: None,
         });
     }
 
@@ -145,19 +158,33 @@ impl Threads {
     }
 
     /// Records that the read `id` has locked the pages of `range`. It may repeat a read that has
-    /// blocked a writer, so the next wait looks at that writer again.
-    pub(super) fn record_locked_pages(&mut self, id: CallId, range: &Range<u64>, now: Instant) {
+    /// blocked a writer, so the next wait looks at that writer again. While a job `is_dropping` the
+    /// pages of that read, this one may have locked them before the writer.
+    pub(super) fn record_locked_pages(
+        &mut self,
+        id: CallId,
+        range: &Range<u64>,
+        is_dropping: bool,
+        now: Instant,
+    ) {
         for thread in &mut self.0 {
-            if std::mem::take(&mut thread.is_blocked) {
+            let was_blocked = std::mem::take(&mut thread.is_blocked);
+            if was_blocked {
                 thread.since = now;
-            } else if let (Step::WritingDirectly(start, end), None) =
-                (thread.step, thread.caller.thread)
-                && start < range.end
-                && range.start < end
+            }
+            if thread.caller.thread.is_none()
+                && thread.step.drops(range)
+                && (is_dropping || !was_blocked)
                 && now < thread.since + UNSEEN_THREAD_DELAY
             {
-                thread.blocking_read = Some(id);
+                thread.last_blocking_read = Some(id);
             }
+        }
+    }
+
+    pub(super) fn record_end_of_read(&mut self) {
+        for thread in self.0.iter_mut().filter(|thread| thread.awaits_read) {
+            (thread.awaited_since, thread.awaits_read) = (None, false);
         }
     }
 
@@ -179,7 +206,7 @@ impl Threads {
     }
 
     pub(super) fn is_reader_awaited(&self) -> bool {
-        self.0.iter().any(|thread| !thread.step.is_change() && thread.awaited_since.is_some())
+        self.0.iter().any(|thread| thread.step.is_reading() && thread.awaited_since.is_some())
     }
 
     /// When the next wait for an unseen thread ends.
@@ -192,10 +219,12 @@ impl Threads {
         past.filter_map(|thread| thread.step.size_max()).min().unwrap_or(u64::MAX)
     }
 
-    pub(super) fn expire(&mut self, is_running: impl Fn(CallId) -> bool, now: Instant) -> u64 {
+    /// `reads` are those that have no reply yet, with their pages.
+    pub(super) fn expire(&mut self, reads: &[(CallId, Range<u64>)], now: Instant) -> u64 {
         let is_due = |thread: &Thread| thread.deadline().is_some_and(|end| end <= now);
         for thread in self.0.iter_mut().filter(|thread| is_due(thread)) {
-            if thread.blocking_read.take().is_some_and(&is_running) {
+            let last = thread.last_blocking_read;
+            if reads.iter().any(|(id, range)| Some(*id) <= last && thread.step.drops(range)) {
                 (thread.awaited_since, thread.is_blocked) = (None, true);
             }
         }
@@ -227,7 +256,9 @@ impl Threads {
         are_reads_running: bool,
         now: Instant,
     ) -> u64 {
-        let is_awaited = |thread: &Thread| thread.id == id && thread.awaited_since.is_some();
+        let is_awaited = |thread: &Thread| {
+            thread.id == id && thread.awaited_since.is_some() && !thread.awaits_read
+        };
         for thread in self.0.iter_mut().filter(|thread| is_awaited(thread)) {
             let may_be_in_call = are_reads_running || now < thread.since + CALL_TIME_MAX;
             match (thread.step, state) {
@@ -240,6 +271,11 @@ impl Threads {
                     if now < thread.since + CALL_TIME_MAX =>
                 {
                     (thread.awaited_since, thread.is_blocked) = (None, true);
+                }
+                (Step::Clearing, ThreadState::Blocked)
+                    if are_reads_running && now < thread.since + CALL_TIME_MAX =>
+                {
+                    thread.awaits_read = true;
                 }
                 _ => {}
             }
