@@ -15,6 +15,13 @@ def need_direct_opens():
         raise Skipped("a direct open can be mapped only from Linux 6.6 on")
 
 
+def begin_long_write(writer):
+    """The passing of time is the workload: a younger open on another mount doesn't count."""
+    time.sleep(1.1)
+    writer.write(b"x")
+    os.fsync(writer.fileno())
+
+
 def bypasses_page_cache(mount, name):
     with open(mount / name, "rb", 0) as reader:
         reader.read(1)
@@ -32,8 +39,7 @@ def test_only_a_file_with_a_writer_is_read_past_the_page_cache():
             (m / name).write_bytes(b"x")
             wait_for("a cached read", lambda name=name: not bypasses_page_cache(m, name))
             with open(mount / name, mode, 0) as writer:
-                writer.write(b"xx")
-                os.fsync(writer.fileno())
+                begin_long_write(writer)
                 # The second open could reuse a lease of the first.
                 for _ in range(2):
                     (m / name).stat()
@@ -41,12 +47,21 @@ def test_only_a_file_with_a_writer_is_read_past_the_page_cache():
             wait_for("a cached read", lambda name=name: not bypasses_page_cache(m, name))
 
 
+def test_a_file_that_another_mount_has_just_closed_is_read_through_the_page_cache():
+    """The release of its handle waits for a batch. A slow machine may delay a few."""
+    with shared_cluster() as c:
+        m, other, count = c.mount(), c.mount("other"), 0
+        for number in range(10):
+            (other / f"f{number}").write_bytes(b"x" * 200_000)
+            count += bypasses_page_cache(m, f"f{number}")
+        check(count <= 2, f"{count} of 10 opens bypass the page cache")
+
+
 def test_a_follower_sees_each_synced_append_at_once_also_in_a_mapping():
     with shared_cluster() as c:
         m, other = c.mount(), c.mount("other")
         with open(other / "log", "ab", 0) as writer:
-            writer.write(b"x")
-            os.fsync(writer.fileno())
+            begin_long_write(writer)
             with open(m / "log", "rb", 0) as reader:
                 check(reader.read(PAGE) == b"x", "the first byte")
                 for number in range(1, 20):
@@ -62,8 +77,7 @@ def test_a_follower_can_send_the_bytes_that_it_has_read():
     with shared_cluster() as c, tempfile.TemporaryFile() as copy:
         m, other = c.mount(), c.mount("other")
         with open(other / "log", "ab", 0) as writer:
-            writer.write(b"x")
-            os.fsync(writer.fileno())
+            begin_long_write(writer)
             with open(m / "log", "rb", 0) as reader:
                 for size in range(2, 10):
                     writer.write(b"x")

@@ -23,6 +23,7 @@ use ebb_metaplane_protocol::{FsError, Op, OpReply, Query};
 use ebb_rpc::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 impl FileSystem {
     pub(crate) fn file(&self, handle: FileHandle) -> Result<Arc<OpenFile>> {
@@ -288,6 +289,7 @@ impl FileSystem {
             id,
             inode,
             is_open_for_write,
+            opened_at: Instant::now(),
             read_pattern_detector: Mutex::default(),
             reported_write_failure_count: AtomicU64::new(failures),
             journal_record: OnceLock::new(),

@@ -8,6 +8,7 @@ use ebb_metaplane_protocol::attr::Attr;
 use ebb_rpc::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 /// The user and group that own a new file or directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,6 +69,7 @@ pub(crate) struct OpenFile {
     pub(crate) id: u64,
     pub(crate) inode: Arc<OpenInode>,
     pub(crate) is_open_for_write: bool,
+    pub(crate) opened_at: Instant,
     pub(crate) read_pattern_detector: Mutex<ReadPatternDetector>,
     /// The value of the inode's `write_failure_count` when this handle was opened, or last reported
     /// an error. If the inode's count is higher, a background write has failed since, and the

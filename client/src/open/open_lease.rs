@@ -13,7 +13,7 @@ use crate::metadata_cache::shared::PLACEHOLDER_LEASE_AFTER_CRASH;
 use crate::open::file::OpenFile;
 use crate::open::inode::OpenInode;
 use crate::open::phase::OpenFileStateAtLeader;
-use crate::open::shared::FileSystemState;
+use crate::open::shared::{FileSystemState, MAINTENANCE_INTERVAL};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::lease::shard_of_lease_or_cache_epoch;
 use std::collections::HashSet;
@@ -26,6 +26,10 @@ impl FileSystemState {
         let registration = file.inode.state().remove_registration(file.id);
         if let Some(registration) = registration {
             self.release_handle_or_lease(file.inode.id, registration);
+            // While the leader has an old handle of a writer, others bypass their caches (R256).
+            if file.is_open_for_write && file.opened_at.elapsed() > 2 * MAINTENANCE_INTERVAL {
+                self.send_handle_releases();
+            }
         }
     }
 

@@ -3,8 +3,9 @@
 
 use crate::common::*;
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::FsError;
+use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::command::Command;
+use ebb_metaplane_protocol::{FsError, Op, UnixNanos};
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -25,26 +26,34 @@ fn lingering(w: &World) -> Vec<InodeId> {
 #[test]
 fn a_file_that_another_session_writes_gets_no_open_lease() {
     let (mut w, s, id) = world_with_open_leases();
-    let has_lease = |w: &World| w.read().prepare_leased_open(s, id).expect("readable").is_some();
-    let other = w.session();
+    let has_lease = |w: &World, later_ms: i64| {
+        let now = UnixNanos(w.now + later_ms * 1_000_000);
+        w.read().prepare_leased_open(s, id, now).expect("readable").is_some()
+    };
+    let (other, chmod) = (w.session(), SetAttr { mode: Some(0o600), ..SetAttr::default() });
+    let change = |w: &mut World| w.op(s, Op::SetAttr { inode: id, set: chmod }).expect("changed");
     w.open(other, id, READ).expect("opened");
     w.open(s, id, WRITE).expect("opened");
-    assert!(has_lease(&w), "the others only read");
+    change(&mut w);
+    assert!(has_lease(&w, 2_000), "the others only read");
     let writer = w.open(other, id, WRITE).expect("opened");
-    assert!(!has_lease(&w));
+    assert!(has_lease(&w, 2_000), "the writer has changed nothing");
+    change(&mut w);
+    assert!(has_lease(&w, 0), "its release may be on its way");
+    assert!(!has_lease(&w, 2_000));
     w.close(writer).expect("closed");
-    assert!(has_lease(&w));
+    assert!(has_lease(&w, 2_000));
 }
 
 #[test]
 fn an_unlinked_file_stays_with_its_object_until_it_is_reaped() {
     let (mut w, s, id) = world_with_open_leases();
-    assert!(w.read().prepare_leased_open(s, id).expect("readable").is_some());
+    assert!(w.read().prepare_leased_open(s, id, UnixNanos(w.now)).expect("readable").is_some());
     w.unlink(s, ROOT, "a").expect("unlinked");
     assert_eq!(lingering(&w), [id]);
     // Sessions that have it open can use it, but it has no name for others.
     assert_eq!(w.read().attr_and_is_incomplete(id).expect("it stays").0.nlink, 0);
-    assert!(w.read().prepare_leased_open(s, id).expect("readable").is_none());
+    assert!(w.read().prepare_leased_open(s, id, UnixNanos(w.now)).expect("readable").is_none());
     assert!(w.lookup(ROOT, "a").is_err());
     assert!(w.bucket.objects.contains_key("a"), "its bytes");
     let file = w.open(s, id, READ).expect("by a handle it can be opened");
@@ -107,9 +116,13 @@ fn needless_and_invalid_requests_change_nothing() {
     let before = w.kv.0.clone();
     w.done(Command::DeleteUnlinked(vec![id, InodeId(77), ROOT]));
     assert!(w.read().attr_and_is_incomplete(id).is_ok(), "it has a name");
-    assert_eq!(w.read().prepare_leased_open(SessionId(99), id), Ok(None), "an unknown session");
     assert_eq!(
-        w.read().prepare_leased_open(s, ROOT).expect_err("a directory"),
+        w.read().prepare_leased_open(SessionId(99), id, UnixNanos(w.now)),
+        Ok(None),
+        "an unknown session"
+    );
+    assert_eq!(
+        w.read().prepare_leased_open(s, ROOT, UnixNanos(w.now)).expect_err("a directory"),
         FsError::IsDirectory
     );
     let same = |k: &&Vec<u8>| k[0] != b'M';

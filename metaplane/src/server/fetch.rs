@@ -17,6 +17,7 @@ use ebb_metaplane_protocol::query::{
 use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryReply};
 use ebb_namespace::{LookupWithoutS3Result, S3ListingState, StateReader};
+use ebb_voter::raft::clock::now;
 use std::sync::Arc;
 
 /// The reply to an open also prefetches other files, including the content of small files that the
@@ -304,8 +305,11 @@ impl MetadataShardService {
         }
         let (attr, lacks_attrs) = self.clients.lookups.getattr_from_state_machine(r, inode).ok()?;
         if attr.kind != FileKind::Directory {
-            let file =
-                r.prepare_leased_open(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
+            let file = r
+                .prepare_leased_open(session, inode, now())
+                .ok()
+                .flatten()
+                .filter(|_| !lacks_attrs)?;
             return Some(PrefetchedFileOrListing::File(Box::new(file)));
         }
         // The root directory is never prefetched, because other metadata shards may have some of
@@ -362,7 +366,7 @@ impl MetadataShardService {
         }) {
             return Ok(OpenOutcome::NeedsHandle);
         }
-        let Some(own) = r.prepare_leased_open(session, inode)? else {
+        let Some(own) = r.prepare_leased_open(session, inode, now())? else {
             return Ok(OpenOutcome::NeedsHandle);
         };
         let (mut files, mut listings, mut entries_left) =

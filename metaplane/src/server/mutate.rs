@@ -22,6 +22,7 @@ use ebb_metaplane_protocol::{
     Attr, Command, FsError, FsResult, Op, OpReply, OpenFileReply, RetryAfter, RetryReason,
 };
 use ebb_namespace::LookupWithoutS3Result;
+use ebb_voter::raft::clock;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -404,7 +405,8 @@ impl MetadataShardService {
                     Op::Append { .. } => self.has_other_writers(session, attr.inode),
                     _ if changes => false,
                     _ => {
-                        self.read_state(|r| r.is_written_elsewhere(attr.inode, session)) == Ok(true)
+                        self.read_state(|r| r.is_written_elsewhere(&attr, session, clock::now()))
+                            == Ok(true)
                     }
                 };
                 OpReply::Opened(Box::new(OpenFileReply {

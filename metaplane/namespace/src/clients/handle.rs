@@ -10,10 +10,12 @@ use crate::state::kv::Kv;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, OpenHandleInfo};
-use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
+use ebb_metaplane_protocol::{Attr, FsError, FsResult, UnixNanos};
 
 /// Maximum number of one file's handles that a quick check reads.
 const HANDLES_SCANNED_MAX: usize = 64;
+/// A younger handle may be that of a closed file, because clients release such handles in batches.
+const LASTING_WRITER_AGE_MIN_NS: i64 = 1_000_000_000;
 
 /// Returns the key and value of a handle's two records: in the handle table, and in the index by
 /// session.
@@ -119,10 +121,18 @@ impl StateReader<'_> {
         }
         Ok(writers)
     }
-    /// Whether one of the file's oldest handles is another session's, and has write access. Unlike
-    /// [`Self::has_writer_in_other_session`], this takes no longer if thousands read the file.
-    pub fn is_written_elsewhere(&self, inode: InodeId, session: SessionId) -> FsResult<bool> {
-        Ok(self.writers_of_file(inode)?.iter().any(|(writer, _)| *writer != session))
+    /// Whether another session has had the file open for writing for a while, and the file has
+    /// changed meanwhile (R256). Unlike [`Self::has_writer_in_other_session`], this reads only the
+    /// oldest handles, so it takes no longer if thousands read the file.
+    pub fn is_written_elsewhere(
+        &self,
+        file: &Attr,
+        session: SessionId,
+        now: UnixNanos,
+    ) -> FsResult<bool> {
+        let opened_by = file.ctime.0.min(now.0.saturating_sub(LASTING_WRITER_AGE_MIN_NS));
+        let writers = self.writers_of_file(file.inode)?;
+        Ok(writers.iter().any(|(writer, opened_at)| *writer != session && opened_at.0 <= opened_by))
     }
     fn has_write_handle(
         &self,

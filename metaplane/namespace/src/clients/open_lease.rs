@@ -11,7 +11,7 @@ use crate::state::dirtiness::{FlushPhase, is_reserved_key};
 use crate::state::inode::Inode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId};
-use ebb_metaplane_protocol::{Attr, FsError, FsResult};
+use ebb_metaplane_protocol::{Attr, FsError, FsResult, UnixNanos};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Inode {
@@ -121,6 +121,7 @@ impl StateReader<'_> {
         &self,
         session: SessionId,
         inode: InodeId,
+        now: UnixNanos,
     ) -> FsResult<Option<(Attr, FileAccessGrant)>> {
         let n = match self.file_inode(inode) {
             Ok(n) => n,
@@ -129,15 +130,16 @@ impl StateReader<'_> {
             Err(FsError::Stale) => return Ok(None),
             Err(e) => return Err(e),
         };
+        let attr = n.attr();
         if n.nlink == 0
             || n.is_data_lost
             || !self.may_have_open_leases(session)
             || self.delegated_dir_blocking_inode(&n, session)?.is_some()
-            || self.is_written_elsewhere(inode, session)?
+            || self.is_written_elsewhere(&attr, session, now)?
         {
             return Ok(None);
         }
-        Ok(Some((n.attr(), self.make_read_grant_with_inline_data(&n, session)?)))
+        Ok(Some((attr, self.make_read_grant_with_inline_data(&n, session)?)))
     }
 }
 
