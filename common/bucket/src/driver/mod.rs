@@ -357,19 +357,9 @@ pub fn url_decode_listed_key(text: &str, encoded: bool) -> String {
     if !encoded || !text.contains(['%', '+']) {
         return text.to_owned();
     }
-    let bytes = text.as_bytes();
-    let mut plain = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let escape = (bytes[at] == b'%').then(|| bytes.get(at + 1..at + 3)).flatten();
-        let value = escape
-            .and_then(|hex| std::str::from_utf8(hex).ok())
-            .and_then(|hex| u8::from_str_radix(hex, 16).ok());
-        let literal = if bytes[at] == b'+' { b' ' } else { bytes[at] };
-        plain.push(value.unwrap_or(literal));
-        at += if value.is_some() { 3 } else { 1 };
-    }
-    String::from_utf8(plain).unwrap_or_else(|_| text.to_owned())
+    let with_spaces = text.replace('+', " ");
+    let plain = percent_encoding::percent_decode_str(&with_spaces).decode_utf8();
+    plain.as_deref().unwrap_or(text).to_owned()
 }
 
 #[cfg(test)]
@@ -389,5 +379,7 @@ mod tests {
         assert_eq!(url_decode_listed_key("a%2Fb%20c+d%2B", true), "a/b c d+");
         assert_eq!(url_decode_listed_key("a%2Fb", false), "a%2Fb");
         assert_eq!(url_decode_listed_key("100%", true), "100%");
+        assert_eq!(url_decode_listed_key("%+5", true), "% 5");
+        assert_eq!(url_decode_listed_key("%FF+", true), "%FF+");
     }
 }
