@@ -5,6 +5,7 @@
 
 use super::exit::CliError;
 use super::target::GlobalOptions;
+use ebb_bucket::{BucketConfig, StoreKind};
 use ebb_controller::{ClusterDir, ControllerError, process};
 use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::token::Token;
@@ -82,6 +83,11 @@ pub fn user_of_token(target: &GlobalOptions) -> Result<Option<String>, CliError>
 /// Whether this shell's AWS variables come from `ebb env`, and so are not for a bucket.
 pub fn has_aws_key_of_gateway() -> bool {
     std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| ebb_gateway::is_gateway_access_key(&key))
+}
+
+/// Whether this process would send those variables to `bucket`.
+pub fn would_use_gateway_key_for(bucket: &BucketConfig) -> bool {
+    bucket.store == StoreKind::S3 && bucket.credentials.is_none() && has_aws_key_of_gateway()
 }
 
 /// The addresses of the metadata servers, and the credential: the token if there is one, else the

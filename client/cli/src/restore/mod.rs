@@ -106,7 +106,7 @@ fn normalize_path(path: &str) -> Result<String, CliError> {
 
 /// Connects to the bucket as it was at `at_unix_ms`, and checks that it has such a past.
 async fn open_view(config: BucketConfig, at_unix_ms: i64) -> Result<Bucket, CliError> {
-    if config.credentials.is_none() && find::has_aws_key_of_gateway() {
+    if find::would_use_gateway_key_for(&config) {
         return Err(CliError::usage(
             "the AWS_ variables are those of `ebb env`, but a restore needs those of the bucket: \
              use another shell",

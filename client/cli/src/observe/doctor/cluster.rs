@@ -49,8 +49,7 @@ pub(super) async fn check_bucket(
         findings.add_ok("bucket", format!("not checked: {}", targets.bucket_skip_reason));
         return Credentials::Usable;
     };
-    let uses_aws_variables = config.store == StoreKind::S3 && config.credentials.is_none();
-    if uses_aws_variables && find::has_aws_key_of_gateway() {
+    if find::would_use_gateway_key_for(config) {
         let found = "the AWS_ variables are those of `ebb env`, not those of the bucket";
         findings.add_warning("credentials", found, "run `ebb doctor` in another shell");
         return Credentials::Missing;

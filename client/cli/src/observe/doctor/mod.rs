@@ -201,7 +201,7 @@ impl DoctorCheckTargets {
                         found
                             .listen_addresses
                             .extend(http_addresses.iter().flatten().map(ToString::to_string));
-                        found.listen_addresses.push(format!("{}:{}", config.host, config.s3_port));
+                        found.listen_addresses.push(config.address_with_port(config.s3_port));
                     }
                     match config.embedded_s3 && !found.expects_running_cluster {
                         true => {
