@@ -92,7 +92,8 @@ pub(crate) async fn run(
     // service. It must stay true across elections, until some leader has done so. The leader
     // changes several times while the servers start one after the other, so the first leader may
     // not get that far.
-    let was_down = matches!(service.voter.read_local_state(|r| r.namespace_status()), Ok(Ok(c)) if c.is_cluster_shutting_down);
+    let status = service.voter.read_local_state(|r| r.namespace_status());
+    let was_down = matches!(status, Ok(Ok(status)) if status.is_cluster_shutting_down);
     let is_cluster_starting = Arc::new(AtomicBool::new(true));
     loop {
         let term = service.voter.leading_term();

@@ -332,7 +332,8 @@ impl<'a> RequestAudit<'a> {
                 // batch. Cache the path that the client gave only if the inode really is new.
                 // Otherwise a client could have its changes of an existing inode logged under a
                 // false path.
-                && let found = self.context.voter.read_local_state(|r| r.attr_and_is_incomplete(*inode))
+                && let voter = &self.context.voter
+                && let found = voter.read_local_state(|r| r.attr_and_is_incomplete(*inode))
                 && !matches!(found, Ok(Ok((attr, _))) if attr.nlink > 0)
             {
                 known.entry(*inode).or_insert((path.clone(), *kind == FileKind::Directory));
@@ -370,12 +371,10 @@ pub(super) fn report_invalid_token(peer: &Peer, why: &str) {
 fn write_audit_line(peer: &Peer, event: &AuditEvent, result: &str) {
     let user = peer.token_claims_and_hash.as_ref().map_or("(key)", |token| token.0.user.as_str());
     let (action, path, detail) = (event.action, event.path.as_deref(), event.detail.as_deref());
-    match event.is_admin {
-        true => {
-            tracing::info!(target: ADMIN_AUDIT_LOG_TARGET, user, action, path, detail, result, from = %peer.address)
-        }
-        false => {
-            tracing::info!(target: AUDIT_LOG_TARGET, user, action, path, detail, result, from = %peer.address)
-        }
+    let from = &peer.address;
+    if event.is_admin {
+        tracing::info!(target: ADMIN_AUDIT_LOG_TARGET, user, action, path, detail, result, %from);
+    } else {
+        tracing::info!(target: AUDIT_LOG_TARGET, user, action, path, detail, result, %from);
     }
 }

@@ -144,7 +144,8 @@ pub(crate) async fn meta_dump_command(
             output::print_line(&format!("{} names to {}", trailer.end, to.file.display()))?;
             if trailer.unstored > 0 {
                 output::print_line(&format!(
-                    "{} files have data that is not in S3, and so not in the dump: run `ebb flush / --wait` first, and dump again",
+                    "{} files have data that is not in S3, and so not in the dump: run \
+                     `ebb flush / --wait` first, and dump again",
                     trailer.unstored
                 ))?;
             }
@@ -333,8 +334,9 @@ pub(crate) async fn meta_load_command(
         (counts.record_count, counts.reverted_to_s3_file_count, counts.lost_file_count);
     if reverted + lost > 0 && !from.give_up_unstored {
         return Err(CliError::new(format!(
-            "the newest data of {} files was only on data nodes: {reverted} of them go back to their last object in the bucket, \
-             and {lost} have none and are lost. --give-up-unstored loads the dump in spite of this",
+            "the newest data of {} files was only on data nodes: {reverted} of them go back to \
+             their last object in the bucket, and {lost} have none and are lost. \
+             --give-up-unstored loads the dump in spite of this",
             reverted + lost
         )));
     }
