@@ -57,7 +57,8 @@ def dlio_command(options, output, *settings):
         f"train.computation_time={DLIO_BATCH_FILES * file_mib / DLIO_MIB_PER_S:.4f}",
         *settings,
     ]
-    mpirun = "mpirun --allow-run-as-root --bind-to none -np 1"
+    # DLIO would load its tracer's native library.
+    mpirun = "DFTRACER_ENABLE=0 mpirun --allow-run-as-root --bind-to none -np 1"
     words = ["workload=unet3d_a100", f"hydra.run.dir={output}"]
     words += [f"++workload.{setting}" for setting in settings]
     return f"{mpirun} {DLIO} {shlex.join(words)}"
