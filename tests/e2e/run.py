@@ -74,7 +74,7 @@ MODULES = [
     "small_files",
     "queued_files",
     "kernel_requests",
-    "followers",
+    "direct_readers",
     "guest",
     "other_servers",
     "clouds",

@@ -260,8 +260,8 @@ impl MountState {
             reply_flags |= open::DIRECT_IO;
         }
         let open = KernelOpen::new(flags, reply_flags & open::DIRECT_IO != 0);
-        // A follower's read(2) takes no page, so no stall can give it a page's zeros (R256). Its
-        // sendfile(2) still does, so `open` counts as one that uses the page cache.
+        // A direct reader's read(2) takes no page, so no stall can give it a page's zeros (R256).
+        // Its sendfile(2) still does, so `open` counts as one that uses the page cache.
         if may_be_direct
             && !write
             && !open.is_exec

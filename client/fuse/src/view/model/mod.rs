@@ -319,7 +319,6 @@ fn rare_races_show_no_zeros() {
         (8_670, "a page is dropped and read again, before its write has arrived"),
         (32_332, "a reader takes that page while it is dropped once more"),
         (18_147, "an unseen appender waits for the earlier of two reads"),
-        (4_960, "it still waits when a read of other pages begins"),
         (10_401, "a stat with a lower size clears a page late"),
         (49_463, "it waits for a read of that page"),
         (26_639, "a stat brings a write's size before the writer does"),

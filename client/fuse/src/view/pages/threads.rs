@@ -283,3 +283,24 @@ impl Threads {
         self.forget(is_awaited)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unseen_writer_is_blocked_for_as_long_as_a_read_has_its_page() {
+        let (mut threads, mut now) = (Threads::default(), Instant::now());
+        threads.add(1, Caller::default(), Step::WritingDirectly(100, 200), now);
+        let mut reads = Vec::new();
+        // The second read has other pages, and makes the next wait look at the writer again.
+        for (id, pages) in [(2, 0..4096), (3, 4096..8192)] {
+            threads.record_locked_pages(id, &pages, false, now);
+            reads.push((id, pages));
+            assert!(threads.watch(Step::is_change, now, &mut Vec::new()));
+            now += UNSEEN_THREAD_DELAY;
+            threads.expire(&reads, now);
+            assert!(threads.has_blocked_writer(), "after read {id}");
+        }
+    }
+}

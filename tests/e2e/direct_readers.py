@@ -43,7 +43,7 @@ def test_only_a_file_with_a_writer_is_read_past_the_page_cache():
                 # The second open could reuse a lease of the first.
                 for _ in range(2):
                     (m / name).stat()
-                    check(bypasses_page_cache(m, name), f"{name}: a follower uses the page cache")
+                    check(bypasses_page_cache(m, name), f"{name}: a reader uses the page cache")
             wait_for("a cached read", lambda name=name: not bypasses_page_cache(m, name))
 
 
@@ -57,7 +57,7 @@ def test_a_file_that_another_mount_has_just_closed_is_read_through_the_page_cach
         check(count <= 2, f"{count} of 10 opens bypass the page cache")
 
 
-def test_a_follower_sees_each_synced_append_at_once_also_in_a_mapping():
+def test_a_direct_reader_sees_each_synced_append_at_once_also_in_a_mapping():
     with shared_cluster() as c:
         m, other = c.mount(), c.mount("other")
         with open(other / "log", "ab", 0) as writer:
@@ -72,7 +72,7 @@ def test_a_follower_sees_each_synced_append_at_once_also_in_a_mapping():
                     check(page[:] == b"x" + bytes(range(1, 20)), f"the mapping has {page[:]}")
 
 
-def test_a_follower_can_send_the_bytes_that_it_has_read():
+def test_a_direct_reader_can_send_the_bytes_that_it_has_read():
     """sendfile(2) ends at the kernel's size, and never asks for a new one."""
     with shared_cluster() as c, tempfile.TemporaryFile() as copy:
         m, other = c.mount(), c.mount("other")
@@ -87,7 +87,7 @@ def test_a_follower_can_send_the_bytes_that_it_has_read():
                     check(sent == size, f"{sent} of {size} bytes are sent")
 
 
-def follower_in_pod(path):
+def reader_in_pod(path):
     """A step for `repeated` that reads `path` in a PID namespace of its own."""
     fd = None
 
@@ -105,7 +105,7 @@ def follower_in_pod(path):
 
 
 @slow
-def test_followers_in_a_pod_get_no_zeros_and_no_error_beside_copytruncate():
+def test_direct_readers_in_a_pod_get_no_zeros_and_no_error_beside_copytruncate():
     """The mount can't see these threads. Through the page cache, some of their reads would fail."""
     need_direct_opens()
     if os.geteuid():
@@ -113,7 +113,7 @@ def test_followers_in_a_pod_get_no_zeros_and_no_error_beside_copytruncate():
     with cluster(nodes=1) as c:
         path, other = c.mount() / "log", c.mount("other")
         with open(path, "ab", 0) as writer:
-            read = follower_in_pod(path)
+            read = reader_in_pod(path)
             with repeated(lambda: writer.write(b"x" * 100), read, read, path.stat):
                 for _ in range(60):
                     os.truncate(other / "log", 0)
