@@ -181,8 +181,8 @@ fn a_repair_keeps_the_object_of_a_link_whose_file_is_lost() {
     assert_eq!(StateReader(&kv).s3_keys_awaiting_delete(None, 9), Ok(Vec::new()));
 }
 
-/// Returns a state with 21 directories, whose root's link count is damaged.
-fn root_without_links(version: ProtocolVersion) -> MemKv {
+/// Returns a state with 21 directories, whose root's link count is damaged, and the sound one.
+fn root_without_links(version: ProtocolVersion) -> (MemKv, MemKv) {
     let mut w = World::format_in_version(false, version);
     let s = w.session();
     (0..21).for_each(|n| _ = w.mkdir(s, InodeId::ROOT, &format!("d{n}")));
@@ -191,7 +191,7 @@ fn root_without_links(version: ProtocolVersion) -> MemKv {
     let at = root.windows(4).position(|word| word == 23u32.to_le_bytes()).expect("its link count");
     root[at] = 0;
     assert_eq!(root_link_count(&kv), Ok(0));
-    kv
+    (kv, w.kv.clone())
 }
 
 fn root_link_count(kv: &MemKv) -> Result<u32, FsError> {
@@ -200,16 +200,16 @@ fn root_link_count(kv: &MemKv) -> Result<u32, FsError> {
 
 #[test]
 fn a_repair_keeps_a_root_whose_link_count_is_zero() {
-    let mut kv = root_without_links(ProtocolVersion::NEWEST);
+    let (mut kv, sound) = root_without_links(ProtocolVersion::NEWEST);
     assert_eq!(check_and_repair(&mut kv), []);
-    assert_eq!((root_link_count(&kv), tree(&kv).len()), (Ok(23), 21));
+    assert_eq!((root_link_count(&kv), tree(&kv)), (Ok(23), tree(&sound)));
 }
 
 /// Voters of release 0.2.0 apply the same repair, and must get the same state (V6).
 #[test]
 #[should_panic(expected = "the root is deleted")]
 fn version_2_repairs_that_root_as_its_release_does() {
-    let mut kv = root_without_links(ProtocolVersion(2));
+    let (mut kv, _) = root_without_links(ProtocolVersion(2));
     let findings = check(&kv);
     repair(&mut kv, &findings);
     assert!(root_link_count(&kv).is_ok(), "the root is deleted");
