@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Draws the README's chart from the first two tables of docs/use/PERFORMANCE.md."""
+"""Draws the README's chart from the first table of docs/use/PERFORMANCE.md."""
 
 import re
 from pathlib import Path
@@ -14,34 +14,34 @@ ROWS = (
     "checkpoint of 512 MiB, until it is in S3",
     "2,000 shuffled files: mount and first epoch",
 )
-COLOURS = {"Ebbtide": "#0b7285", "JuiceFS": "#8c959f", "GeeseFS": "#c4cbd3"}
+COLOURS = {"Ebbtide": "#0b7285", "JuiceFS": "#8c959f", "GeeseFS": "#afb8c1", "Mountpoint": "#d0d7de"}
 # In pixels. The rows stand in two columns.
-PANEL_WIDTH, PANEL_HEIGHT, BAR_WIDTH_MAX, BAR_PITCH, MARGIN = 370, 100, 200, 18, 20
+PANEL_WIDTH, PANEL_HEIGHT, BAR_WIDTH_MAX, BAR_PITCH, MARGIN = 370, 118, 190, 18, 20
+BAR_START = 80
 
 
 def table():
     """Returns {row: {side: text}}, without the markup."""
     page = (ROOT / "docs/use/PERFORMANCE.md").read_text()
-    cells = {}
-    for text in re.findall(r"(?:^\|.*\n)+", page, re.M)[:2]:
-        lines = re.sub("[*`†]", "", text).splitlines()
-        head, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
-        cells |= {row[0]: dict.fromkeys(COLOURS, "") | dict(zip(head, row)) for row in rows}
-    return cells
+    text = re.findall(r"(?:^\|.*\n)+", page, re.M)[0]
+    lines = re.sub("[*`]", "", text).splitlines()
+    head, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
+    return {row[0]: dict(zip(head, row)) for row in rows}
 
 
 def panel(title, cells):
     """The bars of one row. The longest has the same length in each panel."""
-    number = lambda text: float(re.sub("[^0-9.]", "", text) or 0)
+    # "over 60 s" and "no result" get no bar.
+    number = lambda text: float(re.sub("[^0-9.]", "", text)) if text[0].isdigit() else 0
     largest = max(number(cells[side]) for side in COLOURS)
     better = "more" if cells["Ebbtide"].endswith("/s") else "less"
     yield f'<text y="12" font-weight="600">{title}</text>'
-    yield f'<text y="84" x="62" font-size="11" fill="#57606a">{better} is better</text>'
+    yield f'<text y="102" x="{BAR_START}" font-size="11" fill="#57606a">{better} is better</text>'
     for place, (side, colour) in enumerate(COLOURS.items()):
         y, width = 20 + place * BAR_PITCH, round(BAR_WIDTH_MAX * number(cells[side]) / largest)
         yield f'<text y="{y + 11}">{side}</text>'
-        yield f'<rect x="62" y="{y}" width="{width}" height="14" fill="{colour}"/>'
-        yield f'<text x="{68 + width}" y="{y + 11}">{cells[side] or "not measured"}</text>'
+        yield f'<rect x="{BAR_START}" y="{y}" width="{width}" height="14" fill="{colour}"/>'
+        yield f'<text x="{BAR_START + 6 + width}" y="{y + 11}">{cells[side]}</text>'
 
 
 def draw():
