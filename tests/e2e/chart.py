@@ -14,7 +14,12 @@ ROWS = (
     "checkpoint of 512 MiB, until it is in S3",
     "2,000 shuffled files: mount and first epoch",
 )
-COLOURS = {"Ebbtide": "#0b7285", "JuiceFS": "#8c959f", "GeeseFS": "#afb8c1", "Mountpoint": "#d0d7de"}
+COLOURS = {
+    "Ebbtide": "#0b7285",
+    "JuiceFS": "#8c959f",
+    "GeeseFS": "#afb8c1",
+    "Mountpoint": "#d0d7de",
+}
 # In pixels. The rows stand in two columns.
 PANEL_WIDTH, PANEL_HEIGHT, BAR_WIDTH_MAX, BAR_PITCH, MARGIN = 370, 118, 190, 18, 20
 BAR_START = 80
