@@ -201,8 +201,17 @@ fn root_link_count(kv: &MemKv) -> Result<u32, FsError> {
 #[test]
 fn a_repair_keeps_a_root_whose_link_count_is_zero() {
     let (mut kv, sound) = root_without_links(ProtocolVersion::NEWEST);
+    assert_eq!(StateReader(&kv).check_may_repair(), Ok(()));
     assert_eq!(check_and_repair(&mut kv), []);
     assert_eq!((root_link_count(&kv), tree(&kv)), (Ok(23), tree(&sound)));
+}
+
+#[test]
+fn version_2_refuses_repairs_only_while_the_root_is_damaged() {
+    let (damaged, sound) = root_without_links(ProtocolVersion(2));
+    let refusal = StateReader(&damaged).check_may_repair().expect_err("refused");
+    assert!(refusal.to_string().contains("ebb upgrade finish"), "{refusal}");
+    assert_eq!(StateReader(&sound).check_may_repair(), Ok(()));
 }
 
 /// Voters of release 0.2.0 apply the same repair, and must get the same state (V6).

@@ -195,6 +195,7 @@ impl MetadataShardService {
                 )))
             }
             AdminCall::Repair(repairs) => {
+                self.read_state(|r| r.check_may_repair())?;
                 self.submit_server_command(Command::Repair(repairs)).await.map(done)
             }
             AdminCall::Dump(from) => {

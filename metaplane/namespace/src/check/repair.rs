@@ -6,15 +6,31 @@
 //! object of a removed inode.
 
 use super::inodes::{InodeReachability, can_be_hard_link_target};
+use crate::StateReader;
 use crate::state::client_records::OpenFileHandle;
 use crate::state::counters::{COUNTERS_RECOUNTED_BY_FSCK, ID_COUNTERS, StateCounter};
 use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId};
-use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Repair;
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
+use ebb_metaplane_protocol::{FsError, FsResult};
+
+impl StateReader<'_> {
+    /// Refuses a repair while it would delete the root directory. The leader asks before it
+    /// proposes one, because all voters must apply a committed repair alike (V6).
+    pub fn check_may_repair(&self) -> FsResult<()> {
+        match self.find_inode(InodeId::ROOT) {
+            Ok(Some(root)) if !self.is_linked(&root) => Err(FsError::Invalid(
+                "the root directory's link count is damaged, and this cluster version can't \
+                 repair that: run `ebb upgrade finish` first"
+                    .into(),
+            )),
+            _ => Ok(()),
+        }
+    }
+}
 
 impl CommandContext<'_> {
     /// Applies the repairs that `ebb fsck` has proposed.
