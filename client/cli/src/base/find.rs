@@ -85,7 +85,7 @@ pub fn has_aws_key_of_gateway() -> bool {
     std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| ebb_gateway::is_gateway_access_key(&key))
 }
 
-/// Whether this process would send those variables to `bucket`.
+/// Whether this process would send a gateway's access key to `bucket`.
 pub fn would_use_gateway_key_for(bucket: &BucketConfig) -> bool {
     bucket.store == StoreKind::S3 && bucket.credentials.is_none() && has_aws_key_of_gateway()
 }

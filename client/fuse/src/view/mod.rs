@@ -8,7 +8,8 @@
 //! - `file_nodes.rs` decides which node serves which open.
 //!
 //! `table/` has all files under one lock, and carries their actions out.
-//! docs/change/rules/10-kernel-caches.md lists when pages are dropped, also by `requests/`.
+//! Some handlers in `requests/` drop pages, too. docs/change/rules/10-kernel-caches.md lists each
+//! case.
 //!
 //! `timeouts.rs` decides how long the kernel may cache names and attributes. `nodes.rs` has the
 //! node ids, `backing.rs` the backing ids, and `notes.rs` the journal's records of these.
