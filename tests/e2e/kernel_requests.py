@@ -452,6 +452,34 @@ def test_a_busy_log_that_another_mount_empties_shows_no_zeros():
                     time.sleep(0.02)
 
 
+@slow
+def test_a_mapping_writes_no_zeros_back_beside_the_truncates_of_another_mount():
+    """A page fault can't be refused, so its page has zeros from the file's new end on."""
+    with cluster(nodes=1) as c:
+        m, other = c.mount(), c.mount("other")
+        (m / "f").write_bytes(b"x" * 3000)
+        with open(m / "f", "r+b", 0) as mapped, mmap.mmap(mapped.fileno(), 0) as page:
+
+            def change_page():
+                # A page that is dirty at the truncate would make the file longer again.
+                if page[-1] == 0:
+                    page[:1] = b"x"
+                    page.flush()
+                os.sched_yield()
+
+            with open(other / "f", "r+b", 0) as writer, repeated(change_page):
+                stored = os.open(other / "f", os.O_RDONLY | os.O_DIRECT)
+                for number in range(100):
+                    if number % 2:
+                        os.pwrite(writer.fileno(), b"x" * 2900, 100)
+                        os.fsync(writer.fileno())
+                    else:
+                        writer.truncate(100)
+                    time.sleep(number % 7 / 50)
+                    check(0 not in os.pread(stored, PAGE, 0), f"round {number}: the file has zeros")
+                os.close(stored)
+
+
 def test_an_open_with_o_trunc_tears_no_direct_overwrite():
     """The write replaces the file's last byte, and goes beyond it."""
     with cluster(nodes=1) as c, ThreadPoolExecutor() as pool:

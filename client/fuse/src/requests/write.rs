@@ -45,9 +45,9 @@ impl MountState {
     ) {
         let timer = self.request_meter.begin_request(RequestKind::Write);
         self.files.with_nodes(InodeId::from_st_ino(node), None, |nodes, _| nodes.record_write());
-        let overwrite =
-            || self.files.with_pages(node, |pages, _| pages.apply_overwrites(io.offset, data));
-        let pages = io.is_mmap_writeback.then(overwrite).flatten();
+        let correct =
+            || self.files.with_pages(node, |pages, _| pages.correct_writeback(io.offset, data));
+        let pages = io.is_mmap_writeback.then(correct).flatten();
         let data = pages.as_deref().unwrap_or(data);
         let call = self.begin_write(node, &io, thread);
         let clears_setid_bits =

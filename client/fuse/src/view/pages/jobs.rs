@@ -36,9 +36,16 @@ impl Pages {
         }
     }
 
-    /// Returns the `pages` that the kernel writes back at `offset`, with the running overwrites.
-    pub(crate) fn apply_overwrites<'a>(&self, offset: u64, pages: &'a [u8]) -> Cow<'a, [u8]> {
-        let mut pages = Cow::Borrowed(pages);
+    /// Returns what to write for the `pages` that the kernel writes back at `offset`. That has the
+    /// bytes of the running overwrites, and ends where the file did at its last page's fault.
+    pub(crate) fn correct_writeback<'a>(&self, offset: u64, pages: &'a [u8]) -> Cow<'a, [u8]> {
+        let length = match &self.faulted_zeros {
+            Some(zeros) if zeros.contains(&(offset + pages.len() as u64).saturating_sub(1)) => {
+                zeros.start.saturating_sub(offset) as usize
+            }
+            _ => pages.len(),
+        };
+        let mut pages = Cow::Borrowed(&pages[..length]);
         for (at, bytes) in self.calls.iter().flat_map(|call| &call.overwrite) {
             let (start, end) =
                 (offset.max(*at), (offset + pages.len() as u64).min(at + bytes.len() as u64));
@@ -116,6 +123,7 @@ impl Pages {
             // A reader may have taken a page since the job began.
             self.record_drop();
             self.trust.record_end_of_drop();
+            self.faulted_zeros.take_if(|_| self.due_drop.is_none());
             self.has_old_page &= self.due_drop.as_ref().is_some_and(|(_, at)| *at <= now);
         }
         for at in 0..self.calls.len() {
@@ -129,7 +137,7 @@ impl Pages {
 
 #[cfg(test)]
 mod tests {
-    use super::super::events::{CallKind, Caller};
+    use super::super::events::{CallKind, Caller, Outcome};
     use super::*;
 
     #[test]
@@ -137,9 +145,42 @@ mod tests {
         let (mut pages, now) = (Pages::new(4_096, 200, 200), Instant::now());
         pages.begin(1, CallKind::DirectWrite, Caller::default(), now);
         pages.record_overwrite(1, 102, "abc".into());
-        assert_eq!(*pages.apply_overwrites(100, b"mmmm"), *b"mmab");
-        assert_eq!(*pages.apply_overwrites(104, b"mmmm"), *b"cmmm");
+        assert_eq!(*pages.correct_writeback(100, b"mmmm"), *b"mmab");
+        assert_eq!(*pages.correct_writeback(104, b"mmmm"), *b"cmmm");
         pages.ask(1, Ask::Write { kernel_end: 105, landed: 102..105 }, now);
-        assert_eq!(*pages.apply_overwrites(100, b"mmmm"), *b"mmmm");
+        assert_eq!(*pages.correct_writeback(100, b"mmmm"), *b"mmmm");
+    }
+
+    /// Returns a file of three pages, whose second one a page fault has found to end at 5,000.
+    fn after_short_page_fault(now: Instant) -> Pages {
+        let mut pages = Pages::new(4_096, 12_288, 12_288);
+        pages.begin(1, CallKind::Read(4_096..8_192), Caller::default(), now);
+        let verdict = pages.ask(1, Ask::Read { end: 5_000, may_fail: false }, now);
+        assert_eq!(verdict, Some(Verdict::Go));
+        pages.end(1, now);
+        pages
+    }
+
+    /// How many bytes are written if the kernel writes one of these pages back.
+    fn lengths_of_writebacks(pages: &Pages) -> [usize; 3] {
+        [0, 4_096, 8_192].map(|offset| pages.correct_writeback(offset, &[1; 4_096]).len())
+    }
+
+    #[test]
+    fn the_page_of_a_short_fault_is_written_back_only_to_the_end_until_it_is_dropped() {
+        let now = Instant::now();
+        let mut pages = after_short_page_fault(now);
+        assert_eq!(lengths_of_writebacks(&pages), [4_096, 904, 4_096]);
+        pages.handle(Outcome::JobDone, now);
+        assert_eq!(lengths_of_writebacks(&pages), [4_096; 3]);
+    }
+
+    #[test]
+    fn the_page_of_a_short_fault_is_written_back_whole_after_the_mount_has_extended_the_file() {
+        let now = Instant::now();
+        let mut pages = after_short_page_fault(now);
+        pages.begin(2, CallKind::Truncate, Caller::default(), now);
+        pages.ask(2, Ask::Truncate { size: 12_288, open: None }, now);
+        assert_eq!(lengths_of_writebacks(&pages), [4_096; 3]);
     }
 }

@@ -92,6 +92,9 @@ pub(crate) struct Pages {
     /// The bytes that were read since a drop, until the next write through the page cache. That
     /// write may have put its bytes into a dropped page, before the mount has got its request.
     refilled: Option<Range<u64>>,
+    /// The zeros that a page fault has got from an untrusted short read. They aren't written back,
+    /// until their page is dropped or this mount extends the file.
+    faulted_zeros: Option<Range<u64>>,
     /// Whether a page may have old bytes, as after a store, until `due_drop` is done.
     has_old_page: bool,
     /// Whether changes have waited for a short read, since the file last became shorter.
@@ -431,6 +434,7 @@ impl Pages {
         if size > self.size {
             (self.size, self.raised_at, self.is_size_unstored) = (size, Some(now), true);
             self.has_zeros |= !size.is_multiple_of(self.page_bytes);
+            self.faulted_zeros.take_if(|zeros| size > zeros.start);
         }
         self.raise_size_max(size);
     }

@@ -323,7 +323,11 @@ impl Pages {
         }
         self.trust.end();
         self.queue_drop(read.range.start..u64::MAX, now);
-        Some(if read.may_fail { Verdict::Refuse } else { Verdict::Go })
+        if read.may_fail {
+            return Some(Verdict::Refuse);
+        }
+        self.faulted_zeros = Some(read.end..read.range.end);
+        Some(Verdict::Go)
     }
 
     /// Whether all changes that are under way have reached the kernel. Otherwise waits for them.
