@@ -37,10 +37,12 @@ const NO_REPLY_FAILURE_THRESHOLD: Duration = Duration::from_secs(3);
 /// although nothing has changed. This is rare because, in a versioned bucket, each PUT leaves an
 /// object version.
 pub(super) const OWNER_OBJECT_REWRITE_INTERVAL: Duration = Duration::from_secs(600);
-/// Pause between two checks whether the probe of the S3 server's features has finished.
-const S3_CAPABILITY_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Pause between two checks whether a new leader has probed the S3 server, or has taken the bucket.
+const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause before a new leader tries again to take ownership of the bucket.
 const FAILOVER_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a call that writes to the bucket waits until a new leader has taken the bucket.
+const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// The kind of write to `.ebb/owner`, the S3 object that names the bucket's owning cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -345,7 +347,7 @@ impl BucketManager {
             // Waits until the S3 server has been probed: how the owner object is written depends on
             // the conditional requests that the server supports.
             let pause = match self.first_bucket.capabilities.get() {
-                None => S3_CAPABILITY_PROBE_POLL_INTERVAL,
+                None => FAILOVER_POLL_INTERVAL,
                 Some(_) => match self.acquire_bucket_and_format_shard(false).await {
                     Ok(()) => {
                         self.record_bucket_loss(false).await;
@@ -370,6 +372,20 @@ impl BucketManager {
             if stop.is_stopped_after_sleep(pause).await {
                 return false;
             }
+        }
+    }
+
+    /// Waits while this leader is new and still takes the bucket, for at most
+    /// [`FAILOVER_WAIT_MAX`].
+    pub(crate) async fn wait_for_bucket_after_failover(&self) {
+        let began = Instant::now();
+        while !self.is_bucket_owner()
+            && !self.ownership.is_lost()
+            && !self.config.bucket.read_only
+            && self.voter.leading_term().is_some()
+            && began.elapsed() < FAILOVER_WAIT_MAX
+        {
+            tokio::time::sleep(FAILOVER_POLL_INTERVAL).await;
         }
     }
 

@@ -112,6 +112,7 @@ impl UserTableAdmin {
         // those sessions as soon as it has the new table, but ending them frees their locks and
         // delegations.
         self.context.loop_wakeups.user_access_revoked.notify_one();
+        self.bucket_manager.wait_for_bucket_after_failover().await;
         self.bucket_manager.upload_user_table_if_outdated(false).await.map_err(|e| {
             FsError::S3Unavailable(format!(
                 "the change holds, but the bucket doesn't have it yet; the cluster keeps trying: {e}"

@@ -3,6 +3,8 @@
 use crate::common::{SECOND, connect};
 use ebb_bucket::Operation;
 use ebb_client::{FileOwner, InodeId};
+use ebb_metaplane_protocol::AdminCall;
+use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_sim::cluster::{ClusterPlan, SimCluster};
 use ebb_sim::s3::{FaultKind, S3Server};
 use std::cell::OnceCell;
@@ -55,6 +57,24 @@ fn a_server_that_is_elected_during_its_probe_serves() {
         cluster.s3().choose_faults_with(|_| None);
         sleep(60 * SECOND).await;
         assert!(cluster.s3().get("d/").is_some());
+    });
+}
+
+#[test]
+fn a_change_of_the_users_waits_until_a_new_leader_has_taken_the_bucket() {
+    ebb_sim::test(|| async {
+        let plan = ClusterPlan { servers: 3, nodes: 0, ..ClusterPlan::default() };
+        let cluster = SimCluster::start(plan).await;
+        sleep(10 * SECOND).await;
+        cluster.s3().choose_faults_with(|request| {
+            (request.key == ".ebb/owner").then_some(FaultKind::Delay { ms: 2_000 })
+        });
+        cluster.leader(0).await.kill();
+        let name = "ada".into();
+        let add =
+            UserTableChange::AddUser { name, is_admin: None, logins: vec![], job_limits: None };
+        cluster.admin(AdminCall::Change(add)).await.expect("added");
+        assert!(cluster.s3().get(".ebb/users").is_some());
     });
 }
 
