@@ -480,6 +480,35 @@ def test_a_mapping_writes_no_zeros_back_beside_the_truncates_of_another_mount():
                 os.close(stored)
 
 
+@slow
+def test_a_writeback_of_several_pages_leaves_the_zeros_of_a_page_fault_out():
+    start_writeback = 2
+    with cluster(nodes=1) as c, open(c.dir.parent / "source", "w+b", 0) as source:
+        m, other = c.mount(), c.mount("other")
+        source.write(b"x")
+        (m / "f").write_bytes(b"x" * 3 * PAGE)
+        with (
+            open(m / "f", "r+b", 0) as mapped,
+            mmap.mmap(mapped.fileno(), 0) as pages,
+            open(other / "f", "r+b", 0) as writer,
+        ):
+            for number in range(300):
+                os.fstat(mapped.fileno())
+                check(0 not in pages[:], f"round {number}: the file has zeros")
+                writer.truncate(PAGE + 100)
+                pages.madvise(mmap.MADV_DONTNEED, PAGE, PAGE)
+                os.posix_fadvise(mapped.fileno(), PAGE, PAGE, os.POSIX_FADV_DONTNEED)
+                pages[PAGE] = ord("x")
+                # Beyond the kernel's size, a store by a system call gets EFAULT, and no SIGBUS.
+                with contextlib.suppress(OSError), memoryview(pages)[2 * PAGE :] as last:
+                    os.preadv(source.fileno(), [last], 0)
+                LIBC.sync_file_range(mapped.fileno(), c_int64(0), c_int64(0), start_writeback)
+                os.pwrite(writer.fileno(), b"x" * 2 * PAGE, PAGE)
+                os.fsync(writer.fileno())
+                pages.flush()
+                (m / "f").read_bytes()
+
+
 def test_an_open_with_o_trunc_tears_no_direct_overwrite():
     """The write replaces the file's last byte, and goes beyond it."""
     with cluster(nodes=1) as c, ThreadPoolExecutor() as pool:

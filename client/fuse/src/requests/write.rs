@@ -5,10 +5,13 @@ use crate::kernel::convert::is_append_mode;
 use crate::kernel::meter::RequestKind;
 use crate::kernel::{ReadWriteArgs, ReplyBody};
 use crate::requests::state::MountState;
+use crate::view::pages::Pages;
 use crate::view::pages::events::{Ask, CallKind, KernelOpen};
 use crate::view::table::{Call, caller_of};
 use bytes::Bytes;
 use ebb_client::{InodeId, Result};
+use std::borrow::Cow;
+use std::ops::Range;
 use std::sync::Arc;
 
 impl ReadWriteArgs {
@@ -45,10 +48,12 @@ impl MountState {
     ) {
         let timer = self.request_meter.begin_request(RequestKind::Write);
         self.files.with_nodes(InodeId::from_st_ino(node), None, |nodes, _| nodes.record_write());
-        let correct =
-            || self.files.with_pages(node, |pages, _| pages.correct_writeback(io.offset, data));
-        let pages = io.is_mmap_writeback.then(correct).flatten();
-        let data = pages.as_deref().unwrap_or(data);
+        let correct = |pages: &mut Pages, _| {
+            (pages.apply_overwrites(io.offset, data), pages.faulted_zeros_in(io.range()))
+        };
+        let writeback = io.is_mmap_writeback.then(|| self.files.with_pages(node, correct));
+        let (data, left_out) = writeback.flatten().unwrap_or((Cow::Borrowed(data), None));
+        let data = &*data;
         let call = self.begin_write(node, &io, thread);
         let clears_setid_bits =
             io.clears_setid_bits && self.fs.has_setid_bits(io.file_handle).unwrap_or(false);
@@ -56,6 +61,7 @@ impl MountState {
         let clears_capability = io.is_direct() && self.fs.may_have_capability(io.file_handle);
         let copy = || match io.is_append() {
             _ if clears_setid_bits || clears_capability || io.needs_sync_before_reply() => Ok(None),
+            _ if left_out.is_some() => Ok(None),
             true => {
                 Ok(self.fs.try_append(io.file_handle, data)?.map(|a| (a.offset, a.unsent_segments)))
             }
@@ -102,9 +108,7 @@ impl MountState {
                     None if io.is_append() => {
                         s.fs.append_returning_offset(io.file_handle, &data).await?
                     }
-                    None => {
-                        s.fs.write(io.file_handle, io.offset, &data).await.map(|()| io.offset)?
-                    }
+                    None => s.write_around(&io, &data, left_out).await.map(|()| io.offset)?,
                 };
                 if s.overwrites_pages(node, &io, at) {
                     s.overwrite_pages(&call, &io, data).await?;
@@ -121,6 +125,22 @@ impl MountState {
                 s.kernel_cache.invalidate_attrs(inode);
             }
         });
+    }
+
+    /// Writes `data`, except for the range `left_out` of the file.
+    async fn write_around(
+        &self,
+        io: &ReadWriteArgs,
+        data: &[u8],
+        left_out: Option<Range<u64>>,
+    ) -> Result<()> {
+        let Range { start, end } = left_out.unwrap_or(io.range().end..io.range().end);
+        let index = |offset| (offset - io.offset) as usize;
+        self.fs.write(io.file_handle, io.offset, &data[..index(start)]).await?;
+        if end < io.range().end {
+            self.fs.write(io.file_handle, end, &data[index(end)..]).await?;
+        }
+        Ok(())
     }
 
     fn begin_write(&self, node: u64, io: &ReadWriteArgs, thread: u32) -> Call {

@@ -36,16 +36,16 @@ impl Pages {
         }
     }
 
-    /// Returns what to write for the `pages` that the kernel writes back at `offset`. That has the
-    /// bytes of the running overwrites, and ends where the file did at its last page's fault.
-    pub(crate) fn correct_writeback<'a>(&self, offset: u64, pages: &'a [u8]) -> Cow<'a, [u8]> {
-        let length = match &self.faulted_zeros {
-            Some(zeros) if zeros.contains(&(offset + pages.len() as u64).saturating_sub(1)) => {
-                zeros.start.saturating_sub(offset) as usize
-            }
-            _ => pages.len(),
-        };
-        let mut pages = Cow::Borrowed(&pages[..length]);
+    /// The bytes that a writeback of `range` must leave out. A page fault has found them to be
+    /// beyond the file's end, but the kernel's size may still cover them.
+    pub(crate) fn faulted_zeros_in(&self, range: Range<u64>) -> Option<Range<u64>> {
+        let zeros = self.faulted_zeros.as_ref()?;
+        Some(zeros.start.max(range.start)..zeros.end.min(range.end)).filter(|r| !r.is_empty())
+    }
+
+    /// Returns the `pages` that the kernel writes back at `offset`, with the running overwrites.
+    pub(crate) fn apply_overwrites<'a>(&self, offset: u64, pages: &'a [u8]) -> Cow<'a, [u8]> {
+        let mut pages = Cow::Borrowed(pages);
         for (at, bytes) in self.calls.iter().flat_map(|call| &call.overwrite) {
             let (start, end) =
                 (offset.max(*at), (offset + pages.len() as u64).min(at + bytes.len() as u64));
@@ -145,10 +145,10 @@ mod tests {
         let (mut pages, now) = (Pages::new(4_096, 200, 200), Instant::now());
         pages.begin(1, CallKind::DirectWrite, Caller::default(), now);
         pages.record_overwrite(1, 102, "abc".into());
-        assert_eq!(*pages.correct_writeback(100, b"mmmm"), *b"mmab");
-        assert_eq!(*pages.correct_writeback(104, b"mmmm"), *b"cmmm");
+        assert_eq!(*pages.apply_overwrites(100, b"mmmm"), *b"mmab");
+        assert_eq!(*pages.apply_overwrites(104, b"mmmm"), *b"cmmm");
         pages.ask(1, Ask::Write { kernel_end: 105, landed: 102..105 }, now);
-        assert_eq!(*pages.correct_writeback(100, b"mmmm"), *b"mmmm");
+        assert_eq!(*pages.apply_overwrites(100, b"mmmm"), *b"mmmm");
     }
 
     /// Returns a file of three pages, whose second one a page fault has found to end at 5,000.
@@ -161,26 +161,24 @@ mod tests {
         pages
     }
 
-    /// How many bytes are written if the kernel writes one of these pages back.
-    fn lengths_of_writebacks(pages: &Pages) -> [usize; 3] {
-        [0, 4_096, 8_192].map(|offset| pages.correct_writeback(offset, &[1; 4_096]).len())
-    }
-
     #[test]
-    fn the_page_of_a_short_fault_is_written_back_only_to_the_end_until_it_is_dropped() {
+    fn writebacks_leave_the_zeros_of_a_short_fault_out_until_their_page_is_dropped() {
         let now = Instant::now();
         let mut pages = after_short_page_fault(now);
-        assert_eq!(lengths_of_writebacks(&pages), [4_096, 904, 4_096]);
+        let left_out = [0..4_096, 4_096..6_000, 0..12_288].map(|r| pages.faulted_zeros_in(r));
+        assert_eq!(left_out, [None, Some(5_000..6_000), Some(5_000..8_192)]);
         pages.handle(Outcome::JobDone, now);
-        assert_eq!(lengths_of_writebacks(&pages), [4_096; 3]);
+        assert_eq!(pages.faulted_zeros_in(0..12_288), None);
     }
 
     #[test]
-    fn the_page_of_a_short_fault_is_written_back_whole_after_the_mount_has_extended_the_file() {
-        let now = Instant::now();
-        let mut pages = after_short_page_fault(now);
-        pages.begin(2, CallKind::Truncate, Caller::default(), now);
-        pages.ask(2, Ask::Truncate { size: 12_288, open: None }, now);
-        assert_eq!(lengths_of_writebacks(&pages), [4_096; 3]);
+    fn zeros_are_written_back_as_far_as_this_mount_has_extended_the_file() {
+        for (size, left_out) in [(5_001, Some(5_001..8_192)), (12_288, None)] {
+            let now = Instant::now();
+            let mut pages = after_short_page_fault(now);
+            pages.begin(2, CallKind::Truncate, Caller::default(), now);
+            pages.ask(2, Ask::Truncate { size, open: None }, now);
+            assert_eq!(pages.faulted_zeros_in(0..12_288), left_out);
+        }
     }
 }

@@ -92,8 +92,8 @@ pub(crate) struct Pages {
     /// The bytes that were read since a drop, until the next write through the page cache. That
     /// write may have put its bytes into a dropped page, before the mount has got its request.
     refilled: Option<Range<u64>>,
-    /// The zeros that a page fault has got from an untrusted short read. They aren't written back,
-    /// until their page is dropped or this mount extends the file.
+    /// The zeros that a page fault has got from an untrusted short read, until their page is
+    /// dropped. Those over which this mount has extended the file since don't count.
     faulted_zeros: Option<Range<u64>>,
     /// Whether a page may have old bytes, as after a store, until `due_drop` is done.
     has_old_page: bool,
@@ -434,7 +434,9 @@ impl Pages {
         if size > self.size {
             (self.size, self.raised_at, self.is_size_unstored) = (size, Some(now), true);
             self.has_zeros |= !size.is_multiple_of(self.page_bytes);
-            self.faulted_zeros.take_if(|zeros| size > zeros.start);
+            if let Some(zeros) = &mut self.faulted_zeros {
+                zeros.start = zeros.start.max(size);
+            }
         }
         self.raise_size_max(size);
     }
