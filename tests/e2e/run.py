@@ -244,6 +244,8 @@ def run_one(name):
     # SIGTERM still removes mounts, servers and namespaces. SIGUSR1 prints where each thread is.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     faulthandler.register(signal.SIGUSR1, all_threads=True)
+    # Under nohup, a test's jobs would ignore this signal, too.
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
     started = time.monotonic()
     if name.split(".")[0] in ON_REAL_S3 and os.environ["EBB_E2E_S3"] != "ebb":
         os.environ["EBB_E2E_S3_ALWAYS"] = "1"
