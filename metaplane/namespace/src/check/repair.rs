@@ -18,8 +18,8 @@ use ebb_metaplane_protocol::flush::NotificationToPrimary;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 impl StateReader<'_> {
-    /// Refuses all repairs while one of them would delete the root directory. The leader asks before
-    /// it proposes any, because all voters must apply a committed repair alike (V6).
+    /// Refuses all repairs while one of them would delete the root directory. The leader asks
+    /// before it proposes any, because all voters must apply a committed repair alike (V6).
     pub fn check_may_repair(&self) -> FsResult<()> {
         match self.find_inode(InodeId::ROOT) {
             Ok(Some(root)) if !self.is_linked(&root) => Err(FsError::Invalid(
